@@ -39,7 +39,7 @@ def connect(
     Arguments and errors are those of `connect_async`. `timeout` is the default for all calls, in seconds.
     """
     parsed = parse_url(url, cluster)
-    make_async, open_store = _maker(keys), None
+    make_async, open_store = _client_factory(keys), None
     if engine_of(parsed.endpoints) is EMBEDDED:
         from raftstate.engines.embedded import open_node
 
@@ -52,7 +52,7 @@ def connect(
         open_store=open_store,
         make_async=make_async,
     )
-    client._async._connect_again = _connecting(url, parsed, timeout, cluster, tls, token, keys)
+    client._async._connect_again = _reconnector(url, parsed, timeout, cluster, tls, token, keys)
     return client
 
 
@@ -113,26 +113,26 @@ def connect_async(
             is not an id, contradicts the URL, or was given for an embedded store, as was `tls`.
     """
     parsed = parse_url(url, cluster)
-    client = _maker(keys)(
+    client = _client_factory(keys)(
         parsed.endpoints,
         timeout=timeout,
         cluster_id=parsed.cluster_id,
         transport=_transport(parsed, tls, token),
     )
-    client._connect_again = _connecting(url, parsed, timeout, cluster, tls, token, keys)
+    client._connect_again = _reconnector(url, parsed, timeout, cluster, tls, token, keys)
     return client
 
 
-def _connecting(
+def _reconnector(
     url: str | None, parsed: StoreUrl, *options: object
 ) -> Callable[[bool], Client | AsyncClient]:
-    """Return what makes another client with these arguments. The program may change its folder meanwhile."""
+    """Return a factory for clients like this one. It uses absolute paths, because the program may chdir."""
     named = dict(zip(("timeout", "cluster", "tls", "token", "keys"), options, strict=True))
     has_path = parsed.sqlite or engine_of(parsed.endpoints) is EMBEDDED
-    return _Again(parsed.endpoints[0] if has_path else url, named)
+    return _Reconnector(parsed.endpoints[0] if has_path else url, named)
 
 
-class _Again:
+class _Reconnector:
     """Connects again. Unlike a `partial`, it shows no token in a traceback's variables."""
 
     def __init__(self, url: str | None, options: dict[str, Any]) -> None:
@@ -143,8 +143,8 @@ class _Again:
         return (connect_async if is_async else connect)(self._url, **self._options)
 
 
-def _maker(keys: Keyring | Literal[False] | None) -> Callable[..., AsyncClient]:
-    """Return what makes an `AsyncClient` with these keys. Raises the errors of `connect_async`."""
+def _client_factory(keys: Keyring | Literal[False] | None) -> Callable[..., AsyncClient]:
+    """Return the factory of an `AsyncClient` with these keys. Raises the errors of `connect_async`."""
     if keys is False:
         return _raw_client
     if keys is None and not (os.environ.get(KEYS_VARIABLE, "").strip() or os.environ.get(KEYS_FILE_VARIABLE)):

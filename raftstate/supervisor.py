@@ -108,11 +108,9 @@ class Death(NamedTuple):
     @property
     def cause(self) -> str:
         """The readable cause of its end."""
-        return (
-            f"killed by {signal.Signals(-self.status).name}"
-            if self.status < 0
-            else f"exit code {self.status}"
-        )
+        if self.status < 0:
+            return f"killed by {signal.Signals(-self.status).name}"
+        return f"exit code {self.status}"
 
 
 class LocalCluster:
@@ -151,30 +149,30 @@ class LocalCluster:
         self._tell = tell
         self._lock: int | None = None
         require_access(self._data_dir)
-        self._own = self._own_name()
+        self._single_name = self._read_single_name()
         """The node's name if `data_dir` is the folder of a single node; otherwise empty."""
-        is_new = not self._own and not (self._data_dir / "n1" / "node.toml").exists()
+        is_new = not self._single_name and not (self._data_dir / "n1" / "node.toml").exists()
         if is_new:
             self._create(
                 NODES_DEFAULT if nodes is None else nodes,
                 CLIENT_PORT_DEFAULT if port is None else port,
                 tls,
             )
-        name = self._own or "n1"
-        first = _settings(self._folder(name))
+        name = self._single_name or "n1"
+        first = _load_node_settings(self._folder(name))
         self.config = first.cluster
         """The settings that the nodes share, with the first members."""
         self.tls = first.tls_path
         """The certificates for connecting to the nodes; None: no TLS."""
-        self.members = self._read()
+        self.members = self._read_members()
         """The nodes in this directory, from the settings in their folders, ordered by id."""
         if not is_new:
-            self._check_asked(nodes, port)
+            self._check_arguments(nodes, port)
         self.wants_token = False
         """Whether the cluster has users and refused the last `wait_for_leader` without a token of one."""
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._lifeline: Lifeline | None = None
-        self._lifeline_made = threading.Lock()
+        self._lifeline_lock = threading.Lock()
         """Held while the lifeline is created, because several threads may restart nodes at once."""
 
     @property
@@ -213,7 +211,7 @@ class LocalCluster:
                 not serve in time. The message includes the node's log.
         """
         self._lock = self._take_lock()
-        is_formed = self._is_formed
+        has_run_before = self._has_run_before
         try:
             advice = (
                 f"the cluster in {self._data_dir} keeps its ports ({self._ports()}): stop that process, or"
@@ -227,10 +225,10 @@ class LocalCluster:
                     self._wait_ready(name, ready_fd, deadline)
                 except FailedPreconditionError:
                     others_run = any(node.pid is not None for node in self.nodes)
-                    if self._pid(name) is not None or not (is_formed and others_run):
+                    if self._pid(name) is not None or not (has_run_before and others_run):
                         raise
-                    said = "".join(self.log_tail(name).splitlines()[-1:]).removeprefix("raftstate: ")
-                    self._tell(f"{name} ended at its start, and the others go on without it: {said}")
+                    reason = "".join(self.log_tail(name).splitlines()[-1:]).removeprefix("raftstate: ")
+                    self._tell(f"{name} ended at its start, and the others go on without it: {reason}")
         except BaseException:
             self.stop()
             raise
@@ -255,18 +253,19 @@ class LocalCluster:
                     leaders = self._leaders_for_owner(remaining_s)
                     self.wants_token = True
                 if leaders:
-                    return max(leaders)[1]
+                    _, name = max(leaders)
+                    return name
         raise NoLeaderError(f"no node of {self.url} led for long enough to answer within {timeout_s:g} s")
 
     def _leaders_for_owner(self, timeout_s: float) -> list[tuple[int, str]]:
-        """Return (term, name) of each leading node. This needs no user's token: it asks each node with the
-        node's own owner's token.
+        """Return (term, name) of each leading node. This needs no user's token, because each node also
+        accepts the owner's token in its data directory.
         """
         found: list[tuple[int, str]] = []
         for node in self.nodes:
             if node.pid is None:
                 continue
-            token = read_owner_token(_settings(node.data).data_path)
+            token = read_owner_token(_load_node_settings(node.data).data_path)
             with (
                 suppress(NoLeaderError),  # it does not answer
                 connect(
@@ -333,7 +332,7 @@ class LocalCluster:
         write_joiner(folder, added)
         if self.tls is not None:
             keep_settings(folder / "node.toml", {"tls": str(self.tls)})
-        self.members = self._read()
+        self.members = self._read_members()
         if start:
             self.restart(name, timeout_s=timeout_s)
         return self.node(name)
@@ -383,18 +382,18 @@ class LocalCluster:
         lines = log.read_text("utf-8", errors="replace").splitlines() if log.exists() else []
         return "\n".join(lines[-_LOG_TAIL_LINES:])
 
-    def _own_name(self) -> str:
+    def _read_single_name(self) -> str:
         file = self._data_dir / "node.toml"
         return str(read_toml(file).get("name", NAME_DEFAULT)) if file.exists() else ""
 
     @property
-    def _is_formed(self) -> bool:
+    def _has_run_before(self) -> bool:
         """Whether no node may start with an empty directory any more."""
-        return bool(self._own) or (self._data_dir / "formed").exists()
+        return bool(self._single_name) or (self._data_dir / "formed").exists()
 
     def _folder(self, name: str) -> Path:
         """Return the folder of a node."""
-        return self._data_dir if name == self._own else self._data_dir / name
+        return self._data_dir if name == self._single_name else self._data_dir / name
 
     def _create(self, nodes: int, port: int, tls: Path | None) -> None:
         if not 1 <= nodes <= VOTERS_MAX:
@@ -444,14 +443,14 @@ class LocalCluster:
                 tls=tls,
             )
 
-    def _read(self) -> list[MemberConfig]:
+    def _read_members(self) -> list[MemberConfig]:
         """Return the nodes with folders here. Raises FailedPreconditionError if one of the first is
         missing.
         """
         first = self.config.members
         folders = {file.parent.name: file for file in self._data_dir.glob("*/node.toml")}
-        if self._own:
-            folders[self._own] = self._data_dir / "node.toml"
+        if self._single_name:
+            folders[self._single_name] = self._data_dir / "node.toml"
         missing = [member.name for member in first if member.name not in folders]
         if missing:
             files = ", ".join(f"{name}/node.toml" for name in missing)
@@ -459,14 +458,14 @@ class LocalCluster:
                 f"{self._data_dir} holds a cluster of {len(first)} nodes, but lacks {files};"
                 " restore the files, or give another directory"
             )
-        members = [_settings(file.parent).member for file in folders.values()]
+        members = [_load_node_settings(file.parent).member for file in folders.values()]
         return sorted(members, key=lambda member: member.id)
 
-    def _check_asked(self, nodes: int | None, port: int | None) -> None:
-        has = len(self.members)
-        if nodes is not None and nodes != has:
+    def _check_arguments(self, nodes: int | None, port: int | None) -> None:
+        node_count = len(self.members)
+        if nodes is not None and nodes != node_count:
             raise ConfigError(
-                f"{self._data_dir} holds a cluster of {has} nodes, not {nodes};"
+                f"{self._data_dir} holds a cluster of {node_count} nodes, not {nodes};"
                 " leave the number of nodes out, or give another directory",
                 field="nodes",
             )
@@ -508,14 +507,14 @@ class LocalCluster:
         Raises a FailedPreconditionError that ends with `advice`.
         """
         deadline = time.monotonic() + _PORT_WAIT_S
-        told = False
+        has_reported = False
         for address in [each for member in members for each in (member.client_address, member.peer_address)]:
             while not is_free(*split_address(address)):
                 if time.monotonic() > deadline:
                     raise FailedPreconditionError(f"{address} is in use by another process; {advice}")
-                if not told:
+                if not has_reported:
                     self._tell(f"{address} is in use; waiting up to {_PORT_WAIT_S:g} s for it to become free")
-                    told = True
+                    has_reported = True
                 time.sleep(0.05)
 
     def _pid(self, name: str) -> int | None:
@@ -523,7 +522,7 @@ class LocalCluster:
         return process.pid if process is not None and process.poll() is None else None
 
     def _lifeline_fd(self) -> int:
-        with self._lifeline_made:
+        with self._lifeline_lock:
             if self._lifeline is None:
                 self._lifeline = Lifeline()
             return self._lifeline.child_fd
@@ -535,7 +534,7 @@ class LocalCluster:
         folder = self._folder(name)
         options = ["--config", str(folder / "node.toml"), "--ready-fd", str(child_ready_fd)]
         options += ["--die-with-parent", str(lifeline_fd)]
-        if not self._is_formed:
+        if not self._has_run_before:
             options.append("--bootstrap")
         try:
             with open(folder / "node.log", "ab", opener=opener) as log:
@@ -560,12 +559,12 @@ class LocalCluster:
     def _wait_ready(self, name: str, ready_fd: int, deadline: float) -> None:
         try:
             readable, _, _ = select.select([ready_fd], [], [], max(0.0, deadline - time.monotonic()))
-            said = os.read(ready_fd, 1) if readable else None
+            ready_byte = os.read(ready_fd, 1) if readable else None
         finally:
             os.close(ready_fd)
-        if said:
+        if ready_byte:
             return
-        if said is None:
+        if ready_byte is None:
             what = "does not serve yet; its start took too long"
         else:
             what = f"ended at its start with exit code {self._processes[name].wait(STOP_TIMEOUT_S)}"
@@ -596,7 +595,7 @@ def is_free(host: str, port: int) -> bool:
     return True
 
 
-def _settings(folder: Path) -> NodeSettings:
+def _load_node_settings(folder: Path) -> NodeSettings:
     """Return the settings of the node in a folder. It runs without this process's own variables, see
     `_spawn`.
     """

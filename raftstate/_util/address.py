@@ -63,7 +63,7 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def join_end(address: tuple[Any, ...] | None) -> str:
+def join_socket_address(address: tuple[Any, ...] | None) -> str:
     """Return host:port of a socket's address; "" if it is None, because the connection is gone."""
     return join_address(*address[:2]) if address else ""
 

@@ -15,7 +15,7 @@ class _Socket(Protocol):
 
 
 _inodes: dict[int, tuple[int, int]] = {}
-"""Descriptor -> its socket's device and inode. These tell whether the number was reused since."""
+"""Descriptor -> its socket's device and inode. These show whether the number was reused since."""
 
 
 def leave_to_parent(connection: _Socket) -> None:
@@ -34,10 +34,10 @@ def _in_child() -> None:
         descriptor, inode = _inodes.popitem()
         with suppress(OSError):  # it is closed; or no descriptor is free, and it lives as long as this child
             if _inode(descriptor) == inode:
-                nowhere = os.open(os.devnull, os.O_RDWR)
+                devnull = os.open(os.devnull, os.O_RDWR)
                 # Keep the number in use, because the socket's object still closes it.
-                os.dup2(nowhere, descriptor, inheritable=False)
-                os.close(nowhere)
+                os.dup2(devnull, descriptor, inheritable=False)
+                os.close(devnull)
 
 
 if sys.platform != "win32":

@@ -29,7 +29,7 @@ class Logger:
         self._logger = logging.getLogger(name)
 
     def _log(self, level: int, event: str, /, *, exc_info: Any = None, **values: object) -> None:
-        """Tell `logging`. On the store's own threads, let another thread do it.
+        """Pass an event to `logging`. On the store's own threads, let another thread do it.
 
         Handlers have locks. The program may hold one while it waits for the store, for instance if a signal
         handler saves something in the middle of a log call.
@@ -42,7 +42,7 @@ class Logger:
         sentence = " ".join([event, *(f"{name}={value}" for name, value in values.items())])
         options = {"exc_info": exc_info, "extra": {"event": event, "values": values}}
         if on_own_thread():
-            _beside.submit(self._logger.log, level, sentence, **options)
+            _log_thread.submit(self._logger.log, level, sentence, **options)
         else:
             self._logger.log(level, sentence, **options)
 
@@ -54,14 +54,14 @@ class Logger:
     exception = partialmethod(_log, logging.ERROR, exc_info=True)
 
 
-_beside = Workers("raftstate-logs")
+_log_thread = Workers("raftstate-logs")
 
 
-def _tell_the_rest() -> None:
-    _beside.submit(int).result()
+def _flush() -> None:
+    _log_thread.submit(lambda: None).result()  # the thread runs its jobs in order
 
 
-at_end(_tell_the_rest)
+at_end(_flush)
 
 
 def get_logger(name: str) -> Logger:
@@ -111,10 +111,10 @@ QUIET_S = 60.0
 """How often a warning is printed that repeats all the time."""
 _MEASURED = re.compile(r"\d[\d,]{3,}(?:\.\d+)?|[\d.]+(?= (?:ms|s|MB)\b)")
 """Numbers that differ between two lines about the same problem: indexes, sizes, ports and times."""
-_KNOWN_MAX = 1_000
+_SEEN_MAX = 1_000
 
 
-class _Known:
+class _Seen:
     """A warning that was logged. `skipped`: how often since it was last printed, at `printed_s`."""
 
     def __init__(self, now_s: float) -> None:
@@ -126,36 +126,36 @@ class Repeats(logging.Filter):
     """Lets a warning or error that repeats quickly pass once a minute, with the number of skipped lines as
     `repeated`. A full disk or a stranger at a port would otherwise fill the log.
 
-    Everything below a warning passes: it tells of single events, such as what an administrator did.
+    Everything below a warning passes: it reports single events, such as what an administrator did.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self._known: dict[tuple[str, str], _Known] = {}
+        self._seen: dict[tuple[str, str], _Seen] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to print a record."""
         if record.levelno < logging.WARNING:
             return True
-        what = record.name, _MEASURED.sub("#", record.getMessage())
+        key = record.name, _MEASURED.sub("#", record.getMessage())
         now_s = record.created
-        known = self._known.get(what)
-        if known is None or not 0 <= now_s - known.latest_s < REPEATED_S:
-            if len(self._known) >= _KNOWN_MAX:
-                self._known.clear()
-            self._known[what] = _Known(now_s)
+        seen = self._seen.get(key)
+        if seen is None or not 0 <= now_s - seen.latest_s < REPEATED_S:
+            if len(self._seen) >= _SEEN_MAX:
+                self._seen.clear()
+            self._seen[key] = _Seen(now_s)
             return True
-        known.latest_s = now_s
-        if now_s - known.printed_s < QUIET_S:
-            known.skipped += 1
+        seen.latest_s = now_s
+        if now_s - seen.printed_s < QUIET_S:
+            seen.skipped += 1
             return False
-        record.values = {**getattr(record, "values", {}), "repeated": known.skipped}
-        self._known[what] = _Known(now_s)
+        record.values = {**getattr(record, "values", {}), "repeated": seen.skipped}
+        self._seen[key] = _Seen(now_s)
         return True
 
 
-_NODES = frozenset({"node", "peer", "sender", "to", "source", "leader", "members"})
-"""The values that are nodes. The core of a node knows only their ids."""
+_NODE_FIELDS = frozenset({"node", "peer", "sender", "to", "source", "leader", "members"})
+"""The fields that hold ids of nodes. The core knows only the ids, and the log shows the names."""
 _names: dict[int, str] = {}
 
 
@@ -164,9 +164,9 @@ def name_nodes(names: Mapping[int, str]) -> None:
     _names.update(names)
 
 
-def _named(value: object) -> object:
+def _with_node_names(value: object) -> object:
     if isinstance(value, list):
-        return [_named(each) for each in value]
+        return [_with_node_names(each) for each in value]
     return _names.get(value, value) if isinstance(value, int) else value
 
 
@@ -186,7 +186,7 @@ class _Formatter(logging.Formatter):
             "event": getattr(record, "event", None) or record.getMessage(),
         }
         values = {
-            name: _named(value) if name in _NODES else value
+            name: _with_node_names(value) if name in _NODE_FIELDS else value
             for name, value in getattr(record, "values", {}).items()
         }
         # Every line has the fields of the head. An event's value with the same name is renamed.
@@ -196,12 +196,12 @@ class _Formatter(logging.Formatter):
 
 
 def _as_text(head: dict[str, str], values: Mapping[str, object], trace: str) -> str:
-    shown = " ".join(f"{name}={_shown(value)}" for name, value in sorted(values.items()))
-    line = f"{head['timestamp']} [{head['level']:9}] {head['event']:30} {shown}".rstrip()
+    pairs = " ".join(f"{name}={_format_value(value)}" for name, value in sorted(values.items()))
+    line = f"{head['timestamp']} [{head['level']:9}] {head['event']:30} {pairs}".rstrip()
     return f"{line}\n{trace}" if trace else line
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     """Return a value as text, in quotes if its end would otherwise be unclear."""
     is_plain = isinstance(value, str) and value.isprintable() and not set(value) & set(" =\"'")
     return str(value) if is_plain else repr(value)

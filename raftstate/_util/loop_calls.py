@@ -32,7 +32,7 @@ _UNANNOUNCED_FORK = f"this process was forked with the store open, without Pytho
 
 
 class Outcome(Generic[T]):
-    """The outcome of something. One thread sets it once, and any number of threads and event loops can wait
+    """A future without locks. One thread sets it once, and any number of threads and event loops can wait
     for it.
 
     `is_known`: whether it is set.
@@ -47,14 +47,14 @@ class Outcome(Generic[T]):
     def succeed(self, result: T) -> None:
         """Set a successful result."""
         self._result = result
-        self._tell()
+        self._notify()
 
     def fail(self, error: BaseException) -> None:
         """Set an error."""
         self._error = error
-        self._tell()
+        self._notify()
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         self.is_known = True
         while self._waiting:
             self._waiting.popleft()()
@@ -65,24 +65,24 @@ class Outcome(Generic[T]):
 
     def result(self) -> T:
         """Wait for the outcome. Return the result or raise the error."""
-        told = Lock()
-        told.acquire()
+        signal = Lock()
+        signal.acquire()
         # Register first, then check. The thread that sets the outcome does it the other way round.
-        self._waiting.append(told.release)
+        self._waiting.append(signal.release)
         while not self.is_known:
-            told.acquire(True, _WAIT_S)
-        return self._known()
+            signal.acquire(True, _WAIT_S)
+        return self._unwrap()
 
     def __await__(self) -> Generator[Any, None, T]:
         """Wait on an event loop. Cancelling only ends the wait."""
         loop = asyncio.get_running_loop()
-        told: asyncio.Future[None] = loop.create_future()
-        self._waiting.append(partial(_wake, loop, told))
+        signal: asyncio.Future[None] = loop.create_future()
+        self._waiting.append(partial(_wake, loop, signal))
         if not self.is_known:
-            yield from told
-        return self._known()
+            yield from signal
+        return self._unwrap()
 
-    def _known(self) -> T:
+    def _unwrap(self) -> T:
         if self._error is None:
             return self._result  # type: ignore[return-value]  # T may include None
         try:
@@ -91,10 +91,10 @@ class Outcome(Generic[T]):
             del self  # the error's traceback contains this frame, and they would keep each other alive
 
 
-def _wake(loop: asyncio.AbstractEventLoop, told: asyncio.Future[None]) -> None:
+def _wake(loop: asyncio.AbstractEventLoop, signal: asyncio.Future[None]) -> None:
     def wake() -> None:
-        if not told.done():
-            told.set_result(None)
+        if not signal.done():
+            signal.set_result(None)
 
     with suppress(RuntimeError):  # that loop is closed, so nobody is waiting there
         loop.call_soon_threadsafe(wake)
@@ -109,7 +109,7 @@ class Call(Outcome[T]):
     def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
         super().__init__()
         # Only one can take the coroutine out: either the loop, to start it, or a thread, to give it up.
-        self._unbegun = [coroutine]
+        self._unstarted = [coroutine]
         self._loop: asyncio.AbstractEventLoop | None = None
         self.task: asyncio.Task[T] | None = None
         """The task that runs it, once started."""
@@ -138,15 +138,15 @@ class Call(Outcome[T]):
         coroutine = self._take()
         if coroutine is not None:
             self.task = asyncio.get_running_loop().create_task(coroutine)
-            self.task.add_done_callback(self._ended)
+            self.task.add_done_callback(self._on_task_end)
 
     def _take(self) -> Coroutine[Any, Any, T] | None:
         try:
-            return self._unbegun.pop()
+            return self._unstarted.pop()
         except IndexError:
             return None
 
-    def _ended(self, task: asyncio.Task[T]) -> None:
+    def _on_task_end(self, task: asyncio.Task[T]) -> None:
         if task.cancelled():
             self.fail(asyncio.CancelledError())
         elif (error := task.exception()) is not None:
@@ -183,7 +183,7 @@ def _warn_before_uwsgi_forks() -> None:
 
 
 class CallQueue:
-    """The entrance for other threads to an event loop.
+    """Lets other threads run calls on an event loop.
 
     Args:
         loop: the loop, which must run until `close` has returned.
@@ -196,7 +196,7 @@ class CallQueue:
         self._is_closed = False
         self._pid = os.getpid()
         _warn_before_uwsgi_forks()
-        self._begun: set[Call[Any]] = set()
+        self._running_calls: set[Call[Any]] = set()
         """Keeps references, because a loop does not protect its tasks from garbage collection."""
 
     @property
@@ -205,7 +205,7 @@ class CallQueue:
         return self._pid != os.getpid()
 
     def begin(self, call: Call[Any]) -> None:
-        """Run a call on the loop. If the entrance is closed or inherited, the call fails."""
+        """Run a call on the loop. If the queue is closed or inherited, the call fails."""
         if self.is_inherited:
             call.give_up(FailedPreconditionError(_UNANNOUNCED_FORK))
             return
@@ -219,8 +219,8 @@ class CallQueue:
         else:
             call.begin()
             if call.task is not None:  # otherwise it was given up and has its outcome
-                self._begun.add(call)
-                call.when_known(partial(self._begun.discard, call))
+                self._running_calls.add(call)
+                call.when_known(partial(self._running_calls.discard, call))
 
     async def close(self) -> None:
         """Accept no more calls. When this returns, each earlier call has started or failed."""

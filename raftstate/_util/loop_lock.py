@@ -17,6 +17,8 @@ class LoopLock:
     def here(self) -> asyncio.Lock:
         """Return the lock for the running loop."""
         current, loop = self._current, asyncio.get_running_loop()
-        if current is None or current[0] is not loop:
-            current = self._current = loop, asyncio.Lock()
-        return current[1]
+        lock_loop, lock = current or (None, None)
+        if lock is None or lock_loop is not loop:
+            lock = asyncio.Lock()
+            self._current = loop, lock
+        return lock

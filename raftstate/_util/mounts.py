@@ -34,7 +34,7 @@ class Mount(NamedTuple):
 
 
 def read_mounts() -> list[Mount]:
-    """Return this process's mounts. Raises `OSError` on a system that does not tell them."""
+    """Return this process's mounts. Raises `OSError` on a system that does not list them."""
     return parse_mounts(Path("/proc/self/mountinfo").read_text("utf-8", "surrogateescape").splitlines())
 
 
@@ -46,7 +46,7 @@ def is_remote(path: Path) -> bool:
 def lock_scope(path: Path) -> str:
     """Return a name that is the same for processes whose file locks in a folder exclude each other.
 
-    Raises `OSError` if that can't be told at the moment.
+    Raises `OSError` if a shortage prevents the check.
     """
     try:
         mount = mount_of(path.resolve(), read_mounts())

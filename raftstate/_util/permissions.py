@@ -82,11 +82,11 @@ def inherit_owner(*paths: Path | str) -> None:
     if not is_root():
         return
     for path in paths:
-        own, above = os.lstat(path), Path(path).parent.stat()
-        is_linked = own.st_nlink > 1 and not stat.S_ISDIR(own.st_mode)  # it may be any file of root's
-        if own.st_uid == 0 and above.st_uid != 0 and not is_linked:
+        status, parent_status = os.lstat(path), Path(path).parent.stat()
+        is_linked = status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode)  # it may be any file of root's
+        if status.st_uid == 0 and parent_status.st_uid != 0 and not is_linked:
             with suppress(PermissionError):  # in a container, root may lack this right
-                os.chown(path, above.st_uid, above.st_gid, follow_symlinks=False)
+                os.chown(path, parent_status.st_uid, parent_status.st_gid, follow_symlinks=False)
 
 
 def data_opener(path: Path | str, flags: int) -> int:

@@ -1,4 +1,4 @@
-"""Sorts the operating system's errors. A shortage passes, and says nothing about the data."""
+"""Recognises errors for a lack of resources. A shortage is temporary, and does not mean damaged data."""
 
 from __future__ import annotations
 

@@ -89,9 +89,9 @@ class Workers(Executor):
         self._name = name
         self._count = count
         self._is_shut = False
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         self._pid = os.getpid()
         self._threads: list[OwnThread] = []
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
@@ -101,7 +101,7 @@ class Workers(Executor):
         if self._is_shut:
             raise RuntimeError(f"the threads of {self._name} were shut down")
         if self._pid != os.getpid():  # a forked child has none of its parent's threads
-            self._begin()
+            self._reset()
         job = _Job(lambda: fn(*args, **kwargs))
         if len(self._threads) < self._count:
             self._start_one()
@@ -135,7 +135,7 @@ class Workers(Executor):
     async def end(self) -> None:
         """Wait until a single thread has done all its work and `done` was called, and end the thread."""
         if not self._is_shut:
-            await self.call(int)
+            await self.call(lambda: None)
             self.shutdown()
 
     def _start_one(self) -> None:

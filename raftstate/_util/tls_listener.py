@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
-from raftstate._util.address import join_end
+from raftstate._util.address import join_socket_address
 from raftstate._util.logs import get_logger
 from raftstate._util.tls import Certificates
 from raftstate.errors import InvariantError
@@ -36,7 +36,7 @@ class Security(NamedTuple):
 
     certificates: Certificates
     asks: bool = True
-    """Whether those who connect must show a certificate."""
+    """Whether clients must send a certificate."""
     takes_plain: bool = False
     """Whether plain connections are accepted, too."""
 
@@ -62,7 +62,7 @@ class Acceptor:
         self.sockets = list(sockets)
         self._take = take
         self._loop = asyncio.get_running_loop()
-        self._welcoming: set[asyncio.Task[None]] = set()
+        self._handshakes: set[asyncio.Task[None]] = set()
         self._is_closed = False
         for listener in self.sockets:
             listener.setblocking(False)
@@ -81,13 +81,13 @@ class Acceptor:
         """Accept no more connections, and drop those that `take` is still busy with, or that have not sent
         anything yet."""
         self.stop_accepting()
-        for task in self._welcoming:
+        for task in self._handshakes:
             task.cancel()
 
     async def wait_closed(self) -> None:
         """Wait until everything ended by `close` is gone."""
-        if self._welcoming:
-            await asyncio.wait(self._welcoming)
+        if self._handshakes:
+            await asyncio.wait(self._handshakes)
 
     def _accept(self, listener: socket.socket) -> None:
         for _ in range(_ACCEPTED_MAX):
@@ -101,15 +101,15 @@ class Acceptor:
                 self._loop.call_later(_FULL_S, self._accept_again, listener)
                 return
             connection.setblocking(False)
-            task = self._loop.create_task(self._welcome(connection))
-            self._welcoming.add(task)
-            task.add_done_callback(self._welcoming.discard)
+            task = self._loop.create_task(self._hand_on(connection))
+            self._handshakes.add(task)
+            task.add_done_callback(self._handshakes.discard)
 
     def _accept_again(self, listener: socket.socket) -> None:
         if not self._is_closed:
             self._loop.add_reader(listener.fileno(), self._accept, listener)
 
-    async def _welcome(self, connection: socket.socket) -> None:
+    async def _hand_on(self, connection: socket.socket) -> None:
         try:
             async with asyncio.timeout(HANDSHAKE_S):
                 first = await self._first_byte(connection)
@@ -129,14 +129,14 @@ class Acceptor:
             with suppress(BlockingIOError, InterruptedError):
                 return connection.recv(1, socket.MSG_PEEK)
             readable = self._loop.create_future()
-            self._loop.add_reader(connection.fileno(), _set, readable)
+            self._loop.add_reader(connection.fileno(), _resolve_once, readable)
             try:
                 await readable
             finally:
                 self._loop.remove_reader(connection.fileno())
 
 
-def _set(future: asyncio.Future[None]) -> None:
+def _resolve_once(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
 
@@ -202,7 +202,6 @@ async def bound(host: str, port: int) -> list[socket.socket]:
                 break
         else:
             port = sockets[0].getsockname()[1]
-            continue
     else:
         if sockets:
             return sockets
@@ -217,35 +216,35 @@ async def relay(connection: socket.socket, port: int, origins: dict[str, str]) -
     Meanwhile `origins` maps the address that the local port sees to the address of the real sender.
     """
     try:
-        outer = await asyncio.open_connection(sock=connection)
+        client_reader, client_writer = await asyncio.open_connection(sock=connection)
     except OSError:
         connection.close()
         return
     try:
-        inner = await asyncio.open_connection("127.0.0.1", port)
-        seen = join_end(inner[1].get_extra_info("sockname"))
-        origins[seen] = join_end(outer[1].get_extra_info("peername"))
+        port_reader, port_writer = await asyncio.open_connection("127.0.0.1", port)
+        seen = join_socket_address(port_writer.get_extra_info("sockname"))
+        origins[seen] = join_socket_address(client_writer.get_extra_info("peername"))
         try:
-            ways = [
-                asyncio.create_task(_pass_on(outer[0], inner[1])),
-                asyncio.create_task(_pass_on(inner[0], outer[1])),
+            directions = [
+                asyncio.create_task(_copy_stream(client_reader, port_writer)),
+                asyncio.create_task(_copy_stream(port_reader, client_writer)),
             ]
             try:
-                await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait(directions, return_when=asyncio.FIRST_COMPLETED)
             finally:
-                for way in ways:
-                    way.cancel()
-                await asyncio.wait(ways)
+                for direction in directions:
+                    direction.cancel()
+                await asyncio.wait(directions)
         finally:
-            inner[1].close()
+            port_writer.close()
             del origins[seen]
     except OSError as error:
         log.debug("connection not passed on", reason=str(error))
     finally:
-        outer[1].close()
+        client_writer.close()
 
 
-async def _pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with suppress(OSError):
         while part := await reader.read(1 << 16):
             writer.write(part)

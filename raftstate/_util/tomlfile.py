@@ -12,7 +12,7 @@ from typing import Any
 from raftstate._util.textfile import decoded
 from raftstate.errors import ConfigError
 
-_CURLED = "\u201c\u201d\u201e"
+_CURLY_QUOTES = "\u201c\u201d\u201e"
 """Quotation marks as word processors write them."""
 
 
@@ -50,14 +50,14 @@ def _hint(text: str, error: str) -> str:
     line = text.splitlines()[int(at[1]) - 1].strip()
     value = re.sub(r"\s+#.*", "", line.partition("=")[2]).strip()
     if value.lower() in ("true", "false"):
-        meant = f"; write {value.lower()} in small letters"
+        advice = f"; write {value.lower()} in small letters"
     elif value.lower() in ("yes", "no", "on", "off"):
-        meant = "; write true or false"
-    elif re.match(rf"[^\W\d]|[./~]|\d+\.\d+\.|[{_CURLED}]", value):
-        meant = f'; text needs straight quotes: "{value.strip(_CURLED)}"'
+        advice = "; write true or false"
+    elif re.match(rf"[^\W\d]|[./~]|\d+\.\d+\.|[{_CURLY_QUOTES}]", value):
+        advice = f'; text needs straight quotes: "{value.strip(_CURLY_QUOTES)}"'
     else:
-        meant = ""
-    return f": {line}{meant}"
+        advice = ""
+    return f": {line}{advice}"
 
 
 def _toml_lines(values: Mapping[str, object], path: tuple[str, ...]) -> Iterator[str]:

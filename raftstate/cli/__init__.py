@@ -66,7 +66,9 @@ def _run() -> int:
         # On Windows, Typer would replace a key or a value such as * or ~ by the names of files.
         app(prog_name="raftstate", windows_expand_args=False)
     except SystemExit as ended:
-        return ended.code if isinstance(ended.code, int) else EXIT_FAILED if ended.code else 0
+        if isinstance(ended.code, int):
+            return ended.code
+        return EXIT_FAILED if ended.code else 0
     except RaftstateError as error:
         _print(error.message)
         return exit_code(error)

@@ -95,19 +95,19 @@ class _Commands(TyperGroup):
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         """Load a command; None: there is no such command."""
         source = _COMMANDS.get(cmd_name)
-        return None if source is None else _with_token_file(_loaded(cmd_name, source))
+        return None if source is None else _with_token_file(_load_command(cmd_name, source))
 
 
-def _loaded(cmd_name: str, source: _Source) -> Any:
+def _load_command(cmd_name: str, source: _Source) -> Any:
     found = getattr(importlib.import_module(f"raftstate.cli.{source.module}"), source.attribute)
     if isinstance(found, typer.Typer):
-        for below in found.registered_commands:
-            below.callback = _for_typer(below.callback)
+        for subcommand in found.registered_commands:
+            subcommand.callback = _for_typer(subcommand.callback)
         return typer.main.get_command(found)
-    alone = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
+    single_app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
     command = _for_typer(found)
-    alone.command(cmd_name, cls=Command)(command)
-    return typer.main.get_command(alone)
+    single_app.command(cmd_name, cls=Command)(command)
+    return typer.main.get_command(single_app)
 
 
 def _for_typer(command: Any) -> Any:
@@ -117,29 +117,29 @@ def _for_typer(command: Any) -> Any:
     becomes the argument's help.
     """
     if hasattr(command, "__signature__"):
-        return command  # a group's commands are here each time that the group is loaded
+        return command  # converted already, when its group was loaded before
     text, _, explained = (inspect.getdoc(command) or "").partition("\n\nArgs:\n")
     help = {name: " ".join(meaning.split()) for name, meaning in _ARGUMENT.findall(explained)}
-    own = {
+    parameters = {
         name: each if name == "options" else each.replace(annotation=_option(each, help.get(name)))
         for name, each in inspect.signature(command, eval_str=True).parameters.items()
     }
-    kind = own.pop("options").annotation if "options" in own else None
-    hints = {} if kind is None else get_type_hints(kind, include_extras=True)
-    shared = {} if kind is None else inspect.signature(kind).parameters
-    own |= {name: each.replace(annotation=hints[name]) for name, each in shared.items()}
+    options_class = parameters.pop("options").annotation if "options" in parameters else None
+    hints = {} if options_class is None else get_type_hints(options_class, include_extras=True)
+    shared = {} if options_class is None else inspect.signature(options_class).parameters
+    parameters |= {name: each.replace(annotation=hints[name]) for name, each in shared.items()}
 
     @wraps(command)
     def run(**given: Any) -> None:
-        if kind is not None:
-            given["options"] = kind(**{name: given.pop(name) for name in shared})
+        if options_class is not None:
+            given["options"] = options_class(**{name: given.pop(name) for name in shared})
         command(**given)
 
-    single: Any = run
-    single.__doc__ = _unwrapped(text)
-    single.__signature__ = inspect.Signature([*own.values()])
-    single.__annotations__ = {name: each.annotation for name, each in own.items()}
-    return single
+    wrapper: Any = run
+    wrapper.__doc__ = _unwrapped(text)
+    wrapper.__signature__ = inspect.Signature([*parameters.values()])
+    wrapper.__annotations__ = {name: each.annotation for name, each in parameters.items()}
+    return wrapper
 
 
 def _option(parameter: inspect.Parameter, help: str | None) -> Any:
@@ -158,8 +158,8 @@ def _option(parameter: inspect.Parameter, help: str | None) -> Any:
 
 def _with_token_file(command: Any) -> Any:
     """Give a command, or all those below it, the option --token-file, if it takes the cluster's address."""
-    for below in getattr(command, "commands", {}).values():
-        _with_token_file(below)
+    for subcommand in getattr(command, "commands", {}).values():
+        _with_token_file(subcommand)
     names = [param.name for param in command.params]
     for address in ("url", "into"):
         if address in names:
@@ -174,9 +174,9 @@ def _use_token_file(file: str | None) -> None:
 
 
 def _token_file_option() -> Any:
-    alone = typer.Typer(add_completion=False)
+    single_app = typer.Typer(add_completion=False)
 
-    @alone.command()
+    @single_app.command()
     def _command(
         token_file: Annotated[
             str | None,
@@ -189,7 +189,7 @@ def _token_file_option() -> Any:
         ] = None,
     ) -> None: ...
 
-    return typer.main.get_command(alone).params[0]
+    return typer.main.get_command(single_app).params[0]
 
 
 def _unwrapped(docstring: str) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from datetime import timedelta
 from itertools import count
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from raftstate.client.api.kv import KvCalls
 from raftstate.client.api.members import MemberCalls
@@ -34,9 +34,6 @@ from raftstate.protocol.limits import Key
 from raftstate.protocol.results import lease_status
 from raftstate.protocol.sealed import NO_KEYS
 from raftstate.protocol.types import ForgetResult, LeaseStatus
-
-if TYPE_CHECKING:
-    pass
 
 T = TypeVar("T")
 
@@ -171,8 +168,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         )
 
     async def _revision_to_reach(self, key: bytes) -> int:
-        """Return the revision at which a watch is up to date. An etcd tells no progress on request, so there
-        any answer must do.
+        """Return the revision at which a watch is up to date. An etcd can't be asked for its progress, so
+        there any answer counts.
         """
         latest = await self._latest_revision(key)
         return latest if engine_of(self.endpoints).has("history") else 0

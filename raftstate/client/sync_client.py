@@ -66,7 +66,7 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
         make_async: Callable[..., AsyncClient] = AsyncClient,
     ) -> None:
         self._async = make_async(endpoints, timeout=timeout, cluster_id=cluster_id, transport=transport)
-        self._take_loop = open_store or share_thread
+        self._acquire_loop = open_store or share_thread
         # Reentrant, because a signal handler may take it. The store's own threads never take it.
         self._starting = threading.RLock()
         self._thread: LoopThread | None = None
@@ -234,7 +234,7 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
         with self._starting:
             if self._thread is None and not self._closed:
                 require_threads()
-                self._adopt(LoopThread(self._take_loop()))
+                self._adopt(LoopThread(self._acquire_loop()))
             if self._thread is None or self._closed:
                 raise ClosedError(self._why_closed)
             return self._thread
@@ -244,7 +244,7 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
         finalizer.atexit = False
         if self._thread is None and not self._closed:
             self._thread, self._finalizer = thread, finalizer
-            _living.add(self)
+            _open_clients.add(self)
         else:  # meanwhile a signal handler used or closed the client
             finalizer.detach()
             thread.abandon(AsyncClient(self.endpoints))
@@ -266,11 +266,11 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
         self._finalizer = self._thread = None
 
 
-_living: weakref.WeakSet[Client] = weakref.WeakSet()
+_open_clients: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
 def _close_all() -> None:
-    for client in list(_living):
+    for client in list(_open_clients):
         client._close_at_end()
 
 

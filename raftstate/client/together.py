@@ -1,15 +1,16 @@
 """Several changes in one commit: see `AsyncClient.together`.
 
-The function gets a store that keeps its writes to itself, and reads at one revision. So every model runs in
-it as it is, and sees what the others did. Adding up the models' own transactions would fail as soon as two of
-them write one row, as two messages to one conversation do.
+The function gets a store that buffers its writes, and reads at one revision. So every model runs in it
+unchanged, and sees the writes of the others. We can't just merge the models' own transactions: two of them
+may write the same row, as two messages to one conversation do.
 
-Each commit also moves a small row, its mark:
+Each commit also writes a random token to a small row, its *mark*:
 
     ("together", day, random)
 
-If the answer is lost, an attempt to move the mark tells whether the commit was done, and makes sure that it
-won't be done later. A client uses its marks again until the day ends. A new mark deletes those of past days.
+If the answer is lost, the client overwrites the mark, unless the commit has changed it. This shows whether
+the commit was applied, and stops a late copy of it. A client reuses its marks until the day ends. A new mark
+deletes the marks of past days.
 
 With `connection=`, the commit is a part of the application's own transaction. That needs no mark: the
 application learns the outcome as for its other writes. Reads then use its connection, too.
@@ -53,10 +54,10 @@ if TYPE_CHECKING:
 log = get_logger("raftstate.client")
 
 ATTEMPTS_MAX = 200
-"""How often a function runs. One of all that meet wins each time, so this many can change the same key."""
+"""How often a function runs. Each conflict has one winner, so this many callers can change the same key."""
 _PAUSE_S_MAX = 0.1
-_SETTLINGS_MAX = 5
-"""How often to ask what came of a commit. Each time takes up to the timeout."""
+_OUTCOME_TRIES_MAX = 5
+"""How often to ask for the outcome of a commit. Each try takes up to the timeout."""
 _UNCOMMITTED = 1 << 62
 """Writes get revisions above this until the commit. No store has these, so nothing compares equal later."""
 _MARKS = b"\x07together\x00"
@@ -90,14 +91,14 @@ class Transaction(Protocol):
 
 @runtime_checkable
 class Joinable(Protocol):
-    """A maker of transports whose store can commit with an application's transaction."""
+    """A transport factory whose store can commit with an application's transaction."""
 
     def join(self, connection: object, loan: Loan, blocking: Blocking | None) -> Transaction:
         """Return the transaction of a connection. `blocking`: None if that is one for asyncio."""
 
 
 def joinable(client: AsyncClient) -> Joinable:
-    """Return what joins transactions for a client. Raises `InvalidArgumentError` if its store can't."""
+    """Return a client's transport factory. Raises `InvalidArgumentError` if it can't join transactions."""
     if not isinstance(client._transport, Joinable):
         raise InvalidArgumentError(
             "only a store in PostgreSQL can commit with your transaction; leave out connection=",
@@ -109,8 +110,8 @@ def joinable(client: AsyncClient) -> Joinable:
 class _Mark(NamedTuple):
     key: bytes
     revision: int
-    made_by: tuple[int, int]
-    """The process and the day. A forked process must not move its parent's marks."""
+    origin: tuple[int, int]
+    """The process and the day. A forked process must not use its parent's marks."""
 
 
 _free_marks: WeakKeyDictionary[AsyncClient, list[_Mark]] = WeakKeyDictionary()
@@ -131,7 +132,9 @@ class AsyncTogether(ModelCalls):
         self._timeout = timeout
         self._revision = 0
         self._steps = 0
-        self._seen: dict[bytes, KeyValue | None] = {}
+        """The number of transactions in this attempt. Each gets its own placeholder revision."""
+        self._reads: dict[bytes, KeyValue | None] = {}
+        """The rows that the function has read. The commit compares them, and the ranges that it has read."""
         self._ranges: set[tuple[bytes, bytes]] = set()
         self._written: Written = {}
         self._earlier: Written = {}
@@ -140,7 +143,7 @@ class AsyncTogether(ModelCalls):
         self._is_committed = False
         self.is_outdated = False
         """Whether a read has raised `OutdatedError`. The function may have caught or wrapped that."""
-        self._one_at_a_time = asyncio.Lock()
+        self._txn_lock = asyncio.Lock()
 
     @property
     def is_one_commit(self) -> bool:
@@ -158,16 +161,16 @@ class AsyncTogether(ModelCalls):
         self, key: Key, *, revision: int | None = None, timeout: float | None = None
     ) -> KeyValue | None:
         """Return the pair under a key, or None; see `AsyncClient.get`."""
-        if self._passes_on(revision):
-            return await self._client.get(key, revision=_real(revision), timeout=timeout)
+        if self._delegates(revision):
+            return await self._client.get(key, revision=_real_revision(revision), timeout=timeout)
         key = limits.encode_key(key)
-        if key not in self._written and key not in self._seen:
+        if key not in self._written and key not in self._reads:
             try:
-                self._seen[key] = await self._client.get(key, revision=self._revision, timeout=timeout)
+                self._reads[key] = await self._client.get(key, revision=self._revision, timeout=timeout)
             except OutOfRangeError as error:
                 self.is_outdated = True
                 raise OutdatedError from error
-        return self._written[key] if key in self._written else self._seen[key]
+        return self._written[key] if key in self._written else self._reads[key]
 
     async def range(
         self,
@@ -188,34 +191,40 @@ class AsyncTogether(ModelCalls):
         """
         query = Range(start, end, prefix=prefix, limit=limit).query
         first, last = query.key, None if query.range_end == limits.ALL_KEYS else query.range_end
-        asked: dict[str, Any] = {"keys_only": keys_only, "skip_count": skip_count, "timeout": timeout}
-        if self._passes_on(revision):
-            return await self._client.range(first, last, limit=limit, revision=_real(revision), **asked)
-        ours = {key: row for key, row in self._written.items() if first <= key and (not last or key < last)}
+        options: dict[str, Any] = {"keys_only": keys_only, "skip_count": skip_count, "timeout": timeout}
+        if self._delegates(revision):
+            past = _real_revision(revision)
+            return await self._client.range(first, last, limit=limit, revision=past, **options)
+        buffered = {
+            key: row for key, row in self._written.items() if first <= key and (not last or key < last)
+        }
         try:
-            page = await self._client.range(
-                first, last, limit=limit and limit + len(ours), revision=self._revision, **asked
-            )
-            count = 0 if skip_count else page.count + await self._added(ours)
+            # Buffered deletes may hide some rows, so read that many more.
+            fetch = limit + len(buffered) if limit else limit
+            page = await self._client.range(first, last, limit=fetch, revision=self._revision, **options)
+            count = 0 if skip_count else page.count + await self._count_added(buffered)
         except OutOfRangeError as error:
             self.is_outdated = True
             raise OutdatedError from error
         rows: dict[bytes, KeyValue | None] = {row.key: row for row in page.kvs}
-        rows |= {key: row for key, row in ours.items() if not page.more or key <= page.kvs[-1].key}
+        rows |= {key: row for key, row in buffered.items() if not page.more or key <= page.kvs[-1].key}
         found = [row for _, row in sorted(rows.items()) if row is not None]
         kvs, more = tuple(found[:limit]), page.more or len(found) > len(found[:limit])
         if more and not kvs:  # this function has deleted all that fit into a reply
-            return await self.range(page.kvs[-1].key + b"\x00", last, limit=limit, **asked)
+            return await self.range(page.kvs[-1].key + b"\x00", last, limit=limit, **options)
         if not last or first < last:
             self._ranges.add((first, kvs[-1].key + b"\x00" if more and skip_count else query.range_end))
         if keys_only:
-            kvs = tuple(KeyValue(row.key, b"", *_numbers(row)) for row in kvs)
+            kvs = tuple(
+                KeyValue(row.key, b"", row.create_revision, row.mod_revision, row.version, row.lease)
+                for row in kvs
+            )
         return RangeResult(kvs, more, count, _UNCOMMITTED + self._steps)
 
-    async def _added(self, ours: dict[bytes, KeyValue | None]) -> int:
+    async def _count_added(self, buffered: dict[bytes, KeyValue | None]) -> int:
         """Return how many more keys there are because of these writes."""
-        before = await asyncio.gather(*(self._client.get(key, revision=self._revision) for key in ours))
-        return sum(row is not None for row in ours.values()) - sum(row is not None for row in before)
+        before = await asyncio.gather(*(self._client.get(key, revision=self._revision) for key in buffered))
+        return sum(row is not None for row in buffered.values()) - sum(row is not None for row in before)
 
     async def put(
         self,
@@ -247,37 +256,38 @@ class AsyncTogether(ModelCalls):
 
     def watch(self, key: Key | None = None, **arguments: Any) -> Any:
         """Raise `FailedPreconditionError`: nothing changes within an attempt."""
-        return self._client.watch(key, **arguments) if self._passes_on(None) else _refuse("wait for changes")
+        return self._client.watch(key, **arguments) if self._delegates(None) else _refuse("wait for changes")
 
     def lease(self, ttl: float) -> Any:
         """Raise `FailedPreconditionError`: a lease is no part of a commit."""
-        return self._client.lease(ttl) if self._passes_on(None) else _refuse("claim or work on anything")
+        return self._client.lease(ttl) if self._delegates(None) else _refuse("claim or work on anything")
 
     async def erase(self, key: bytes, *, timeout: float | None = None) -> object:
         """Raise `FailedPreconditionError`: an erase is no part of a commit."""
-        return await self._client.erase(key, timeout=timeout) if self._passes_on(None) else _refuse("erase")
+        return await self._client.erase(key, timeout=timeout) if self._delegates(None) else _refuse("erase")
 
-    def _passes_on(self, revision: int | None) -> bool:
+    def _delegates(self, revision: int | None) -> bool:
         """Return whether a call is for the client: it comes after the commit, or reads the past."""
         if not self._is_open and not self._is_committed:
             raise FailedPreconditionError(
                 "this object belongs to an attempt of together() that was not committed; use what together()"
                 " returns"
             )
-        return self._is_committed or _real(revision) is not None
+        return self._is_committed or _real_revision(revision) is not None
 
     # ---- transactions within the attempt
 
     async def _apply(self, command: TxnCommand, timeout: float | None) -> TxnResult:
-        if self._passes_on(None):
+        if self._delegates(None):
             return await self._client._write(command, timeout)
-        async with self._one_at_a_time:
+        async with self._txn_lock:
             await self._check_needs(command)
             holds = all(await asyncio.gather(*map(self._holds, command.compares)))
             self._steps += 1
             before = dict(self._written)
             try:
-                responses = [await self._do(each) for each in (command.success if holds else command.failure)]
+                branch = command.success if holds else command.failure
+                responses = [await self._run_operation(each) for each in branch]
             except BaseException:
                 self._written = before
                 raise
@@ -292,10 +302,10 @@ class AsyncTogether(ModelCalls):
                 )
 
     async def _holds(self, compare: Compare) -> bool:
-        rows = await self._covered(compare.key, compare.range_end)
+        rows = await self._read_covered(compare.key, compare.range_end)
         return all(map(compare.holds_for, rows)) if rows else compare.holds_for(None)
 
-    async def _covered(self, key: bytes, range_end: bytes) -> list[KeyValue]:
+    async def _read_covered(self, key: bytes, range_end: bytes) -> list[KeyValue]:
         """Return the pairs of a key or an interval. The commit compares each of them."""
         if not range_end:
             row = await self.get(key)
@@ -306,24 +316,24 @@ class AsyncTogether(ModelCalls):
             page = await self.range(rows[-1].key + b"\x00" if rows else key, end, skip_count=True)
             rows += page.kvs
             more = page.more
-        self._seen |= {row.key: row for row in rows if row.key not in self._written}
+        self._reads |= {row.key: row for row in rows if row.key not in self._written}
         return rows
 
-    async def _do(self, operation: TxnOperation) -> Response:
+    async def _run_operation(self, operation: TxnOperation) -> Response:
         revision = _UNCOMMITTED + self._steps
         if isinstance(operation, Put):
             # Without a read, it is unknown whether the key exists. Then nothing depends on that, either.
             key = operation.key
-            old = await self.get(key) if operation.prev_kv else self._written.get(key, self._seen.get(key))
+            old = await self.get(key) if operation.prev_kv else self._written.get(key, self._reads.get(key))
             created, version = (revision, 1) if old is None else (old.create_revision, old.version + 1)
             fields = key, operation.value, created, revision, version, operation.lease
             owner = operation.owner
             self._written[key] = OwnedKeyValue(*fields, owner) if owner else KeyValue(*fields)
             return PutResult(revision, old if operation.prev_kv else None)
         if isinstance(operation, Delete):
-            gone = await self._covered(operation.key, operation.range_end)
-            self._written |= dict.fromkeys(row.key for row in gone)
-            return DeleteResult(revision, len(gone), tuple(gone) if operation.prev_kv else ())
+            deleted_rows = await self._read_covered(operation.key, operation.range_end)
+            self._written |= dict.fromkeys(row.key for row in deleted_rows)
+            return DeleteResult(revision, len(deleted_rows), tuple(deleted_rows) if operation.prev_kv else ())
         if isinstance(operation, Get):
             return await self.get(operation.key, revision=operation.revision or None)
         query = operation.query
@@ -395,29 +405,33 @@ class AsyncTogether(ModelCalls):
         return self._is_committed
 
     async def _commit(self) -> bool:
-        free, made_by = _free_marks.setdefault(self._client, []), (os.getpid(), int(time.time() // _DAY_S))
-        free[:] = [mark for mark in free if mark.made_by == made_by]
-        mark = free.pop() if free else _Mark(_of_day(made_by[1]) + token_bytes(12), 0, made_by)
-        token, unmoved = token_bytes(8), where(mark.key).mod_revision == mark.revision
-        txn = self._client.txn().when(unmoved, *self._compares()).then(Put(mark.key, token), *self._writes())
+        today = int(time.time() // _DAY_S)
+        free, origin = _free_marks.setdefault(self._client, []), (os.getpid(), today)
+        free[:] = [mark for mark in free if mark.origin == origin]
+        mark = free.pop() if free else _Mark(_day_prefix(today) + token_bytes(12), 0, origin)
+        token, unchanged = token_bytes(8), where(mark.key).mod_revision == mark.revision
+        txn = self._client.txn().when(unchanged, *self._compares())
+        txn.then(Put(mark.key, token), *self._writes())
         if not mark.revision:
-            txn.then(Delete(_MARKS, range_end=_of_day(made_by[1] - _DAYS_KEPT)))
+            txn.then(Delete(_MARKS, range_end=_day_prefix(today - _DAYS_KEPT)))
         try:
             done = await txn.otherwise(Get(mark.key)).commit(timeout=self._timeout)
             is_committed = done.succeeded
         except IndefiniteError as error:
-            done = await self._settle(mark.key, unmoved, error)
+            done = await self._find_outcome(mark.key, unchanged, error)
             is_committed = any(isinstance(row, KeyValue) and row.value == token for row in done.responses)
         row = done.responses[0]
-        revision = row.mod_revision if isinstance(row, KeyValue) else done.revision if done.succeeded else 0
+        revision = done.revision if done.succeeded else 0
+        if isinstance(row, KeyValue):
+            revision = row.mod_revision
         free.append(mark._replace(revision=revision))
         return is_committed
 
     def _compares(self) -> list[Compare]:
         seen = [
-            where(key).mod_revision == (row.mod_revision if row else 0) for key, row in self._seen.items()
+            where(key).mod_revision == (row.mod_revision if row else 0) for key, row in self._reads.items()
         ]
-        # Marks move with every commit, so no range may cover them.
+        # Marks change with every commit, so no range may cover them.
         parts = [part for span in self._ranges for part in _without_marks(*span)]
         newer = self._revision + 1
         return seen + [Compare(*part, "mod_revision", txn_pb2.Compare.RESULT_LESS, newer) for part in parts]
@@ -429,10 +443,10 @@ class AsyncTogether(ModelCalls):
             for key, row in rows
         ]
 
-    async def _settle(self, key: bytes, unmoved: Compare, lost: IndefiniteError) -> TxnResult:
-        """Move the mark unless the commit has; otherwise read it. Raises `lost` if nobody answers."""
-        txn = self._client.txn().when(unmoved).then(Put(key, b"")).otherwise(Get(key))
-        for _ in range(_SETTLINGS_MAX):
+    async def _find_outcome(self, key: bytes, unchanged: Compare, lost: IndefiniteError) -> TxnResult:
+        """Overwrite the mark if it is unchanged; otherwise read it. Raises `lost` if no node answers."""
+        txn = self._client.txn().when(unchanged).then(Put(key, b"")).otherwise(Get(key))
+        for _ in range(_OUTCOME_TRIES_MAX):
             try:
                 return await txn.commit(timeout=self._timeout)
             except IndefiniteError:
@@ -455,15 +469,11 @@ class Together(SyncModelCalls[AsyncTogether]):
         return Txn(self._async._apply, self._run)
 
 
-def _real(revision: int | None) -> int | None:
+def _real_revision(revision: int | None) -> int | None:
     return None if revision is None or revision >= _UNCOMMITTED else revision
 
 
-def _numbers(row: KeyValue) -> tuple[int, int, int, int]:
-    return row.create_revision, row.mod_revision, row.version, row.lease
-
-
-def _of_day(day: int) -> bytes:
+def _day_prefix(day: int) -> bytes:
     return _MARKS + b"%08d" % day
 
 

@@ -60,7 +60,7 @@ class TxnCommand:
     def fill(self, command: pipeline_pb2.Command) -> None:
         """See `Operation.fill`."""
         txn = command.txn
-        txn.SetInParent()  # a list of one, even if it is empty
+        txn.SetInParent()  # marks the command as a transaction, even if it is empty
         add_compare, add_operation = txn.compares.add, txn.success.add
         for compare in self.compares:
             compare.fill(add_compare())
@@ -82,7 +82,9 @@ class TxnCommand:
             raise IndefiniteError(
                 f"the node answered {len(branch)} operations of a transaction with {len(answered)} responses"
             )
-        responses = [each.response(its, revision) for each, its in zip(branch, answered, strict=True)]
+        responses = [
+            each.response(response, revision) for each, response in zip(branch, answered, strict=True)
+        ]
         return TxnResult(revision, succeeded, tuple(responses))
 
 
@@ -123,7 +125,7 @@ class _Builder:
         Raises:
             InvalidArgumentError: one of them is not an operation.
         """
-        self._success += _checked(operations)
+        self._success += _check_operations(operations)
         return self
 
     def otherwise(self, *operations: TxnOperation) -> Self:
@@ -131,7 +133,7 @@ class _Builder:
 
         Arguments and errors are those of `then`.
         """
-        self._failure += _checked(operations)
+        self._failure += _check_operations(operations)
         return self
 
     def _command(self) -> TxnCommand:
@@ -179,7 +181,7 @@ class Txn(_Builder):
         return self._run(self._commit(self._command(), timeout))
 
 
-def _checked(operations: tuple[TxnOperation, ...]) -> tuple[TxnOperation, ...]:
+def _check_operations(operations: tuple[TxnOperation, ...]) -> tuple[TxnOperation, ...]:
     for position, operation in enumerate(operations):
         if not isinstance(operation, TxnOperation):
             raise InvalidArgumentError(

@@ -14,15 +14,17 @@ from raftstate.config.settings import ENV_PREFIX, NodeSettings
 from raftstate.config.sources import environment, load_settings
 from raftstate.errors import ConfigError
 
-_PORTS = frozenset(
+_PORT_SETTINGS = frozenset(
     name for name in NodeSettings.model_fields if name.startswith(("listen_", "advertise", "peer_addresses"))
 )
-_MEMBER = _PORTS | {"name", "cluster", "data_dir", "bootstrap", "require_data", "join"}
+_MEMBER_SETTINGS = _PORT_SETTINGS | {"name", "cluster", "data_dir", "bootstrap", "require_data", "join"}
 
 
 def embedded_settings(folder: Path, listen: str | None) -> NodeSettings:
     """Return the settings of a folder's node. Raises as `settings_alone`."""
-    return _fitting(lambda skipped: settings_alone(folder, {"listen_client": listen}, skipped=skipped))
+    return _load_for_lone_node(
+        lambda skipped: settings_alone(folder, {"listen_client": listen}, skipped=skipped)
+    )
 
 
 def has_data_elsewhere(folder: Path) -> bool:
@@ -39,17 +41,17 @@ def offline_settings(file: Path, arguments: Mapping[str, object]) -> NodeSetting
     If the file describes a lone node with data, the tool finds the same data as a program does.
     """
     with suppress(ConfigError):  # the file may need the variables; a mistake is raised below
-        own = load_settings(file, arguments, skipped=_MEMBER)
-        has_data = any(os.path.exists(own.data_path / name) for name in ("identity", "lock"))
-        if len(own.cluster.members) == 1 and has_data:
-            return _fitting(lambda skipped: load_settings(file, arguments, skipped=skipped))
+        from_file = load_settings(file, arguments, skipped=_MEMBER_SETTINGS)
+        has_data = any(os.path.exists(from_file.data_path / name) for name in ("identity", "lock"))
+        if len(from_file.cluster.members) == 1 and has_data:
+            return _load_for_lone_node(lambda skipped: load_settings(file, arguments, skipped=skipped))
     return load_settings(file, arguments)
 
 
 @contextmanager
 def without_member_variables() -> Iterator[None]:
     """Hide the variables that say which node this is. That affects all threads, so it is only for tools."""
-    names = {ENV_PREFIX + name.upper() for name in _MEMBER}
+    names = {ENV_PREFIX + name.upper() for name in _MEMBER_SETTINGS}
     hidden = {name: os.environ.pop(name) for name in [*os.environ] if name.upper().split("__")[0] in names}
     try:
         yield
@@ -57,12 +59,12 @@ def without_member_variables() -> Iterator[None]:
         os.environ.update(hidden)
 
 
-def _fitting(load: Callable[[Collection[str]], NodeSettings]) -> NodeSettings:
+def _load_for_lone_node(load: Callable[[Collection[str]], NodeSettings]) -> NodeSettings:
     """Load settings, and skip the variables that don't fit a lone node."""
     cluster = environment().get("cluster")
     if isinstance(cluster, dict) and len(cluster.get("members", ())) > 1:
-        return load(_MEMBER)
-    for skipped in ((), _PORTS):
+        return load(_MEMBER_SETTINGS)
+    for skipped in ((), _PORT_SETTINGS):
         with suppress(ConfigError):  # any other mistake is raised below
             return load(skipped)
-    return load(_PORTS | {"name"})
+    return load(_PORT_SETTINGS | {"name"})

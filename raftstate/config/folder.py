@@ -84,12 +84,12 @@ def settings_alone(
     if os.path.exists(folder) and not folder.is_dir():
         raise ConfigError(f"{folder} is a file, not the folder of a node; give a directory", field="data")
     try:
-        begins = not os.path.exists(file)
-        if begins and "cluster" not in skipped and _cluster_in_environment():
+        is_new = not os.path.exists(file)
+        if is_new and "cluster" not in skipped and _cluster_in_environment():
             settings = _settings_without_file(folder, arguments, skipped)
         else:
-            if begins:
-                _begin_alone(folder, arguments, check, skipped)
+            if is_new:
+                _create_single_node(folder, arguments, check, skipped)
             settings = settings_of(file, arguments, skipped)
         if settings.require_data and settings.bootstrap and settings.data_path.parent == folder.absolute():
             # The folder exists, so its disk is mounted. Code that opens the data then creates no directory.
@@ -126,7 +126,7 @@ def require_directory(path: Path) -> None:
         )
 
 
-def keep_settings(file: Path, told: Mapping[str, str | bool]) -> None:
+def keep_settings(file: Path, new_values: Mapping[str, str | bool]) -> None:
     """Write settings into a node.toml, and leave everything else in it unchanged.
 
     Args:
@@ -139,20 +139,22 @@ def keep_settings(file: Path, told: Mapping[str, str | bool]) -> None:
     """
     before = decoded(file.read_bytes()).replace("\r\n", "\n")
     lines = before.splitlines(keepends=True)
-    tables = next((n for n, line in enumerate(lines) if line.lstrip().startswith("[")), len(lines))
-    replaced = re.compile(rf"\s*({'|'.join(told)})\s*=")
-    others = [line for line in lines[:tables] if not replaced.match(line)]
-    content = dump_toml(told) + "".join([*others, *lines[tables:]])
+    first_table = next((n for n, line in enumerate(lines) if line.lstrip().startswith("[")), len(lines))
+    replaced = re.compile(rf"\s*({'|'.join(new_values)})\s*=")
+    others = [line for line in lines[:first_table] if not replaced.match(line)]
+    content = dump_toml(new_values) + "".join([*others, *lines[first_table:]])
     try:
         values = tomllib.loads(before)
-        if told.items() <= values.items():
+        if new_values.items() <= values.items():
             return
-        is_right = tomllib.loads(content) == {**values, **told}
+        is_right = tomllib.loads(content) == {**values, **new_values}
     except tomllib.TOMLDecodeError:
         is_right = False
     if not is_right:
-        raise ConfigError(f"can't change {file}; write into it: {'; '.join(dump_toml(told).splitlines())}")
-    _replace(file.resolve(), content)
+        raise ConfigError(
+            f"can't change {file}; write into it: {'; '.join(dump_toml(new_values).splitlines())}"
+        )
+    _write_durably(file.resolve(), content)
 
 
 def data_made(settings: NodeSettings) -> None:
@@ -192,11 +194,11 @@ def check_unused(folder: Path, own: Collection[str]) -> None:
     """
     if not folder.exists():
         return
-    strangers = sorted({entry.name for entry in entries(folder)} - {*own})
-    if strangers:
-        shown = ", ".join(strangers[:_FOREIGN_FILES_SHOWN]) + (
-            ", ..." if len(strangers) > _FOREIGN_FILES_SHOWN else ""
-        )
+    foreign = sorted({entry.name for entry in entries(folder)} - {*own})
+    if foreign:
+        shown = ", ".join(foreign[:_FOREIGN_FILES_SHOWN])
+        if len(foreign) > _FOREIGN_FILES_SHOWN:
+            shown += ", ..."
         raise FailedPreconditionError(
             f"{folder} is not empty ({shown}); give an empty directory, or one that does not exist yet"
         )
@@ -266,14 +268,14 @@ def write_node_file(
         "join": join or None,
         "listen_metrics": listen_metrics,
         "listen_streams": listen_streams,
-        "tls": tls and str(tls.absolute()),
+        "tls": str(tls.absolute()) if tls else None,
         "cluster": config.model_dump(),
     }
-    _replace(file, dump_toml(settings))  # without those that are None
+    _write_durably(file, dump_toml(settings))  # without those that are None
     return file
 
 
-def _replace(file: Path, content: str) -> None:
+def _write_durably(file: Path, content: str) -> None:
     """Write a node.toml durably. If its cluster id were lost, the data next to it could not be opened
     again.
     """
@@ -330,25 +332,27 @@ def _check_place(folder: Path, data: Path, settings: NodeSettings) -> None:
     require_access(folder)
 
 
-def _begin_alone(
+def _create_single_node(
     folder: Path,
     arguments: Mapping[str, object],
     check: Callable[[NodeSettings], None],
     skipped: Collection[str],
 ) -> None:
     """Write the node.toml of a new single-node cluster. If the settings are refused, nothing is written."""
-    config = _alone_at(None, None)
+    config = _single_node_config(None, None)
     unwritten = {"name": config.members[0].name, "data_dir": "data", "cluster": config.model_dump()}
     settings = load_settings(None, arguments, unwritten=unwritten, skipped=skipped)
     _check_place(folder, (folder / settings.data_dir).absolute(), settings)
     check(settings)
     make_folder(folder)
-    with only_maker(folder):
+    with locked_folder(folder):
         if not (folder / "node.toml").exists():
-            _make(folder, _alone_at(arguments.get("listen_client"), arguments.get("listen_peer")))
+            _write_first_files(
+                folder, _single_node_config(arguments.get("listen_client"), arguments.get("listen_peer"))
+            )
 
 
-def _alone_at(client: object, peer: object) -> ClusterConfig:
+def _single_node_config(client: object, peer: object) -> ClusterConfig:
     """Return a new single-node cluster that serves on these host:ports; None: on the default ones."""
 
     def reached_at(address: object, default_port: int) -> str:
@@ -364,7 +368,7 @@ def _alone_at(client: object, peer: object) -> ClusterConfig:
     return ClusterConfig(cluster_id=new_cluster_id(), members=(member,))
 
 
-def _make(folder: Path, config: ClusterConfig) -> None:
+def _write_first_files(folder: Path, config: ClusterConfig) -> None:
     if (folder / "data").exists():
         raise ConfigError(
             f"{folder} holds a node's data but no node.toml; restore it, give --config, or set the"
@@ -378,7 +382,7 @@ def _make(folder: Path, config: ClusterConfig) -> None:
 
 
 @contextmanager
-def only_maker(folder: Path) -> Iterator[None]:
+def locked_folder(folder: Path) -> Iterator[None]:
     """Lock the folder, or wait: two processes that fill it at once would mix their files."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
     try:

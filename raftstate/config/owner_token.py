@@ -1,6 +1,6 @@
 """The owner's token, a secret file next to a node's data. Its readers may do everything through this node.
 
-It serves to create the first user of a cluster, and to get in again when all other tokens are lost.
+Operators use it to create the first user of a cluster, and to get in again when all other tokens are lost.
 """
 
 from __future__ import annotations

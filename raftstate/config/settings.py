@@ -49,7 +49,7 @@ def _checked_address(address: str) -> str:
 def _checked_optional_address(address: str) -> str:
     host, colon, port = address.rpartition(":")
     if address != OFF:
-        # Nobody can be told port 0. But a node can listen on port 0 and report which port it got.
+        # Port 0 is no valid address to connect to. But a node can listen on it, and report the port it got.
         _checked_address(f"{host}:1" if colon and port == "0" else address)
     return address
 
@@ -103,7 +103,7 @@ class MemberConfig(_Section):
 
 
 def _heartbeat_ms(others: dict[str, Any]) -> int:
-    """Return the default: the fewest heartbeats of which a late one is no reason for an election."""
+    """Return the default interval. It is short enough that one late heartbeat causes no election."""
     election_timeout_ms: int = others.get("election_timeout_ms", 400)  # missing if it is wrong
     return max(1, min(80, election_timeout_ms // 5))
 
@@ -140,7 +140,7 @@ class ClusterConfig(_Section):
     """
 
     @model_validator(mode="after")
-    def _agrees_with_itself(self) -> Self:
+    def _check_members(self) -> Self:
         if not 1 <= len(self.members) <= MEMBERS_MAX:
             raise _fault("members", f"{len(self.members)} members", f"1 to {MEMBERS_MAX}")
         for key in ("id", "name", "peer_address", "client_address"):
@@ -293,7 +293,7 @@ class NodeSettings(_Section):
         return value
 
     @model_validator(mode="after")
-    def _is_a_member(self) -> Self:
+    def _check_name(self) -> Self:
         names = [member.name for member in self.cluster.members]
         if self.name not in names:
             raise _fault("name", self.name, f"the name of a member ({', '.join(names)})")
@@ -302,7 +302,7 @@ class NodeSettings(_Section):
         return self
 
     @model_validator(mode="after")
-    def _listens_where_it_may(self) -> Self:
+    def _check_listeners(self) -> Self:
         listeners = {"listen_client": self.client_listener, "listen_peer": self.peer_listener}
         for key in ("listen_metrics", "listen_streams"):
             if getattr(self, key) not in (None, OFF):
@@ -322,7 +322,7 @@ class NodeSettings(_Section):
         return self
 
     @model_validator(mode="after")
-    def _leaves_room(self) -> Self:
+    def _check_disk_limits(self) -> Self:
         soft, hard = self.disk_soft_floor_bytes, self.disk_hard_floor_bytes
         if soft is not None and hard is not None and hard > soft:
             raise _fault("disk_hard_floor_bytes", hard, f"at most disk_soft_floor_bytes ({soft})")
@@ -349,17 +349,17 @@ class NodeSettings(_Section):
     @property
     def data_path(self) -> Path:
         """`data_dir` as an absolute path."""
-        return self._beside_file(self.data_dir)
+        return self._relative_to_file(self.data_dir)
 
     @property
     def tls_path(self) -> Path | None:
         """`tls` as an absolute path."""
-        return None if self.tls is None else self._beside_file(self.tls)
+        return None if self.tls is None else self._relative_to_file(self.tls)
 
     @property
     def peer_tls_path(self) -> Path | None:
         """The folder for the peer port, as an absolute path."""
-        return self.tls_path if self.tls_peer is None else self._beside_file(self.tls_peer)
+        return self.tls_path if self.tls_peer is None else self._relative_to_file(self.tls_peer)
 
     @property
     def exposes_clients(self) -> bool:
@@ -373,7 +373,7 @@ class NodeSettings(_Section):
         is_safe = self.peer_tls_path is not None and not self.tls_optional
         return not is_safe and not is_loopback(split_address(self.peer_listener)[0])
 
-    def _beside_file(self, path: Path) -> Path:
+    def _relative_to_file(self, path: Path) -> Path:
         folder = self.config_file.parent if self.config_file else Path()
         return (folder / path).absolute()
 
@@ -390,18 +390,18 @@ class NodeSettings(_Section):
     @property
     def metrics_listener(self) -> tuple[str, int] | None:
         """(host, port) of the HTTP port. Port 0: any free port. None: no HTTP port."""
-        return self._beside_clients(self.listen_metrics, METRICS_PORT_OFFSET)
+        return self._extra_listener(self.listen_metrics, METRICS_PORT_OFFSET)
 
     @property
     def streams_listener(self) -> tuple[str, int] | None:
         """(host, port) for plain TCP streams. Port 0: any free port. None: no such port."""
-        return self._beside_clients(self.listen_streams, STREAMS_PORT_OFFSET)
+        return self._extra_listener(self.listen_streams, STREAMS_PORT_OFFSET)
 
-    def _beside_clients(self, told: str | None, offset: int) -> tuple[str, int] | None:
-        if told == OFF:
+    def _extra_listener(self, address: str | None, offset: int) -> tuple[str, int] | None:
+        if address == OFF:
             return None
-        if told is not None:
-            host, _, port = told.rpartition(":")
+        if address is not None:
+            host, _, port = address.rpartition(":")
             return host.strip("[]"), int(port)
         host, client_port = split_address(self.client_listener)
         port_number = client_port + offset

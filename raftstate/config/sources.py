@@ -27,9 +27,9 @@ _TABLES: dict[tuple[str, ...], tuple[type[BaseModel], str]] = {
     ("cluster",): (ClusterConfig, "directly below [cluster]"),
     ("cluster", "members"): (MemberConfig, "below [[cluster.members]]"),
 }
-"""The tables of a settings file, each with where its settings stand."""
-_ALIKE = 0.7
-"""How similar two names must be for one to be a slip for the other; 1: equal."""
+"""The tables of a settings file, each with its place in the file, for messages."""
+_SIMILARITY_MIN = 0.7
+"""How similar a name must be to a known one to count as a typo; 1: equal."""
 
 
 def load_settings(
@@ -86,11 +86,11 @@ def environment(skipped: Collection[str] = ()) -> dict[str, Any]:
             continue
         name, _, key = variable[len(ENV_PREFIX) :].lower().partition("__")
         field = NodeSettings.model_fields.get(name)
-        if field is None or name in skipped or (key and not _holds_several(field)):
+        if field is None or name in skipped or (key and not _is_collection(field)):
             continue
         if key:
             field = ClusterConfig.model_fields.get(key) if name == "cluster" else None
-        value = _from_json(variable, text) if field and _holds_several(field) else text
+        value = _from_json(variable, text) if field and _is_collection(field) else text
         if field and field.annotation in (Path, Path | None):
             value = text = os.path.expanduser(text)  # no shell does that for a service or a .env file
         if field and field.annotation == (Path | None):
@@ -104,7 +104,7 @@ def environment(skipped: Collection[str] = ()) -> dict[str, Any]:
     return found
 
 
-def _holds_several(field: FieldInfo) -> bool:
+def _is_collection(field: FieldInfo) -> bool:
     """Return whether a setting is a table or a list, which the environment holds as JSON."""
     return field.annotation is ClusterConfig or get_origin(field.annotation) in (Mapping, tuple)
 
@@ -134,7 +134,7 @@ def mistyped_variables() -> dict[str, str]:
         name = variable.upper().removeprefix(ENV_PREFIX)
         if name == variable.upper() or name.partition("__")[0] in known:
             continue
-        similar = difflib.get_close_matches(name, known | nested, n=1, cutoff=_ALIKE)
+        similar = difflib.get_close_matches(name, known | nested, n=1, cutoff=_SIMILARITY_MIN)
         if similar:
             found[variable] = ENV_PREFIX + similar[0]
     return found
@@ -148,7 +148,7 @@ def _config_error(error: ValidationError, file: Path | None, arguments: Mapping[
             continue  # this setting's default depends on others, of which one is wrong
         location = [str(part) for part in item["loc"]]
         allowed = item["msg"].removeprefix("Value error, ").removeprefix("Input should be ")
-        got = _shown(item["input"])
+        got = _format_value(item["input"])
         if item["type"] == "several_fields":
             location.append(item["ctx"]["key"])
             got = str(item["ctx"]["got"])
@@ -161,34 +161,34 @@ def _config_error(error: ValidationError, file: Path | None, arguments: Mapping[
         source = _source(location, file, arguments)
         if item["type"] == "extra_forbidden":
             is_variable = source.endswith(_variable(location))
-            allowed = f"there is no such setting{_meant(location, is_variable=is_variable)}"
+            allowed = f"there is no such setting{_suggestion(location, is_variable=is_variable)}"
         key = ".".join(location)
         faults.append(f"{source}: {key}: got {got}; allowed: {allowed}")
         detail = detail or {"file": str(file) if file else None, "key": key, "got": got, "allowed": allowed}
     return ConfigError("\n".join(faults), field=str(detail["key"]), detail=detail)
 
 
-def _meant(location: Sequence[str], *, is_variable: bool) -> str:
-    """Return what an unknown setting was probably meant to be; empty: nobody can tell.
+def _suggestion(location: Sequence[str], *, is_variable: bool) -> str:
+    """Return a "did you mean" for an unknown setting; empty: no known setting is similar.
 
     In TOML, a setting belongs to the last [table] above it. So one that is added at the end of the file is
     often unknown there.
     """
     *tables, name = (part for part in location if not part.isdecimal())
-    own = tuple(tables)
-    likeness, _, table, meant = max(
-        (difflib.SequenceMatcher(None, name.lower(), known).ratio(), table == own, table, known)
+    given_table = tuple(tables)
+    similarity, _, table, meant = max(
+        (difflib.SequenceMatcher(None, name.lower(), known).ratio(), table == given_table, table, known)
         for table, (model, _) in _TABLES.items()
         for known in model.model_fields.keys() - {"config_file"}
     )
-    if likeness < _ALIKE:
+    if similarity < _SIMILARITY_MIN:
         return ""
     if is_variable:
         return f"; did you mean {_variable([*table, meant])}?"
     where = _TABLES[table][1]
     if meant == name:
         return f" here: {name} belongs {where}"
-    return f"; did you mean {meant}{'' if table == own else f', {where}'}?"
+    return f"; did you mean {meant}{'' if table == given_table else f', {where}'}?"
 
 
 def _variable(location: Sequence[str]) -> str:
@@ -205,7 +205,7 @@ def _source(location: list[str], file: Path | None, arguments: Mapping[str, obje
     return str(file) if file else "settings"
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     if isinstance(value, bool):
         return str(value).lower()  # as TOML writes it
     text = (

@@ -32,8 +32,9 @@ from typing import cast
 
 import msgspec
 
-from raftstate._util.address import join_end
+from raftstate._util.address import join_socket_address
 from raftstate._util.inherited import leave_to_parent
+from raftstate._util.tls import name_of
 
 _HEAD = struct.Struct("!BI")
 _TOKEN = struct.Struct("!Q")
@@ -136,14 +137,14 @@ class Frames(asyncio.Protocol):
     @property
     def peer(self) -> str:
         """The other end's host:port."""
-        return join_end(None if self._transport is None else self._transport.get_extra_info("peername"))
+        return join_socket_address(
+            None if self._transport is None else self._transport.get_extra_info("peername")
+        )
 
     @property
     def certificate_name(self) -> str:
         """The common name in the other end's certificate; empty: it has shown none."""
-        shown = None if self._transport is None else self._transport.get_extra_info("peercert")
-        subject = shown.get("subject", ()) if shown else ()
-        return next((value for part in subject for name, value in part if name == "commonName"), "")
+        return name_of(None if self._transport is None else self._transport.get_extra_info("peercert"))
 
     async def receive(self) -> Frame | None:
         """Return the next frame; None: the connection has ended. Raises `FrameTooLongError`."""
@@ -161,14 +162,14 @@ class Frames(asyncio.Protocol):
         frame = self._frames.popleft()
         self._waiting_bytes -= _HEAD.size + len(frame.body)
         if self._is_admitted and self._waiting_bytes < _READ_AHEAD_BYTES:
-            self._read_on()
+            self._resume_reading()
         return frame
 
     def admit(self) -> None:
         """Read on after the first frame, because the other end has shown who it is."""
         if not self._is_admitted:
             self._is_admitted = True
-            self._read_on()
+            self._resume_reading()
             self.data_received(b"")  # some data may have arrived together with the first frame
 
     async def ignore_rest(self, timeout_s: float) -> None:
@@ -177,7 +178,7 @@ class Frames(asyncio.Protocol):
         """
         self._is_ignored = True
         self._received.clear()
-        self._read_on()
+        self._resume_reading()
         await asyncio.wait([self.closed], timeout=timeout_s)
 
     def send(self, kind: Kind, body: bytes = b"") -> None:
@@ -212,7 +213,7 @@ class Frames(asyncio.Protocol):
         connection = transport.get_extra_info("socket")
         leave_to_parent(connection)
         if connection.family in (socket.AF_INET, socket.AF_INET6):
-            _notice_cuts(connection)
+            _enable_keepalive(connection)
 
     def data_received(self, data: bytes) -> None:
         """See `asyncio.Protocol`."""
@@ -267,7 +268,7 @@ class Frames(asyncio.Protocol):
             self._is_paused = True
             self._transport.pause_reading()
 
-    def _read_on(self) -> None:
+    def _resume_reading(self) -> None:
         if self._is_paused and self._transport is not None:
             self._is_paused = False
             self._transport.resume_reading()
@@ -277,7 +278,7 @@ class Frames(asyncio.Protocol):
             self._reader.set_result(None)
 
 
-def _notice_cuts(connection: socket.socket) -> None:
+def _enable_keepalive(connection: socket.socket) -> None:
     """Make the system notice if the other end disappears, as gRPC does on its connections."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     # Each system has only some of these constants.

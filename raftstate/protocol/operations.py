@@ -46,7 +46,7 @@ class Operation(Protocol[T]):
 
 
 class _Command:
-    """The common part of operations: an answer that holds only a revision has nothing else to tell."""
+    """The base of most operations. It treats a bare revision as an answer without other fields."""
 
     __slots__ = ()
 
@@ -148,12 +148,7 @@ class Delete(_Command):
     size_bytes: int = field(repr=False, compare=False)
 
     def __init__(
-        self,
-        key: Key,
-        *,
-        range_end: Key | None = None,
-        prefix: bool = False,
-        prev_kv: bool = False,
+        self, key: Key, *, range_end: Key | None = None, prefix: bool = False, prev_kv: bool = False
     ) -> None:
         if range_end is None and prefix is False:
             self.key, self.range_end = limits.encode_key(key), b""

@@ -120,8 +120,8 @@ def sorting(sort: SortBy | None, descending: bool) -> tuple[txn_pb2.SortOrder, t
     if descending:
         return txn_pb2.SORT_ORDER_DESCEND, target
     # Ascending key order is the natural order. Naming it explicitly would make the node examine all keys.
-    is_found_so = target == txn_pb2.SORT_TARGET_KEY
-    return txn_pb2.SORT_ORDER_NONE if is_found_so else txn_pb2.SORT_ORDER_ASCEND, target
+    is_natural_order = target == txn_pb2.SORT_TARGET_KEY
+    return txn_pb2.SORT_ORDER_NONE if is_natural_order else txn_pb2.SORT_ORDER_ASCEND, target
 
 
 def set_freshness(

@@ -75,21 +75,21 @@ def member_added(reply: cluster_pb2.MemberAddResponse | cluster_pb2.MemberReplac
         members=member_statuses(reply.members),
         cluster_id=reply.header.cluster_id,
         already=isinstance(reply, cluster_pb2.MemberAddResponse) and reply.already,
-        **_shared(MemberAdded, reply.times),
+        **_common_fields(MemberAdded, reply.times),
     )
 
 
 def _member_status(member: cluster_pb2.Member) -> MemberStatus:
-    return MemberStatus(**_shared(MemberStatus, member))
+    return MemberStatus(**_common_fields(MemberStatus, member))
 
 
 def _progress(peers: Iterable[cluster_pb2.PeerProgress]) -> tuple[PeerProgress, ...]:
-    return tuple(PeerProgress(**_shared(PeerProgress, each)) for each in peers)
+    return tuple(PeerProgress(**_common_fields(PeerProgress, each)) for each in peers)
 
 
 def node_status(endpoint: str, reply: cluster_pb2.StatusResponse) -> NodeStatus:
     """Return a node's status."""
-    fields = _shared(NodeStatus, reply.header) | _shared(NodeStatus, reply)
+    fields = _common_fields(NodeStatus, reply.header) | _common_fields(NodeStatus, reply)
     fields["role"] = cluster_pb2.Role.Name(reply.role).removeprefix("ROLE_").lower()
     fields["members"] = member_statuses(reply.members)
     fields["progress"] = _progress(reply.progress)
@@ -98,7 +98,7 @@ def node_status(endpoint: str, reply: cluster_pb2.StatusResponse) -> NodeStatus:
     return NodeStatus(endpoint=endpoint, **fields)
 
 
-def _shared(kind: type[msgspec.Struct], message: Message) -> dict[str, Any]:
+def _common_fields(kind: type[msgspec.Struct], message: Message) -> dict[str, Any]:
     """Return the fields of a message that `kind` has, too."""
     names = message.DESCRIPTOR.fields_by_name
     return {name: getattr(message, name) for name in kind.__struct_fields__ if name in names}

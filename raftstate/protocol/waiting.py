@@ -1,4 +1,4 @@
-"""Tells the two meanings of a wait's timeout apart.
+"""Distinguishes the two meanings of a wait's timeout: nothing has happened, or the store did not answer.
 
 A watch on a stalled store is silent, so silence proves nothing. A wait whose time is over asks the store once
 more, and raises `WaitTimeoutError` only after an answer.

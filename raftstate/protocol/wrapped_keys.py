@@ -7,7 +7,7 @@ history, and a backup keeps only their current values. This module imports none 
 PREFIX = b"\x07keys\x00"
 """The prefix of all rows that hold wrapped keys."""
 REQUIRED = PREFIX + b"required"
-"""While this row exists, the store refuses puts that need no key. So nobody writes clear text."""
+"""While this row exists, the store refuses puts without a key in `needs`. So nobody writes clear text."""
 CLEAR_TEXT = b"\x07keys\x01clear"
 """Nobody writes this key. While `REQUIRED` exists, its erase removes the pairs of all keys from the answers
 that nodes keep for repeated requests. Those would otherwise hold values in clear long after a move.

@@ -1,4 +1,4 @@
-"""Answers HTTP requests for the rows of `routes`."""
+"""The ASGI app of `raftstate ui`. It turns the tables in `routes` into pages, JSON and event streams."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from raftstate.ui.views import agents
 from raftstate.ui.views.actions import Action
 
 _OWN_PATH = re.compile(r"/(?![/\\])[!-~]*")
-"""A login leads on only to a page of this server."""
+"""After a login, redirect only to a path of this server."""
 
 
 class Site:
@@ -52,10 +52,10 @@ class Site:
         self._own_pages = None if own_pages is None else StaticFiles(directory=own_pages, html=True)
         self.closing = asyncio.Event()
         """Ends all streams."""
-        refusals: dict[Any, Any] = dict.fromkeys(
-            (RaftstateError, HTTPException, ClientDisconnect), self._refusal
+        handlers: dict[Any, Any] = dict.fromkeys(
+            (RaftstateError, HTTPException, ClientDisconnect), self._error_response
         )
-        self._app = Starlette(routes=self._routes(), exception_handlers=refusals)
+        self._app = Starlette(routes=self._routes(), exception_handlers=handlers)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request, also one that the end of the server cuts off. uvicorn would log a traceback."""
@@ -94,13 +94,20 @@ class Site:
             route("/api/me", self._me),
         ]
         for name, view in VIEWS.items():
-            routes += [route(link(name), self._page, name), route(f"/api/{name}", self._json, view.read)]
-            routes += [route(f"/live/{name}", self._live, name)] if view.live else []
-        for name, step in STEPS.items():
-            routes += [route(f"/do/{name}", self._ask, step), route(f"/do/{name}", self._do, step, post=True)]
             routes += [
-                route(f"/api/{name}", self._plan, step),
-                route(f"/api/{name}", self._run, step, post=True),
+                route(link(name), self._page, name),
+                route(f"/api/{name}", self._view_as_json, view.read),
+            ]
+            if view.live:
+                routes.append(route(f"/live/{name}", self._live, name))
+        for name, action in STEPS.items():
+            routes += [
+                route(f"/do/{name}", self._confirmation_page, action),
+                route(f"/do/{name}", self._submit_action, action, post=True),
+            ]
+            routes += [
+                route(f"/api/{name}", self._plan_action, action),
+                route(f"/api/{name}", self._run_action, action, post=True),
             ]
         routes += [route(f"/api/{name}", self._write, write, post=True) for name, write in WRITES.items()]
         return routes + [route(f"/api/follow/{name}", self._follow, each) for name, each in FOLLOWS.items()]
@@ -127,48 +134,49 @@ class Site:
                 live(visitor, partial(read, visitor, **asdict(arguments)), arguments)
             ) as views:
                 async for shown in views:
-                    if (html := pages.live_part(name, shown, arguments, frame)) != last:
-                        yield Sent(last := html)
+                    html = pages.live_part(name, shown, arguments, frame)
+                    if html != last:
+                        last = html
+                        yield Sent(html)
 
-        # A watch waits in silence while no node answers. Home says that itself.
+        # A watch waits silently while no node answers, so the stream must check. Home shows that by itself.
         return self._stream(request, visitor, changed(), needs_nodes=name != "home")
 
-    async def _ask(self, kind: type[Action], request: Request) -> Response:
-        visitor, step = await self._guard.visitor(request), checked(in_query(request), kind)
-        frame = self._frame(request, visitor, VIEWS[step.subject.view].tab)
-        plan, inputs, variants = (
-            await step.plan(visitor),
-            await step.form(visitor),
-            await step.variants(visitor),
-        )
+    async def _confirmation_page(self, kind: type[Action], request: Request) -> Response:
+        visitor, action = await self._guard.visitor(request), checked(in_query(request), kind)
+        frame = self._frame(request, visitor, VIEWS[action.subject.view].tab)
+        plan, inputs = await action.plan(visitor), await action.form(visitor)
+        variants = await action.variants(visitor)
         path, given = request.url.path.removeprefix("/"), in_query(request)
         links = {words: link(path, **given | dict(more)) for words, more in variants.items()}
-        return HTMLResponse(pages.question(step, plan, inputs, links, _here(request), frame))
+        return HTMLResponse(pages.question(action, plan, inputs, links, _current_url(request), frame))
 
-    async def _do(self, kind: type[Action], request: Request) -> Response:
+    async def _submit_action(self, kind: type[Action], request: Request) -> Response:
         visitor, typed = await self._guard.visitor(request), await in_form(request)
         self._guard.check_change(request, typed.pop("page_token", ""))
         allow_making(visitor.client, True)
         given = in_query(request)
         asked = checked(given | {name: typed[name] for name in kind.__struct_fields__ if name in typed}, kind)
-        step = checked(given | await asked.arguments_in(visitor, typed), kind)
-        await step.run(visitor)
-        return RedirectResponse(link(step.then.view, **step.then.arguments), 303)
+        action = checked(given | await asked.arguments_in(visitor, typed), kind)
+        await action.run(visitor)
+        return RedirectResponse(link(action.then.view, **action.then.arguments), 303)
 
     async def _drawing(self, request: Request) -> Response:
         drawn = await _call(agents.drawing, await self._guard.visitor(request), in_query(request))
         return Response(drawn, media_type="image/svg+xml")
 
     async def _login_form(self, request: Request) -> Response:
-        return HTMLResponse(pages.login(_onward(request), "", self._frame(request, None)))
+        return HTMLResponse(pages.login(_next_url(request), "", self._frame(request, None)))
 
     async def _log_in(self, request: Request) -> Response:
-        typed, response = await in_form(request), RedirectResponse(_onward(request), 303)
+        typed, response = await in_form(request), RedirectResponse(_next_url(request), 303)
         self._guard.check_login(request, typed.get("page_token", ""))
         try:
             await self._guard.log_in(request, typed.get("token", "").strip(), response)
         except (UnauthenticatedError, InvalidArgumentError) as error:
-            return HTMLResponse(pages.login(_onward(request), error.message, self._frame(request, None)), 401)
+            return HTMLResponse(
+                pages.login(_next_url(request), error.message, self._frame(request, None)), 401
+            )
         return response
 
     async def _log_out(self, request: Request) -> Response:
@@ -198,23 +206,23 @@ class Site:
         rights = None if visitor.rights is None else [*map(str, visitor.rights)]
         return _json(openapi.Me(visitor.name, rights, self._guard.page_token(request)))
 
-    async def _json(self, read: Function, request: Request) -> Response:
+    async def _view_as_json(self, read: Function, request: Request) -> Response:
         visitor = await self._guard.visitor(request)
         return _json(await _call(read, visitor, in_query(request)))
 
-    async def _plan(self, kind: type[Action], request: Request) -> Response:
+    async def _plan_action(self, kind: type[Action], request: Request) -> Response:
         visitor = await self._guard.visitor(request)
         return _json(await checked(in_query(request), kind).plan(visitor))
 
-    async def _run(self, kind: type[Action], request: Request) -> Response:
-        visitor = await self._writer(request)
+    async def _run_action(self, kind: type[Action], request: Request) -> Response:
+        visitor = await self._visitor_for_write(request)
         return _json(await checked(await in_json(request), kind).run(visitor))
 
     async def _write(self, write: Function, request: Request) -> Response:
-        visitor = await self._writer(request)
+        visitor = await self._visitor_for_write(request)
         return _json(await _call(write, visitor, await in_json(request)))
 
-    async def _writer(self, request: Request) -> Visitor:
+    async def _visitor_for_write(self, request: Request) -> Visitor:
         visitor = await self._guard.visitor(request)
         self._guard.check_change(request, request.headers.get(TOKEN_HEADER, ""))
         allow_making(visitor.client, True)
@@ -247,7 +255,7 @@ class Site:
 
         return EventStream(events, check, self.closing)
 
-    async def _refusal(self, request: Request, error: Exception) -> Response:
+    async def _error_response(self, request: Request, error: Exception) -> Response:
         if isinstance(error, RaftstateError):
             failure = failure_of(error)
         else:
@@ -258,7 +266,7 @@ class Site:
             return _json(failure, failure.status)
         if failure.status == 401:
             return RedirectResponse(
-                link("login", next=_here(request) if request.method == "GET" else ""), 303
+                link("login", next=_current_url(request) if request.method == "GET" else ""), 303
             )
         try:
             visitor = await self._guard.visitor(request)
@@ -276,10 +284,10 @@ def _json(value: object, status: int = 200) -> Response:
     return Response(as_json(value), status, headers, "application/json")
 
 
-def _here(request: Request) -> str:
+def _current_url(request: Request) -> str:
     return f"{base_path.get()}{request.url.path}?{request.url.query}".removesuffix("?")
 
 
-def _onward(request: Request) -> str:
+def _next_url(request: Request) -> str:
     wanted = request.query_params.get("next", "")
     return wanted if _OWN_PATH.fullmatch(wanted) else link("home")

@@ -18,7 +18,7 @@ from starlette.types import Receive, Scope, Send
 from raftstate.errors import RaftstateError
 from raftstate.ui.failures import failure_of
 
-_BEAT_S = 5.0
+_HEARTBEAT_S = 5.0
 _RETRY = b"retry: 1000\n\n"
 """A browser connects again after so many ms."""
 
@@ -60,7 +60,12 @@ class EventStream(Response):
 
         await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
         await write(_RETRY)
-        parts = (self._pass_on(write), self._beat(write), _until_gone(receive), self._closing.wait())
+        parts = (
+            self._send_events(write),
+            self._send_heartbeats(write),
+            _wait_for_disconnect(receive),
+            self._closing.wait(),
+        )
         tasks = [asyncio.ensure_future(part) for part in parts]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -74,7 +79,7 @@ class EventStream(Response):
             await asyncio.wait(tasks)
         await send({"type": "http.response.body"})
 
-    async def _pass_on(self, write: Callable[[bytes], Awaitable[None]]) -> None:
+    async def _send_events(self, write: Callable[[bytes], Awaitable[None]]) -> None:
         async with aclosing(self._events):
             async for event in self._events:
                 await self._check()
@@ -82,10 +87,10 @@ class EventStream(Response):
                 await write(b"%bdata: %b\n\n" % (id, as_json(event.data)))
         await write(b"event: end\ndata: null\n\n")
 
-    async def _beat(self, write: Callable[[bytes], Awaitable[None]]) -> None:
+    async def _send_heartbeats(self, write: Callable[[bytes], Awaitable[None]]) -> None:
         """Keep proxies from closing a quiet stream."""
         while True:
-            await asyncio.sleep(_BEAT_S)
+            await asyncio.sleep(_HEARTBEAT_S)
             await self._check()
             await write(b":\n\n")
 
@@ -99,6 +104,6 @@ def _failure(error: RaftstateError) -> bytes:
     return b"event: failure\ndata: %b\n\n" % as_json(failure_of(error))
 
 
-async def _until_gone(receive: Receive) -> None:
+async def _wait_for_disconnect(receive: Receive) -> None:
     while (await receive())["type"] != "http.disconnect":
         pass

@@ -1,4 +1,4 @@
-"""Errors as HTTP has them."""
+"""Maps raftstate's errors to HTTP statuses and JSON bodies."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STATUSES: dict[type[errors.RaftstateError], int] = {
 }
 """All other errors are 500."""
 _NAMED_FOR_SUBCLASSES = errors.DeadlineError, errors.OutOfRangeError
-"""Programs compare these names, and don't know the newer subclasses."""
+"""Their subclasses are reported under these names, because existing programs compare the name."""
 
 
 class Failure(msgspec.Struct, frozen=True):

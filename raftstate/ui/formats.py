@@ -37,9 +37,8 @@ base_path: ContextVar[str] = ContextVar("base_path", default="")
 def link(view: str, /, **arguments: object) -> str:
     """Return the address of a view. Arguments that are empty or None are left out."""
     given = {name: _argument(value) for name, value in arguments.items() if value not in (None, "")}
-    return f"{base_path.get()}/{'' if view == 'home' else view}?{urlencode(given, safe='/:')}".removesuffix(
-        "?"
-    )
+    path = "" if view == "home" else view
+    return f"{base_path.get()}/{path}?{urlencode(given, safe='/:')}".removesuffix("?")
 
 
 def linker(view: str, /, **arguments: object) -> Callable[..., str]:
@@ -105,16 +104,16 @@ def cut(text: str, characters_max: int = _CHARACTERS_MAX) -> str:
 
 def brief(value: object, characters_max: int = 100) -> str:
     """Return plain data on one short line."""
-    return cut(msgspec.json.format(_as_shown(value), indent=0).decode(), characters_max)
+    return cut(msgspec.json.format(_json_with_nan(value), indent=0).decode(), characters_max)
 
 
 def pretty(value: object) -> str:
     """Return plain data as JSON on several lines."""
-    return cut(msgspec.json.format(_as_shown(value)).decode())
+    return cut(msgspec.json.format(_json_with_nan(value)).decode())
 
 
-def _as_shown(value: object) -> bytes:
-    """Return plain data as JSON. That has null for NaN, which would hide why a job has failed."""
+def _json_with_nan(value: object) -> bytes:
+    """Return plain data as JSON, with NaN and infinity as text. A null would hide why a job has failed."""
     text = as_json(value)
     return as_json(_with_named_floats(value)) if b"null" in text else text
 
@@ -165,7 +164,7 @@ def dump(value: Any) -> str:
 
 
 def with_commands(advice: str) -> list[str]:
-    """Split advice into text and commands, which take turns."""
+    """Split advice into a list in which text and commands alternate."""
     return _COMMAND.split(advice)
 
 

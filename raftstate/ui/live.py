@@ -1,7 +1,7 @@
 """Decides when an open page is read again.
 
-An open page is to cost a node less than 1 % of a core, however busy the store is. No node works longer on a
-read than the read takes. So each read is paid for with a pause of `_REST` times its duration.
+An open page should cost a node less than 1 % of a core, however busy the store is. A node's work on a read
+can't exceed the read's duration. So each read is followed by a pause of `_PAUSE_FACTOR` times its duration.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ Live = Callable[[Visitor, Read[Any], Any], AsyncGenerator[Any]]
 Patch = Callable[[Any, WatchEvent], Any]
 """Returns a view as it is after a change; None: it must be read again."""
 
-_GAP_S = 1.0
-_REST = 200
+_PAUSE_S_MIN = 1.0
+_PAUSE_FACTOR = 200
 _PAUSE_S_MAX = 30.0
 """A read that took longer has mostly waited, for a leader or for a busy machine."""
 _CREDIT_S = 120.0
@@ -41,9 +41,9 @@ def polled(every_s: float) -> Live:
         pause_s = every_s
         while True:
             await asyncio.sleep(pause_s)
-            view, rest_s = await timed(read)
+            view, earned_pause_s = await timed(read)
             yield view
-            pause_s = max(every_s, rest_s)
+            pause_s = max(every_s, earned_pause_s)
 
     return again
 
@@ -55,7 +55,7 @@ def watched(spans_of: Callable[[Visitor, Any], Sequence[Span]], patch: Patch | N
     """
 
     async def again(visitor: Visitor, read: Read[T], arguments: object) -> AsyncGenerator[T]:
-        paid_until = 0.0
+        pause_until = 0.0
         await load_keys(visitor.store, None)
         watch = partial(visitor.client.watch, prev_kv=patch is not None)
         while True:
@@ -67,14 +67,16 @@ def watched(spans_of: Callable[[Visitor, Any], Sequence[Span]], patch: Patch | N
                     for start, end in visitor.readable(span)
                 ]
                 view: T | None = await read()
-                read_at, rest_s = time.monotonic(), _rest_s(began)
-                paid_until = max(paid_until, read_at - _CREDIT_S) + rest_s
+                read_at, earned_pause_s = time.monotonic(), _pause_after(began)
+                pause_until = max(pause_until, read_at - _CREDIT_S) + earned_pause_s
                 while view is not None:
-                    yield (shown := view)
+                    shown = view
+                    yield shown
                     while view is shown:
                         for event in await first_of([each.next() for each in watches]):
                             view = patch(view, event) if patch and view else None
-            await asyncio.sleep(max(paid_until, read_at + max(_GAP_S, rest_s / 2)) - time.monotonic())
+            earliest = read_at + max(_PAUSE_S_MIN, earned_pause_s / 2)
+            await asyncio.sleep(max(pause_until, earliest) - time.monotonic())
 
     return again
 
@@ -91,22 +93,22 @@ async def first_of(waits: Sequence[Awaitable[T]]) -> list[T]:
     return [task.result() for task in tasks if not task.cancelled()]
 
 
-async def seldom(visitor: Visitor, read: Callable[[Visitor], Awaitable[T]], every_s: float) -> T:
-    """Return what `read` has last returned for this visitor, unless it is time to call it again.
+async def cached_read(visitor: Visitor, read: Callable[[Visitor], Awaitable[T]], every_s: float) -> T:
+    """Return this visitor's cached result of `read`. Call it again if that is older than `every_s`.
 
     A read goes on if its caller gives up, so that a slow one is ready for a later call.
     """
 
-    async def kept() -> T:
-        result, rest_s = await timed(lambda: read(visitor))
+    async def read_and_cache() -> T:
+        result, earned_pause_s = await timed(lambda: read(visitor))
         if visitor.kept.get(read) == (0.0, task):
-            visitor.kept[read] = time.monotonic() + max(every_s, rest_s), task
+            visitor.kept[read] = time.monotonic() + max(every_s, earned_pause_s), task
         return result
 
     task: asyncio.Task[T] | None
     due_at, task = visitor.kept.get(read, (0.0, None))
     if task is None or (task.done() and time.monotonic() >= due_at):
-        task = asyncio.create_task(kept())
+        task = asyncio.create_task(read_and_cache())
         # Nobody may wait for it any more. Its error is not lost: the next call reads again.
         task.add_done_callback(lambda done: done.cancelled() or done.exception())
         visitor.kept[read] = 0.0, task
@@ -114,11 +116,11 @@ async def seldom(visitor: Visitor, read: Callable[[Visitor], Awaitable[T]], ever
 
 
 async def timed(read: Read[T]) -> tuple[T, float]:
-    """Return the result of a read, and the pause that pays for it."""
+    """Return the result of a read, and the pause that should follow it."""
     began = time.monotonic()
     result = await read()
-    return result, _rest_s(began)
+    return result, _pause_after(began)
 
 
-def _rest_s(began: float) -> float:
-    return min((time.monotonic() - began) * _REST, _PAUSE_S_MAX)
+def _pause_after(began: float) -> float:
+    return min((time.monotonic() - began) * _PAUSE_FACTOR, _PAUSE_S_MAX)

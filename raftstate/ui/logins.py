@@ -41,7 +41,7 @@ class Visitor:
         self.database = parsed if parsed.postgres or parsed.sqlite else None
         self.used_at = time.monotonic()
         self.kept: dict[Callable[..., Awaitable[Any]], tuple[float, Any]] = {}
-        """See `live.seldom`."""
+        """The cache of `live.cached_read`: for each function, when it is due again, and its task."""
 
     @property
     def user(self) -> str:
@@ -133,7 +133,7 @@ class Visitors:
 
         Raises:
             UnauthenticatedError: the token is no user's.
-            NoLeaderError: no node answers, so nobody can tell.
+            NoLeaderError: no node answers, so the token can't be checked.
         """
         if token is None and self.must_log_in:
             raise UnauthenticatedError("log in with your token")

@@ -39,7 +39,7 @@ _templates.filters |= {each.__name__: each for each in (schema_forms.is_yes_or_n
 
 
 class Frame(NamedTuple):
-    """What stands around every page. `visitor`: None before the login. `tab`: the one that is chosen."""
+    """The data for every page's header and menu. `visitor`: None before the login. `tab`: the chosen one."""
 
     visitor: Visitor | None
     tab: str
@@ -65,15 +65,17 @@ def prepare() -> None:
 
 def view(name: str, shown: object, arguments: msgspec.Struct, frame: Frame) -> str:
     """Return the page of a view."""
-    return _render(name.replace("/", "_"), frame, **_of_view(name, shown, arguments))
+    return _render(name.replace("/", "_"), frame, **_template_values(name, shown, arguments))
 
 
 def live_part(name: str, shown: object, arguments: msgspec.Struct, frame: Frame) -> str:
     """Return the part of a view's page that changes while it is open."""
-    return _render(name.replace("/", "_"), frame, layout="part.html", **_of_view(name, shown, arguments))
+    return _render(
+        name.replace("/", "_"), frame, layout="part.html", **_template_values(name, shown, arguments)
+    )
 
 
-def _of_view(name: str, shown: object, arguments: msgspec.Struct) -> dict[str, Any]:
+def _template_values(name: str, shown: object, arguments: msgspec.Struct) -> dict[str, Any]:
     fields = msgspec.structs.fields(arguments)
     given = {each.name: value for each in fields if (value := getattr(arguments, each.name)) != each.default}
     live = VIEWS[name].live and formats.link(f"live/{name}", **given)

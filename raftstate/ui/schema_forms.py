@@ -39,12 +39,12 @@ class _Field(NamedTuple):
 
 def is_yes_or_no(schema: Schema | None) -> bool:
     """Return whether the buttons Yes and No can answer a question with this schema."""
-    return schema is None or _types(_resolved(schema, schema)[0]) in ([], ["boolean"])
+    return schema is None or _types(_resolve(schema, schema)[0]) in ([], ["boolean"])
 
 
 def is_open(schema: Schema | None) -> bool:
     """Return whether a schema has values besides true and false."""
-    return schema is None or _types(_resolved(schema, schema)[0]) != ["boolean"]
+    return schema is None or _types(_resolve(schema, schema)[0]) != ["boolean"]
 
 
 def inputs_for(schema: Schema) -> list[Input]:
@@ -59,13 +59,13 @@ def value_in(form: Mapping[str, str], schema: Schema) -> Any:
         kind, text = _input(field, schema).kind, form.get(PREFIX + field.name)
         what = f"the field {field.name!r:.80}" if field.name else "the answer"
         if text is not None:
-            value[field.name] = text if kind in ("line", "text") else _parsed(text, kind, what)
+            value[field.name] = text if kind in ("line", "text") else _parse_input(text, kind, what)
         elif field.is_required and (field.takes_null or kind in ("line", "text")):
             value[field.name] = None if field.takes_null else ""
-    return value if _has_fields(_resolved(schema, schema)[0]) else value.get("")
+    return value if _has_fields(_resolve(schema, schema)[0]) else value.get("")
 
 
-def _parsed(text: str, kind: str, what: str) -> Any:
+def _parse_input(text: str, kind: str, what: str) -> Any:
     if kind != "number":
         return from_json(text, what)
     try:  # a browser sends numbers that JSON lacks, such as .5 and 007
@@ -82,16 +82,16 @@ def _has_fields(schema: Schema) -> bool:
 
 
 def _fields(root: Schema) -> list[_Field]:
-    schema, takes_null = _resolved(root, root)
+    schema, takes_null = _resolve(root, root)
     if not _has_fields(schema):
         return [_Field("", schema, True, takes_null)]
-    fields, required, aliases = [], list(_list(schema, "required")), list[str]()
-    for rule in _list(schema, "allOf"):  # a model's required field takes any of its aliases, or its name
-        names = [name for each in _list(rule, "anyOf") for name in _list(each, "required")]
+    fields, required, aliases = [], list(_list_at(schema, "required")), list[str]()
+    for rule in _list_at(schema, "allOf"):  # a model's required field takes any of its aliases, or its name
+        names = [name for each in _list_at(rule, "anyOf") for name in _list_at(each, "required")]
         required, aliases = required + names[-1:], aliases + names[:-1]
     for name, each in schema["properties"].items():
         if name not in aliases:
-            inner, takes_null = _resolved(each, root)
+            inner, takes_null = _resolve(each, root)
             fields.append(_Field(name, inner, name in required, takes_null))
     return fields
 
@@ -104,8 +104,8 @@ def _input(field: _Field, root: Schema) -> Input:
         words = {"true": "yes", "false": "no"}
         texts = [json.dumps(each, ensure_ascii=False) for each in values]
         shown = [
-            it if isinstance(it, str) else words.get(text, text)
-            for it, text in zip(values, texts, strict=True)
+            value if isinstance(value, str) else words.get(text, text)
+            for value, text in zip(values, texts, strict=True)
         ]
         return Input(name, label, "choice", is_required, choices=tuple(zip(texts, shown, strict=True)))
     if "string" in types and ("format" in schema or types == ["string"]):
@@ -119,29 +119,30 @@ def _input(field: _Field, root: Schema) -> Input:
 
 
 def _example(given: object, root: Schema, depth: int) -> Any:
-    schema = _resolved(given, root)[0]
+    schema = _resolve(given, root)[0]
     if not depth:
         return None
     if values := _choices(schema):
         return values[0]
-    if members := _list(schema, "anyOf"):
+    if members := _list_at(schema, "anyOf"):
         return _example(members[0], root, depth - 1)
     if _has_fields(schema):
         return {name: _example(each, root, depth - 1) for name, each in schema["properties"].items()}
     kind = next(iter(_types(schema)), "null")
     if kind == "array":
         return [
-            _example(each, root, depth - 1) for each in _list(schema, "prefixItems") or [schema.get("items")]
+            _example(each, root, depth - 1)
+            for each in _list_at(schema, "prefixItems") or [schema.get("items")]
         ]
     return {} if kind == "object" else _FORMAT_EXAMPLES.get(str(schema.get("format")), _EXAMPLES.get(kind))
 
 
-def _resolved(given: object, root: Schema) -> tuple[Schema, bool]:
+def _resolve(given: object, root: Schema) -> tuple[Schema, bool]:
     """Return a schema without its reference and its null, and whether it takes null."""
     schema, takes_null = given if isinstance(given, dict) else {}, False
     for _ in range(_DEPTH_MAX):
-        members = [each for each in _list(schema, "anyOf") if each not in _NULLS]
-        takes_null |= len(members) < len(_list(schema, "anyOf"))
+        members = [each for each in _list_at(schema, "anyOf") if each not in _NULLS]
+        takes_null |= len(members) < len(_list_at(schema, "anyOf"))
         if "$ref" in schema and isinstance(defs := root.get("$defs"), dict):
             inner = defs.get(str(schema["$ref"]).removeprefix("#/$defs/"))
         elif len(members) == 1:
@@ -155,16 +156,16 @@ def _resolved(given: object, root: Schema) -> tuple[Schema, bool]:
 def _types(schema: Schema) -> list[str]:
     """Return the kinds of values that a schema names; none if it takes everything."""
     kind = schema.get("type")
-    named = [kind] if isinstance(kind, str) else [*map(str, _list(schema, "type"))]
+    named = [kind] if isinstance(kind, str) else [*map(str, _list_at(schema, "type"))]
     return named or [each for each in ("enum", "const", "anyOf", "oneOf", "properties") if each in schema]
 
 
 def _choices(schema: Schema) -> list[Any]:
     if "const" in schema:
         return [schema["const"]]
-    return _list(schema, "enum") or ([True, False] if _types(schema) == ["boolean"] else [])
+    return _list_at(schema, "enum") or ([True, False] if _types(schema) == ["boolean"] else [])
 
 
-def _list(schema: object, key: str) -> list[Any]:
+def _list_at(schema: object, key: str) -> list[Any]:
     found = schema.get(key) if isinstance(schema, dict) else None
     return found if isinstance(found, list) else []

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from raftstate.protocol import limits
 
 Span = tuple[bytes, bytes]
-"""The keys from the first on, and before the second."""
+"""(start, end): the keys from `start` up to, but not including, `end`."""
 
 _BEHIND_ALL = b"\xff" * limits.KEY_BYTES_MAX + b"\x00"
 

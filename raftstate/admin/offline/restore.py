@@ -30,7 +30,7 @@ from raftstate.config.folder import (
     LOG_FOLDER,
     check_joinable,
     check_unused,
-    only_maker,
+    locked_folder,
     write_joinable,
     write_node_file,
 )
@@ -140,7 +140,7 @@ def restore(
     with disk_errors("restoring", folder):
         make_folder(folder)
         make_folder(home)
-        with only_maker(home):
+        with locked_folder(home):
             check_target(folder, config)  # again, because another restore may have finished meanwhile
             for member in others:
                 write_joinable(node_folder(folder, config, member.name), member.name, config)

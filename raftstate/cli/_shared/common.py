@@ -12,8 +12,10 @@ import shlex
 import shutil
 import signal
 import sys
-from collections.abc import Collection, Iterator
+import time
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from types import FrameType
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -33,9 +35,10 @@ if TYPE_CHECKING:
 JsonOption = Annotated[bool, typer.Option("--json", help="Print only JSON to stdout.")]
 
 
+PROGRESS_S = 2.0
 _TABLE_WIDTH_MAX = 1_000
 _CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
-"""What a terminal obeys, apart from tabs and line feeds, and what turns the direction of text."""
+"""Terminal control characters except tab and line feed, and the marks that change the direction of text."""
 
 
 def group(name: str, help: str) -> typer.Typer:
@@ -122,10 +125,22 @@ def _write_on_windows(raw: bytes) -> None:
         raise
 
 
+class ProgressPrinter:
+    """Call it with a line of progress. It prints one to stderr every few seconds, and drops the others."""
+
+    def __init__(self) -> None:
+        self._next_s = time.monotonic() + PROGRESS_S
+
+    def __call__(self, text: str) -> None:
+        if time.monotonic() >= self._next_s:
+            self._next_s = time.monotonic() + PROGRESS_S
+            typer.echo(text, err=True)
+
+
 def reader_has_gone() -> bool:
     """Return whether stdout is a pipe that nobody reads any more."""
     if sys.platform == "win32":
-        return False  # only the next write tells
+        return False  # only the next write would show it
     poll = select.poll()
     poll.register(sys.stdout.fileno(), 0)
     return any(events & select.POLLERR for _, events in poll.poll(0))
@@ -194,6 +209,16 @@ def pair_fields(pair: KeyValue, *, with_value: bool = True) -> dict[str, object]
     }
 
 
+def pair_line(pair: KeyValue, *, keys_only: bool = False) -> str:
+    """Return a pair on one line, with a tab between key and value."""
+    return printable(pair.key) + ("" if keys_only else "\t" + printable(pair.value))
+
+
+def write_lines(lines: Iterable[str]) -> None:
+    """Write lines to stdout in one go."""
+    write_out("".join(f"{line}\n" for line in lines).encode())
+
+
 def printable(raw: bytes) -> str:
     """Return bytes as text on one line, with Python escapes for anything unprintable."""
     text = raw.replace(b"\\", b"\\\\").decode("utf-8", errors="backslashreplace")
@@ -230,6 +255,21 @@ def cell(text: str | None) -> Text:
     from rich.text import Text
 
     return Text(printable((text or "").encode()))
+
+
+def short_cell(text: str, length_max: int = 60) -> Text:
+    """Return a cell with the beginning of a long text."""
+    return cell(text if len(text) <= length_max else f"{text[:length_max]}...")
+
+
+def format_time(at: datetime | None) -> str:
+    """Return a time for a table; empty for None."""
+    return "" if at is None else f"{at:%Y-%m-%d %H:%M:%S}"
+
+
+def json_text(value: object) -> str:
+    """Return a value as JSON for people: characters beyond ASCII are not escaped."""
+    return json.dumps(plain(value), ensure_ascii=False)
 
 
 def plain(value: object) -> Any:

@@ -17,5 +17,5 @@ UntilOption = Annotated[
 
 
 def period_of(since: str | None, until: str | None) -> Period:
-    """Return what the options say. Raises InvalidArgumentError."""
+    """Parse the two options. Raises InvalidArgumentError."""
     return Period(parse_moment(since, "--since"), parse_moment(until, "--until"))

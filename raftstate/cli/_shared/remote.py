@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from tempfile import TemporaryDirectory
@@ -13,7 +13,7 @@ import typer
 
 from raftstate._connect import connect
 from raftstate.admin.looking import allow_making, missing_store
-from raftstate.cli._shared.common import JsonOption, print_json, print_table, print_text
+from raftstate.cli._shared.common import JsonOption, new_table, print_json, print_table, print_text
 from raftstate.client import Client
 from raftstate.client.connection.engine import EMBEDDED, SQLITE, engine_of
 from raftstate.client.connection.url import endpoints_of
@@ -22,6 +22,7 @@ from raftstate.protocol.limits import TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX
 
 if TYPE_CHECKING:
     from rich.table import Table
+    from rich.text import Text
 
 _POLL_S = 1.0
 
@@ -102,6 +103,24 @@ class ClusterOptions:
             while missing_store(self.url):
                 time.sleep(_POLL_S)
         return bool(place)
+
+    @contextmanager
+    def listing(self, *headings: str, right: Collection[str] = ()) -> Iterator[Callable[..., None]]:
+        """Yield `add_row(fields, *cells)`. With --json, it prints the fields as a line.
+
+        Otherwise the cells become a row of a table, which is printed at the end unless it is empty.
+        """
+        table = new_table(*headings, right=right)
+
+        def add_row(fields: object, *cells: str | Text) -> None:
+            if self.json:
+                print_json(fields)
+            else:
+                table.add_row(*cells)
+
+        yield add_row
+        if table.rows:
+            print_table(table)
 
     def report(self, fields: object, readable: str | Table) -> None:
         """Print a result: `fields` with --json, else the readable form."""

@@ -6,7 +6,6 @@ import asyncio
 import re
 import signal
 import sys
-import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from typing import Annotated, Any
@@ -23,6 +22,7 @@ from raftstate.admin.backup.writer import STORE_S, PlaceInUseError, Progress, be
 from raftstate.admin.looking import require_store
 from raftstate.cli import EXIT_INTERRUPTED
 from raftstate.cli._shared.common import (
+    ProgressPrinter,
     interrupted_once,
     megabytes,
     new_table,
@@ -37,7 +37,7 @@ from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeErro
 FOLLOW_S = 1.0
 """With --follow, changes are stored after this time at the latest. Storing takes additional time."""
 EVERY_S_DEFAULT = 3_600.0
-_PROGRESS_S = 2.0
+
 _STOP_SIGNALS = () if sys.platform == "win32" else (signal.SIGINT, signal.SIGTERM)
 """Windows' event loops handle no signals. There, asyncio cancels at Ctrl-C, and raises KeyboardInterrupt."""
 _UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
@@ -92,12 +92,14 @@ def backup(
                 f"`backup {to}` needs the place of the backup; to back up into a folder named {to!r}, give"
                 f" ./{to}"
             )
-        every_s = _seconds(every) if every else EVERY_S_DEFAULT if follow else None
+        every_s = EVERY_S_DEFAULT if follow else None
+        if every:
+            every_s = _seconds(every)
         require_store(options.url)
         # One event loop for both: gRPC prints a traceback if it meets a call of a loop that is closed.
-        with runner_for(options.url) as runner, _failure_noted(to, options, runner):
+        with runner_for(options.url) as runner, _recording_failure(to, options, runner):
             files = open_place(to, machine_identity=machine_identity)
-            _take(files, options, every_s, follow=follow, keep=keep, full=full, run_on_loop=runner.run)
+            _run_backups(files, options, every_s, follow=follow, keep=keep, full=full, run_on_loop=runner.run)
         return
     if to not in ("list", "verify"):
         raise InvalidArgumentError(
@@ -106,7 +108,10 @@ def backup(
     if every or follow or keep or full:
         raise InvalidArgumentError(f"`backup {to}` does not take --every, --follow, --keep or --full")
     catalog = Catalog(open_place(place, machine_identity=machine_identity))
-    (_list if to == "list" else _verify)(catalog, json=options.json)
+    if to == "list":
+        _list(catalog, json=options.json)
+    else:
+        _verify(catalog, json=options.json)
 
 
 def _seconds(text: str) -> float:
@@ -120,7 +125,7 @@ def _seconds(text: str) -> float:
 
 
 @contextmanager
-def _failure_noted(to: str, options: ClusterOptions, runner: asyncio.Runner) -> Iterator[None]:
+def _recording_failure(to: str, options: ClusterOptions, runner: asyncio.Runner) -> Iterator[None]:
     """If the backup in this context fails, note that in the cluster. Its nodes export it for an alert."""
     try:
         yield
@@ -139,7 +144,7 @@ async def _note_failure(to: str, options: ClusterOptions, error: Exception) -> N
         await note_failure(client, to, error)
 
 
-def _take(
+def _run_backups(
     files: Files,
     options: ClusterOptions,
     every_s: float | None,
@@ -151,6 +156,11 @@ def _take(
 ) -> None:
     store_s = FOLLOW_S if follow else min(STORE_S, every_s or STORE_S)
 
+    print_progress = ProgressPrinter()
+
+    def progress(done: Progress) -> None:
+        print_progress(f"copied {done.keys:,} keys, {megabytes(done.bytes)}")
+
     async def run() -> None:
         task = asyncio.current_task()
         assert task is not None
@@ -158,7 +168,7 @@ def _take(
             asyncio.get_running_loop().add_signal_handler(each, task.cancel)
         async with (
             connect_async(options.url, timeout=options.timeout, keys=False) as client,
-            begin_backup(client, files, warn=_warn, progress=_Progress()) as backup,
+            begin_backup(client, files, warn=_warn, progress=progress) as backup,
         ):
             removed = 0 if keep is None else len(await backup.prune(keep))  # make room first
             chain = await backup.take(full=full, store_s=store_s)
@@ -186,18 +196,6 @@ def _take(
 
 def _warn(warning: str) -> None:
     typer.echo(f"raftstate: {warning}", err=True)
-
-
-class _Progress:
-    """Prints the progress of a full copy to stderr every few seconds."""
-
-    def __init__(self) -> None:
-        self._printed_s = time.monotonic()
-
-    def __call__(self, done: Progress) -> None:
-        if time.monotonic() - self._printed_s >= _PROGRESS_S:
-            self._printed_s = time.monotonic()
-            typer.echo(f"copied {done.keys:,} keys, {megabytes(done.bytes)}", err=True)
 
 
 def _report(files: Files, chain: Chain, removed: int, *, json: bool) -> None:

@@ -68,7 +68,7 @@ def _diagnose(data: Path | None, config: Path | None, url: str | None, timeout_s
     settings: NodeSettings | None = None
     try:
         if config is not None:
-            settings = load_settings(config, {**NO_LISTENER, "data_dir": data and data.absolute()})
+            settings = load_settings(config, {**NO_LISTENER, "data_dir": data.absolute() if data else None})
             folder = settings.data_path
         elif data is not None and os.path.isdir(data):
             folder, settings = find(data)
@@ -85,8 +85,8 @@ def _diagnose(data: Path | None, config: Path | None, url: str | None, timeout_s
     members = "" if settings is None else ",".join(each.client_address for each in settings.cluster.members)
     if url or members:
         tls = settings.tls_path if settings is not None and not url else None
-        looks = cluster.diagnose(url or members, timeout_s, must_run=url is not None, tls=tls)
-        yield from all_of("cluster", looks)
+        checks = cluster.diagnose(url or members, timeout_s, must_run=url is not None, tls=tls)
+        yield from all_of("cluster", checks)
 
 
 def _show(findings: Iterable[Finding]) -> None:

@@ -55,8 +55,8 @@ def erase(
             result = client.erase(raw_argument(key), keep_other_history=keep_other_history)
             index, fields = result.index, msgspec.to_builtins(result)
             if not options.json:
-                there = "" if result.deleted else " (the key did not exist)"
-                print_text(f"erased up to revision {result.revision}, index {index}{there}")
+                note = "" if result.deleted else " (the key did not exist)"
+                print_text(f"erased up to revision {result.revision}, index {index}{note}")
             if not wait:
                 if options.json:
                     print_json(fields)

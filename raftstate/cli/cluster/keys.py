@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -16,6 +15,7 @@ from rich.text import Text
 from raftstate._util.sync_wrapper import SyncIterator
 from raftstate.cli._shared.common import (
     JsonOption,
+    ProgressPrinter,
     group,
     new_table,
     print_json,
@@ -43,15 +43,15 @@ app = group(
     " the file that RAFTSTATE_KEYS_FILE names.",
 )
 
-_PROGRESS_S = 2.0
-_NEXT = {
+
+_NEXT_STEP = {
     "announced": "the store has keys, but still writes in clear. Give the master key to all its programs, and"
     " then run `raftstate keys init --move`",
     "moving": "a move to encryption has begun; if it no longer runs, run `raftstate keys init --move` again",
     "encrypted": "the store is encrypted. Keep a copy of the master key: without it, nobody can read the"
     " store or its backups",
 }
-_STILL_HOLDS = {
+_REMAINING_COPIES = {
     ETCD: "the etcd until you compact and defragment it",
     POSTGRES: "PostgreSQL in its WAL, its backups and its free pages",
 }
@@ -65,18 +65,6 @@ def _with_keys(options: ClusterOptions, *, reads: bool = False) -> Iterator[tupl
         yield client, client._async
 
 
-class _ProgressPrinter:
-    """Prints to stderr every few seconds."""
-
-    def __init__(self) -> None:
-        self._next_s = time.monotonic() + _PROGRESS_S
-
-    def __call__(self, text: str) -> None:
-        if time.monotonic() >= self._next_s:
-            self._next_s = time.monotonic() + _PROGRESS_S
-            typer.echo(text, err=True)
-
-
 @app.command()
 def new(
     name: Annotated[str | None, typer.Argument(show_default="today's date")] = None, json: JsonOption = False
@@ -87,7 +75,10 @@ def new(
         name: The key's name, which the store and all messages use for it.
     """
     key = new_master_key(name or f"{datetime.now(UTC):%Y-%m-%d}")
-    print_json({"key": key}) if json else print_text(key)
+    if json:
+        print_json({"key": key})
+    else:
+        print_text(key)
 
 
 @app.command()
@@ -115,9 +106,9 @@ def init(options: ClusterOptions, move: bool = False, wait: bool = False) -> Non
     with _with_keys(options) as (client, inner):
         phase = client._run(managing.init(inner.encryption))
         if not move:
-            options.report({"phase": phase}, _NEXT[phase])
+            options.report({"phase": phase}, _NEXT_STEP[phase])
             return
-        print_progress = _ProgressPrinter()
+        print_progress = ProgressPrinter()
 
         def progress(done: migration.Progress) -> None:
             waiting = f", {done.waiting:,} wait for the next pass" if done.waiting else ""
@@ -127,11 +118,10 @@ def init(options: ClusterOptions, move: bool = False, wait: bool = False) -> Non
 
         written, index = client._run(migration.move(inner, progress))
         fields: dict[str, object] = {"phase": "encrypted", "written": written, "index": index}
-        text = f"wrote {written:,} rows; {_NEXT['encrypted']}. Earlier backups still hold values in clear"
-        if (engine := engine_of(client.endpoints)) in _STILL_HOLDS:
-            options.report(fields, f"{text}, and so does {_STILL_HOLDS[engine]}")
-        else:
-            _print_with_members(options, client, fields, text, index, wait)
+        text = (
+            f"wrote {written:,} rows; {_NEXT_STEP['encrypted']}. Earlier backups still hold values in clear"
+        )
+        _print_rewrite(options, client, fields, text, index, wait)
 
 
 @app.command()
@@ -163,7 +153,7 @@ def rotate(
         to: The new master key. Name the present one to renew only the secrets.
     """
     with _with_keys(options) as (client, inner):
-        print_progress = _ProgressPrinter()
+        print_progress = ProgressPrinter()
         count = client._run(
             managing.rotate(inner.encryption, to, lambda done: print_progress(f"{done:,} keys"))
         )
@@ -185,16 +175,13 @@ def rewrite(options: ClusterOptions, wait: bool = False) -> None:
         wait: Wait until every member has removed the old values from its files.
     """
     with _with_keys(options) as (client, inner):
-        print_progress = _ProgressPrinter()
+        print_progress = ProgressPrinter()
         written, index = client._run(
             migration.rewrite(inner, lambda done: print_progress(f"{done.written:,} rows written"))
         )
         fields: dict[str, object] = {"written": written, "index": index}
         text = f"wrote {written:,} rows. Earlier backups still hold values under the old secrets"
-        if (engine := engine_of(client.endpoints)) in _STILL_HOLDS:
-            options.report(fields, f"{text}, and so does {_STILL_HOLDS[engine]}")
-        else:
-            _print_with_members(options, client, fields, text, index, wait)
+        _print_rewrite(options, client, fields, text, index, wait)
 
 
 @app.command("list")
@@ -220,7 +207,7 @@ def list_keys(
     if table.rows:
         print_table(table)
     if phase != "encrypted":
-        typer.echo(_NEXT[phase], err=True)
+        typer.echo(_NEXT_STEP[phase], err=True)
 
 
 @app.command()
@@ -260,9 +247,20 @@ def forget(
             raise typer.Exit(1)
         text = f"{owner!r} is forgotten{'' if done.had_key else ' already'}; deleted {done.rows:,} rows"
         if engine_of(client.endpoints) is POSTGRES:
-            options.report(fields, f"{text}. The key stays with {_STILL_HOLDS[POSTGRES]}")
+            options.report(fields, f"{text}. The key stays with {_REMAINING_COPIES[POSTGRES]}")
         else:
             _print_with_members(options, client, fields, text, done.index, wait)
+
+
+def _print_rewrite(
+    options: ClusterOptions, client: Client, fields: dict[str, object], text: str, index: int, wait: bool
+) -> None:
+    """Print the result of a command that rewrites all values, and say where old values remain."""
+    copies = _REMAINING_COPIES.get(engine_of(client.endpoints))
+    if copies is None:
+        _print_with_members(options, client, fields, text, index, wait)
+    else:
+        options.report(fields, f"{text}, and so does {copies}")
 
 
 def _print_with_members(

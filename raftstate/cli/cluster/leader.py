@@ -1,4 +1,4 @@
-"""transfer-leader."""
+"""transfer-leader: hands leadership to another voter."""
 
 from __future__ import annotations
 

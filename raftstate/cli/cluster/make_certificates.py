@@ -41,7 +41,7 @@ def make_authority(folder: Path, days: int) -> datetime.datetime:
     )
     make_folder(folder)
     _write(folder / CA_KEY_FILE, _key_pem(key))
-    certificate = _signed(builder, key, key)
+    certificate = _sign(builder, key)
     _write(folder / CA_FILE, certificate)
     return _end_of(certificate)
 
@@ -51,7 +51,7 @@ def make_certificate(folder: Path, name: str, hosts: Sequence[str], days: int) -
 
     `hosts`: where others reach the node; empty: the certificate is for a client.
     """
-    ca_certificate, ca_key = _authority(folder)
+    ca_certificate, ca_key = _load_authority(folder)
     key = _new_key()
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
     builder = (
@@ -68,16 +68,16 @@ def make_certificate(folder: Path, name: str, hosts: Sequence[str], days: int) -
             x509.SubjectAlternativeName([_host(each) for each in hosts]), critical=False
         )
     builder = builder.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
-    own = folder / name
-    make_folder(own)
-    _write(own / KEY_FILE, _key_pem(key))
-    certificate = _signed(builder, key, ca_key)
-    _write(own / CERTIFICATE_FILE, certificate)
-    _write(own / CA_FILE, (folder / CA_FILE).read_bytes())
+    target = folder / name
+    make_folder(target)
+    _write(target / KEY_FILE, _key_pem(key))
+    certificate = _sign(builder, ca_key)
+    _write(target / CERTIFICATE_FILE, certificate)
+    _write(target / CA_FILE, (folder / CA_FILE).read_bytes())
     return _end_of(certificate)
 
 
-def _authority(folder: Path) -> tuple[x509.Certificate, EllipticCurvePrivateKey]:
+def _load_authority(folder: Path) -> tuple[x509.Certificate, EllipticCurvePrivateKey]:
     try:
         certificate = x509.load_pem_x509_certificate((folder / CA_FILE).read_bytes())
         key = load_pem_private_key((folder / CA_KEY_FILE).read_bytes(), None)
@@ -162,9 +162,7 @@ def _host(host: str) -> x509.GeneralName:
     return x509.DNSName(host)
 
 
-def _signed(
-    builder: x509.CertificateBuilder, key: EllipticCurvePrivateKey, issuer: EllipticCurvePrivateKey
-) -> bytes:
+def _sign(builder: x509.CertificateBuilder, issuer: EllipticCurvePrivateKey) -> bytes:
     return builder.sign(issuer, SHA256()).public_bytes(Encoding.PEM)
 
 

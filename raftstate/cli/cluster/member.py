@@ -14,7 +14,7 @@ import msgspec
 import typer
 
 from raftstate._connect import certificates_for
-from raftstate._util.address import is_loopback, is_wildcard, split_address
+from raftstate._util.address import is_loopback, is_wildcard, join_address, split_address
 from raftstate._util.permissions import make_folder, require_access
 from raftstate._util.port_check import is_elsewhere
 from raftstate._util.tomlfile import read_toml
@@ -29,7 +29,7 @@ from raftstate.config.sources import load_settings
 from raftstate.errors import InvalidArgumentError, StorageError
 
 _LISTENERS = ("listen_client", "listen_peer", "listen_metrics", "listen_streams")
-_OF_ONE_NODE = ("name", "join", "advertise", "advertise_peer")
+_NODE_SPECIFIC = ("name", "join", "advertise", "advertise_peer")
 """Settings that a new node doesn't share with others."""
 
 app = group(
@@ -106,7 +106,7 @@ def add(
         learner: Keep it as a learner without a vote, until `member promote`.
     """
     shared = {} if config is None else _shared_settings(config, out)
-    with _folder(out), options.client() as client:
+    with _prepared_folder(out), options.client() as client:
         added = client.add_member(
             name,
             peer_address=_default_peer_address(address) if peer_address is None else peer_address,
@@ -168,7 +168,7 @@ def replace(
         peer_address: HOST:PORT where the other nodes will reach it.
     """
     shared = {} if config is None else _shared_settings(config, out)
-    with _folder(out), options.client() as client:
+    with _prepared_folder(out), options.client() as client:
         replaced = client.replace_member(name, peer_address=peer_address, client_address=address)
     member = replaced.member
     what = f"{name} begins anew as incarnation {member.incarnation} of node {member.id}"
@@ -177,7 +177,7 @@ def replace(
 
 
 @contextmanager
-def _folder(out: Path | None) -> Iterator[None]:
+def _prepared_folder(out: Path | None) -> Iterator[None]:
     """Create the node's folder before changing the cluster, so that a problem with the folder shows first. If
     the change fails, the folder is removed.
 
@@ -227,7 +227,7 @@ def _shared_settings(config: Path, out: Path | None) -> dict[str, Any]:
     return {
         name: value
         for name, value in read_toml(config).items()
-        if name not in _OF_ONE_NODE
+        if name not in _NODE_SPECIFIC
         and not isinstance(value, dict)
         and (name not in _LISTENERS or value == OFF or is_wildcard(split_address(value)[0]))
     }
@@ -241,7 +241,7 @@ def _prepare(
     member = added.member
     has_tls = bool(certificates_for(parse_url(url)))
     certificates = f"{program()} certs issue {_certificate_of(member)}" if has_tls else ""
-    is_for_another = is_elsewhere(member.client_address)
+    is_other_machine = is_elsewhere(member.client_address)
     host = split_address(member.client_address)[0]
     is_local = _is_local(member.client_address) and _is_local(member.peer_address)
     if not is_local:
@@ -254,8 +254,8 @@ def _prepare(
         place = config.absolute()
         how = f"Copy {file} to {host} as {place}, and start it there with"
         return _Start(how, f"raftstate serve --config {shlex.quote(str(place))}", certificates)
-    how = f"Copy {out} to {host}, and start it there with" if is_for_another else "Start it with"
-    command = f"{'raftstate' if is_for_another else program()} serve --data {shlex.quote(str(out))}"
+    how = f"Copy {out} to {host}, and start it there with" if is_other_machine else "Start it with"
+    command = f"{'raftstate' if is_other_machine else program()} serve --data {shlex.quote(str(out))}"
     if has_tls:
         command += f" --tls certs/{member.name}"
     elif not is_local:
@@ -271,11 +271,11 @@ def _print_how_to_start(added: MemberAdded, what: str, start: _Start | None, *, 
                 "members": msgspec.to_builtins(added.members),
                 "cluster_id": f"{added.cluster_id:016x}",
                 "already": added.already,
-                "start": start and start.command,
+                "start": start.command if start else None,
             }
         )
     elif start is not None:
-        hint = start.certificates and f"\nFirst issue its certificates: {start.certificates}"
+        hint = f"\nFirst issue its certificates: {start.certificates}" if start.certificates else ""
         typer.echo(f"{what}. {start.how}: {start.command}{hint}")
     else:
         again = shlex.join([*sys.argv[1:], "--out", f"./{added.member.name}"])
@@ -311,21 +311,20 @@ def _report_members(options: ClusterOptions, members: tuple[MemberStatus, ...], 
 
 def _default_peer_address(address: str) -> str:
     host, port = split_address(address)
-    return f"[{host}]:{port + PEER_PORT_OFFSET}" if ":" in host else f"{host}:{port + PEER_PORT_OFFSET}"
+    return join_address(host, port + PEER_PORT_OFFSET)
 
 
 def _row(members: MemberList, member: MemberStatus) -> dict[str, object]:
     progress = {peer.id: peer for peer in members.progress}.get(member.id)
-    leads = member.id == members.leader_id
-    role = "leader" if leads else "learner" if member.learner else "voter"
-    fields: dict[str, object] = msgspec.to_builtins(member)
-    lag = None if progress is None else max(0, members.commit_index - progress.match_index)
+    role, match_index = "learner" if member.learner else "voter", progress.match_index if progress else None
+    if member.id == members.leader_id:
+        role, match_index = "leader", members.commit_index
     return {
-        **fields,
+        **msgspec.to_builtins(member),
         "role": role,
-        "match_index": members.commit_index if leads else progress and progress.match_index,
-        "lag": 0 if leads else lag,
-        "state": progress and progress.state,
+        "match_index": match_index,
+        "lag": None if match_index is None else max(0, members.commit_index - match_index),
+        "state": progress.state if progress else None,
     }
 
 

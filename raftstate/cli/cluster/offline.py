@@ -56,15 +56,8 @@ def trust(folder: FolderArgument, json: JsonOption = False) -> None:
 def _show(report: Report, *, json: bool, **more: bool) -> None:
     """Print what a check has found. Exit if there is damage."""
     if json:
-        print_json(
-            {
-                "ok": not report.findings,
-                "findings": [finding._asdict() for finding in report.findings],
-                "pending": report.pending,
-                "fine": report.fine,
-                **more,
-            }
-        )
+        fields = {"ok": not report.findings, "findings": [finding._asdict() for finding in report.findings]}
+        print_json({**fields, "pending": report.pending, "fine": report.fine, **more})
     else:
         for line in report.fine:
             typer.echo(f"fine     {line}")
@@ -104,17 +97,10 @@ def recover(
     found = recover_node(folder, catalog) if accept_loss else look(folder, catalog)
     cluster_id, name = found.identity.cluster_id, found.identity.name
     if json:
-        print_json(
-            {
-                "recovered": accept_loss,
-                "losses": list(found.losses),
-                **(
-                    {"cluster_id": str(cluster_id), "incarnation": found.identity.incarnation}
-                    if accept_loss
-                    else {}
-                ),
-            }
-        )
+        fields = {"recovered": accept_loss, "losses": list(found.losses)}
+        if accept_loss:
+            fields |= {"cluster_id": str(cluster_id), "incarnation": found.identity.incarnation}
+        print_json(fields)
     else:
         typer.echo("What may be missing:" if not accept_loss else "Recovered. What may be missing:")
         for loss in found.losses:

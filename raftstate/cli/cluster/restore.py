@@ -134,12 +134,12 @@ def restore(
         # Imported here, because the other commands don't need the store.
         from raftstate.admin.offline.restore import check_target
 
-        config, is_beside = (_named_nodes(node), False) if node else _place_node(port)
+        config, is_beside = (_named_nodes(node), False) if node else _single_node_config(port)
         check_target(folder, config)
     catalog = Catalog(open_place(source, machine_identity=machine_identity))
     catalog.cluster_id()  # raises if there is no backup, before `reading` writes there
-    with interrupted_once(), catalog.reading() as is_kept:
-        if not is_kept:
+    with interrupted_once(), catalog.reading() as is_protected:
+        if not is_protected:
             typer.echo(
                 f"raftstate: {catalog.files.name} is not writable, so this restore can't protect the backup"
                 " that it reads; don't run `raftstate backup` with --keep until it is done",
@@ -160,7 +160,7 @@ def restore(
                 _report(folder, selection, config, json=json)
             elif target is not None:
                 done = run_for(
-                    target.url, _write(partial(restore_into, catalog=catalog, selection=selection), target)
+                    target.url, _run_copy(partial(restore_into, catalog=catalog, selection=selection), target)
                 )
                 _report_copy(done, selection.revision, target, json=json)
         except DataLossError as error:
@@ -170,7 +170,7 @@ def restore(
             ) from error
 
 
-async def _write(copy: Callable[..., Awaitable[RestoredKeys]], target: _Target) -> RestoredKeys:
+async def _run_copy(copy: Callable[..., Awaitable[RestoredKeys]], target: _Target) -> RestoredKeys:
     url, timeout, prefix, choice, overwrite = target
     async with (
         connect_async(url, timeout=timeout, keys=False) as client,
@@ -186,7 +186,7 @@ def _copy_into(source_url: str, revision: int | None, target: _Target, *, json: 
         revision = (
             revision or source.range(prefix=target.prefix, limit=1, keys_only=True, skip_count=True).revision
         )
-        done = run_for(target.url, _write(partial(copy_into, source=source, revision=revision), target))
+        done = run_for(target.url, _run_copy(partial(copy_into, source=source, revision=revision), target))
         _report_copy(done, revision, target, json=json)
 
 
@@ -210,7 +210,7 @@ def _print_counts(done: RestoredKeys, revision: int, target: _Target) -> None:
         )
     has_sessions = _SESSIONS.startswith(target.prefix) or target.prefix.startswith(_SESSIONS)
     if done.written and has_sessions and not target.choice.names:
-        _tell_of_logouts()
+        _warn_of_logouts()
     if done.present:
         typer.echo(
             f"left out {done.present:,} keys that exist, or whose things do; --overwrite replaces them"
@@ -234,7 +234,7 @@ def _print_counts(done: RestoredKeys, revision: int, target: _Target) -> None:
         )
 
 
-def _tell_of_logouts() -> None:
+def _warn_of_logouts() -> None:
     typer.echo(
         "For web sessions, logouts since the backup are undone. To log everybody out:"
         f"  {program()} session end --all"
@@ -270,7 +270,7 @@ def _named_nodes(nodes: Sequence[str]) -> ClusterConfig:
         ) from error
 
 
-def _place_node(port: int | None) -> tuple[ClusterConfig, bool]:
+def _single_node_config(port: int | None) -> tuple[ClusterConfig, bool]:
     """Return a new single-node cluster, and whether it uses free ports instead of the default ones."""
     wanted = CLIENT_PORT_DEFAULT if port is None else port
     # Also if only the cluster's other nodes run: its first node needs the port again.
@@ -315,7 +315,7 @@ def _report(folder: Path, selection: Selection, config: ClusterConfig, *, json: 
     for member, each in zip(others, folders[1:], strict=True):
         typer.echo(f"{each} is for {member.name} at {member.client_address}, which gets the data from there")
     typer.echo("It has no users, so anybody who can reach it may do everything")
-    _tell_of_logouts()
+    _warn_of_logouts()
     is_here = is_loopback(split_address(first.client_address)[0])
     # `dev` finds several nodes by these names alone.
     names = [member.name for member in config.members]

@@ -1,4 +1,4 @@
-"""status."""
+"""status: shows the role, progress and size of each node, once or continuously."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ from raftstate.client import NodeStatus
 from raftstate.client.connection.engine import POSTGRES, engine_of
 from raftstate.errors import NoLeaderError
 
-Look = Callable[[], list[NodeStatus]]
+ReadStatus = Callable[[], list[NodeStatus]]
 """Returns the current status of the nodes."""
 
 _COUNTERS = ("term", "commit", "applied", "checkpoint")
 _CONTENTS = ("revision", "compacted", "keys", "leases", "watches")
-_LARGE = ("cluster_id", "birth", "digest")
+_HEX_FIELDS = ("cluster_id", "birth", "digest")
 """Not all JSON readers keep 64-bit numbers exact."""
 
 
@@ -56,37 +56,42 @@ def status(
     """
     with options.reader(waits=watch) as client:
 
-        def look() -> list[NodeStatus]:
+        def read_status() -> list[NodeStatus]:
             nodes = client.status()
             return nodes if options.url else without_guesses(nodes)
 
         if not watch:
-            nodes = look()
+            nodes = read_status()
             if options.json:
                 print_json(_fields(nodes))
             else:
                 for table in _tables(nodes):
                     print_table(table)
                 console().print(
-                    _cluster(nodes), _restricted(nodes), _works(nodes), _alarms(nodes), sep="", end=""
+                    _cluster_id_line(nodes),
+                    _restricted_note(nodes),
+                    _rewrites_note(nodes),
+                    _alarms(nodes),
+                    sep="",
+                    end="",
                 )
             return
         try:
             with interrupted_once():
                 if options.json:
-                    _watch_json(look, interval)
+                    _watch_json(read_status, interval)
                 elif sys.stdout.isatty():
-                    _watch_screen(look, interval)
+                    _watch_screen(read_status, interval)
                 else:
-                    _watch_text(look, interval)
+                    _watch_text(read_status, interval)
         except KeyboardInterrupt:
             return
 
 
-def _watch_json(look: Look, interval_s: float) -> None:
+def _watch_json(read_status: ReadStatus, interval_s: float) -> None:
     while True:
         try:
-            print_json(_fields(look()))
+            print_json(_fields(read_status()))
         except NoLeaderError as error:
             print_json({"error": error.message})
         time.sleep(interval_s)
@@ -94,16 +99,16 @@ def _watch_json(look: Look, interval_s: float) -> None:
             raise BrokenPipeError
 
 
-def _watch_screen(look: Look, interval_s: float) -> None:
+def _watch_screen(read_status: ReadStatus, interval_s: float) -> None:
     with Live(console=console(), auto_refresh=False, vertical_overflow="visible") as live:
         while True:
-            live.update(Group(*_moving(look)), refresh=True)
+            live.update(Group(*_changing_parts(read_status)), refresh=True)
             time.sleep(interval_s)
 
 
-def _watch_text(look: Look, interval_s: float) -> None:
+def _watch_text(read_status: ReadStatus, interval_s: float) -> None:
     while True:
-        for part in _moving(look):
+        for part in _changing_parts(read_status):
             if isinstance(part, Table):
                 print_table(part)
             else:
@@ -113,27 +118,27 @@ def _watch_text(look: Look, interval_s: float) -> None:
             raise BrokenPipeError
 
 
-def _moving(look: Look) -> list[Table | Text]:
+def _changing_parts(read_status: ReadStatus) -> list[Table | Text]:
     """Return the parts that change between refreshes."""
     try:
-        nodes = look()
+        nodes = read_status()
     except NoLeaderError as error:
         return [Text(error.message, style="bold red")]
     return [
         _database_table(nodes[0]) if _is_database(nodes) else _progress_table(nodes),
         *_followers_tables(nodes),
-        _restricted(nodes),
-        _works(nodes),
+        _restricted_note(nodes),
+        _rewrites_note(nodes),
         _alarms(nodes),
     ]
 
 
 def _fields(nodes: list[NodeStatus]) -> dict[str, object]:
-    commit = _commit(nodes)
+    commit = _highest_commit(nodes)
     return {"nodes": [_node_fields(node, commit) for node in nodes]}
 
 
-def _commit(nodes: list[NodeStatus]) -> int:
+def _highest_commit(nodes: list[NodeStatus]) -> int:
     """Return the highest index known to be committed on any node."""
     return max(node.commit_index for node in nodes)
 
@@ -143,7 +148,7 @@ def _node_fields(node: NodeStatus, commit: int) -> dict[str, object]:
         return {"endpoint": node.endpoint, "error": node.error}
     fields: dict[str, object] = msgspec.to_builtins(node)
     del fields["error"]
-    for key in _LARGE:
+    for key in _HEX_FIELDS:
         fields[key] = f"{getattr(node, key):016x}"
     fields["rights"] = [str(right) for right in node.rights]
     fields["lag"] = max(0, commit - node.applied_index)
@@ -164,7 +169,7 @@ def _database_table(store: NodeStatus) -> Table:
     """The contents of a store in a database. Above 2,000, PostgreSQL estimates the number of keys."""
     numbers = ("revision", "compacted", "keys", "leases", "clients", "size")
     table = new_table("store", "server", *numbers, right=numbers)
-    clients = store.sessions if engine_of([store.endpoint]) is POSTGRES else "-"  # a file can't tell
+    clients = store.sessions if engine_of([store.endpoint]) is POSTGRES else "-"  # SQLite has no count
     counts = store.revision, store.compacted_revision, store.keys, store.leases, clients
     size = megabytes(store.log_bytes + store.state_bytes)
     table.add_row(escape(store.endpoint), store.version, *map(str, counts), size)
@@ -173,7 +178,7 @@ def _database_table(store: NodeStatus) -> Table:
 
 def _progress_table(nodes: list[NodeStatus]) -> Table:
     """The progress and contents of each node."""
-    commit = _commit(nodes)
+    commit = _highest_commit(nodes)
     numbers = (*_COUNTERS, "lag", *_CONTENTS, "log", "state")
     table = new_table("node", "endpoint", "role", *numbers, right=numbers)
     for node in nodes:
@@ -239,19 +244,19 @@ def _followers_tables(nodes: list[NodeStatus]) -> list[Table]:
     return [table]
 
 
-def _restricted(nodes: list[NodeStatus]) -> Text:
-    """Say that numbers are missing, where they are."""
+def _restricted_note(nodes: list[NodeStatus]) -> Text:
+    """Return a note if a node has withheld its numbers."""
     if not any(node.restricted for node in nodes):
         return Text()
     return Text("most numbers are withheld, and shown as 0: this user lacks the right status\n")
 
 
-def _cluster(nodes: list[NodeStatus]) -> Text:
+def _cluster_id_line(nodes: list[NodeStatus]) -> Text:
     """Return the cluster's id in the form that clients accept."""
     return Text(f"cluster {next(node.cluster_id for node in nodes if not node.error):016x}\n")
 
 
-def _works(nodes: list[NodeStatus]) -> Text:
+def _rewrites_note(nodes: list[NodeStatus]) -> Text:
     """Return the file rewrites that nodes are doing or still have to do."""
     lines = []
     for node in nodes:

@@ -11,10 +11,12 @@ import typer
 from raftstate.cli._shared.common import (
     interval_arguments,
     pair_fields,
+    pair_line,
     print_json,
     print_text,
     printable,
     raw_argument,
+    write_lines,
     write_out,
 )
 from raftstate.cli._shared.remote import ClusterOptions, RevisionOption
@@ -228,8 +230,7 @@ def _print_range(pages: Iterator[RangeResult], *, keys_only: bool, count_only: b
         if count_only:
             print_text(str(page.count))
             return
-        lines = [printable(pair.key) + ("" if keys_only else "\t" + printable(pair.value)) for pair in page]
-        write_out("".join(f"{line}\n" for line in lines).encode())
+        write_lines(pair_line(pair, keys_only=keys_only) for pair in page)
         shown += len(page)
         left_out = page.count - len(page)
     if left_out:

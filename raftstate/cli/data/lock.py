@@ -25,9 +25,11 @@ _POLL_S = 0.05
 """How often to check that the lock is still held and the command still runs."""
 _END_S = 5.0
 """How long a command may take to end after the lock was lost."""
-_OF_TERMINAL = [each for each in signal.Signals if each.name in ("SIGINT", "SIGHUP", "SIGQUIT", "SIGBREAK")]
+_TERMINAL_SIGNALS = [
+    each for each in signal.Signals if each.name in ("SIGINT", "SIGHUP", "SIGQUIT", "SIGBREAK")
+]
 """Signals that a terminal sends to the whole foreground group, including the command."""
-_PASSED_ON = (*_OF_TERMINAL, signal.SIGTERM)
+_FORWARDED_SIGNALS = (*_TERMINAL_SIGNALS, signal.SIGTERM)
 _NOT_FOUND = 127
 _NOT_EXECUTABLE = 126
 """The exit codes that shells use."""
@@ -99,7 +101,7 @@ def _run(held: Lock, command: list[str]) -> int:
     with interrupted_once():
         try:
             held.acquire()
-            with _signals_kept() as signals:
+            with _collecting_signals() as signals:
                 return _supervise(held, command, signals)
         finally:
             _release(held)
@@ -112,7 +114,7 @@ def _release(held: Lock) -> None:
 
 
 @contextmanager
-def _signals_kept() -> Iterator[list[int]]:
+def _collecting_signals() -> Iterator[list[int]]:
     """Collect signals for the command in the list that this yields."""
     signals: list[int] = []
 
@@ -120,7 +122,7 @@ def _signals_kept() -> Iterator[list[int]]:
         signals.append(signum)
 
     # If this process was started to ignore a signal, as by nohup, the command ignores it, too.
-    kept = [each for each in _PASSED_ON if signal.getsignal(each) is not signal.SIG_IGN]
+    kept = [each for each in _FORWARDED_SIGNALS if signal.getsignal(each) is not signal.SIG_IGN]
     previous = {each: signal.signal(each, keep) for each in kept}
     try:
         yield signals
@@ -149,13 +151,13 @@ def _supervise(held: Lock, command: list[str], signals: list[int]) -> int:
                 held.check()
                 while signals:
                     signum = signals.pop(0)
-                    if not (at_terminal and signum in _OF_TERMINAL):
+                    if not (at_terminal and signum in _TERMINAL_SIGNALS):
                         _send(process, signum, to_group=not at_terminal)
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(_POLL_S)
         except LockLostError as error:
             typer.echo(f"raftstate: {error.message}; telling the command to end", err=True)
-            _end(process, to_group=not at_terminal)
+            _terminate(process, to_group=not at_terminal)
             raise typer.Exit(1) from error
     return process.returncode if process.returncode >= 0 else 128 - process.returncode
 
@@ -188,7 +190,7 @@ def _send(process: subprocess.Popen[bytes], signum: int, *, to_group: bool) -> N
         os.killpg(process.pid, signum)
 
 
-def _end(process: subprocess.Popen[bytes], *, to_group: bool) -> None:
+def _terminate(process: subprocess.Popen[bytes], *, to_group: bool) -> None:
     _send(process, signal.SIGTERM, to_group=to_group)
     try:
         process.wait(_END_S)

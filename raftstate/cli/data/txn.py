@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import operator
 import shlex
-from collections.abc import Iterable
 from typing import Annotated
 
 import typer
@@ -11,11 +11,11 @@ import typer
 from raftstate.cli._shared.common import (
     interval_arguments,
     pair_fields,
+    pair_line,
     print_json,
     print_text,
-    printable,
     raw_argument,
-    write_out,
+    write_lines,
 )
 from raftstate.cli._shared.remote import ClusterOptions, RevisionOption
 from raftstate.client import Delete, DeleteResult, Get, KeyValue, Put, PutResult, Range, RangeResult, where
@@ -36,6 +36,7 @@ _ATTRIBUTES = {
     "lease": "lease",
     "value": "value",
 }
+_OPERATORS = {"=": operator.eq, "==": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
 _LINES_SHOWN = 1_000
 """How many pairs a scan prints at once. This saves writes, and the first ones still appear soon."""
 
@@ -118,31 +119,17 @@ def scan(
     """
     interval_start, interval_end, stem = interval_arguments(start, end, prefix)
     with options.reader() as client:
-        pairs = client.scan(
-            interval_start,
-            interval_end,
-            prefix=stem,
-            revision=revision,
-            keys_only=keys_only,
-        )
+        pairs = client.scan(interval_start, interval_end, prefix=stem, revision=revision, keys_only=keys_only)
         lines: list[str] = []
         for pair in pairs:
             if options.json:
                 print_json(pair_fields(pair, with_value=not keys_only))
                 continue
-            lines.append(_line(pair, keys_only=keys_only))
+            lines.append(pair_line(pair, keys_only=keys_only))
             if len(lines) == _LINES_SHOWN:
-                _write(lines)
+                write_lines(lines)
                 lines = []
-        _write(lines)
-
-
-def _line(pair: KeyValue, *, keys_only: bool = False) -> str:
-    return printable(pair.key) + ("" if keys_only else "\t" + printable(pair.value))
-
-
-def _write(lines: Iterable[str]) -> None:
-    write_out("".join(f"{line}\n" for line in lines).encode())
+        write_lines(lines)
 
 
 # ---- arguments
@@ -164,14 +151,7 @@ def _compare(text: str) -> Compare:
         case [key, attribute, "=" | "==" | "!=" | "<" | ">" as sign, operand] if attribute in _ATTRIBUTES:
             subject = getattr(where(raw_argument(key)), _ATTRIBUTES[attribute])
             value = raw_argument(operand) if attribute == "value" else _number(operand, text)
-            compares = {
-                "=": subject.__eq__,
-                "==": subject.__eq__,
-                "!=": subject.__ne__,
-                "<": subject.__lt__,
-                ">": subject.__gt__,
-            }
-            compare: Compare = compares[sign](value)
+            compare: Compare = _OPERATORS[sign](subject, value)
             return compare
     raise InvalidArgumentError(f"{text!r} is not a condition; the form is {_COMPARE_FORM}", field="when")
 
@@ -226,11 +206,11 @@ def _response_fields(response: Response) -> dict[str, object] | None:
 def _print_response(operation: TxnOperation, response: Response) -> None:
     match response:
         case KeyValue():
-            print_text(_line(response))
+            print_text(pair_line(response))
         case DeleteResult():
             print_text(f"deleted {response.deleted}")
         case RangeResult():
-            _write(_line(pair) for pair in response)
+            write_lines(pair_line(pair) for pair in response)
         case None if isinstance(operation, Get):
             print_text("there is no such key")
         case _:

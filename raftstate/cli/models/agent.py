@@ -13,13 +13,16 @@ from rich.text import Text
 
 from raftstate.cli._shared.common import (
     cell,
+    format_time,
     group,
+    json_text,
     new_table,
     plain,
     print_json,
     print_table,
     print_text,
     printable,
+    short_cell,
 )
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.agent_metrics import metrics
@@ -42,7 +45,6 @@ DataOption = Annotated[
     str | None,
     typer.Option(metavar="JSON", help="Its keys replace those of the agent's data.", show_default=False),
 ]
-_SHOWN_MAX = 60
 
 
 @app.command("list")
@@ -65,26 +67,21 @@ def list_agents(
         raise InvalidArgumentError(
             f"--idle takes an age such as 90m, 2h or 7d; got {idle!r:.80}", field="idle"
         )
-    table = new_table("agent", "state", "idle", "owner", "conversation", "data", right=["idle"])
-    with options.reader() as client:
+    headings = "agent", "state", "idle", "owner", "conversation", "data"
+    with options.listing(*headings, right=["idle"]) as add_row, options.reader() as client:
         for agent in islice(client.agents(state=state, idle=seconds, owner=owner), limit):
             status = agent.listed
             assert status is not None
-            if options.json:
-                print_json(_fields(status))
-                continue
             age = _duration((datetime.now(UTC) - status.changed_at).total_seconds())
             cells = status.name, status.state, age, status.owner, status.context
-            table.add_row(*map(cell, cells), _short(status.data))
-    if table.rows:
-        print_table(table)
+            add_row(_fields(status), *map(cell, cells), _data_cell(status.data))
 
 
 @app.command()
 def show(options: ClusterOptions, name: NameArgument) -> None:
     """Show an agent's state, its data, and the events that it allows now. --json also has its table."""
     with options.reader() as client:
-        fields = _fields(_status(client, name))
+        fields = _fields(_require_status(client, name))
     if options.json:
         print_json(fields)
         return
@@ -108,21 +105,17 @@ def history(
         before: Show only events before this position.
     """
     with options.reader() as client:
-        _status(client, name)
+        _require_status(client, name)
         agent = client.agent(name)
         events = agent.latest(limit) if before is None else agent.history(before=before, limit=limit)
-    table = new_table("#", "time (UTC)", "event", "state", "after", "by", "data", "why", right=["#", "after"])
-    for each in events:
-        if options.json:
-            print_json(plain(each))
-            continue
-        when, spent = f"{each.at:%Y-%m-%d %H:%M:%S}", _duration(each.seconds)
-        event = each.event + (f" ({each.other})" if each.other else "")
-        cells = str(each.position), when, event, "refused" if each.error else _way(each), spent, each.by
-        why = "; ".join(filter(None, (each.why, each.error)))
-        table.add_row(*map(cell, cells), _short(each.sent), cell(why))
-    if table.rows:
-        print_table(table)
+    headings = "#", "time (UTC)", "event", "state", "after", "by", "data", "why"
+    with options.listing(*headings, right=["#", "after"]) as add_row:
+        for each in events:
+            event = each.event + (f" ({each.other})" if each.other else "")
+            state = "refused" if each.error else _state_change(each)
+            cells = str(each.position), format_time(each.at), event, state, _duration(each.seconds), each.by
+            why = "; ".join(filter(None, (each.why, each.error)))
+            add_row(plain(each), *map(cell, cells), _data_cell(each.sent), cell(why))
 
 
 @app.command()
@@ -136,9 +129,9 @@ def send(
     why: WhyOption = None,
 ) -> None:
     """Send an event to an agent. If its state does not allow that, the exit code is 1."""
-    sent = _parsed(data)
+    sent = _parse_data(data)
     with options.client() as client:
-        _status(client, name)
+        _require_status(client, name)
         _print_transition(options, client.agent(name).send(event, sent, id=id, by=by, why=why))
 
 
@@ -157,7 +150,7 @@ def back(
         to: The name of a state, or a position in the history.
     """
     with options.client() as client:
-        states = _status(client, name).states
+        states = _require_status(client, name).states
         place = int(to) if to is not None and to.isdecimal() and to not in states else to
         _print_transition(options, client.agent(name).back(place, id=id, by=by, why=why))
 
@@ -180,10 +173,10 @@ def hand_over(
         context: The conversation to assign to the other agent.
         event: The event that the other agent gets.
     """
-    sent = _parsed(data)
+    sent = _parse_data(data)
     with options.client() as client:
         for each in (name, to):
-            _status(client, each)
+            _require_status(client, each)
         done = client.agent(name).hand_over(
             to, context=context, data=sent, event=event, id=id, by=by, why=why
         )
@@ -198,7 +191,7 @@ def draw(options: ClusterOptions, name: NameArgument, svg: bool = False) -> None
         svg: Print an SVG image instead.
     """
     with options.reader() as client:
-        status = _status(client, name)
+        status = _require_status(client, name)
     if not status.states:
         raise FailedPreconditionError(f"no program has declared agent {name!r} yet, so it has no table")
     drawing = (agent_drawing.svg if svg else agent_drawing.mermaid)(status.states, status.state)
@@ -214,11 +207,14 @@ def stats(
     """Show how long agents were in each state, how often they made each transition, and what they refused."""
     with options.reader() as client:
         if name is not None:
-            _status(client, name)
+            _require_status(client, name)
         found = client.agent_stats(owner=owner) if name is None else client.agent(name, owner=owner).stats()
     if options.json:
         keys = "source", "event", "target", "count"
-        made = [dict(zip(keys, (*way, count), strict=True)) for way, count in found.transitions.items()]
+        made = [
+            dict(zip(keys, (*transition, count), strict=True))
+            for transition, count in found.transitions.items()
+        ]
         print_json({**msgspec.structs.asdict(found), "states": plain(found.states), "transitions": made})
         return
     columns = "agents", "longest idle", "time in all", "mean time"
@@ -227,8 +223,8 @@ def stats(
         times = each.idle_s if each.agents else None, each.seconds, each.mean_s
         states.add_row(cell(state), f"{each.agents:,}", *map(_duration, times))
     transitions = new_table("from", "event", "to", "count", right=["count"])
-    for way, count in found.transitions.items():
-        transitions.add_row(*map(cell, way), f"{count:,}")
+    for transition, count in found.transitions.items():
+        transitions.add_row(*map(cell, transition), f"{count:,}")
     for table in (states, transitions):
         if table.rows:
             print_table(table)
@@ -244,22 +240,22 @@ def delete(options: ClusterOptions, name: NameArgument) -> None:
     """Delete an agent and its history. If this is interrupted, repeat it."""
     with options.client() as client:
         if not client.agent(name).delete():
-            raise _unknown(name)
+            raise _not_found(name)
     options.report({"deleted": name}, f"deleted {printable(name.encode())}")
 
 
-def _status(client: Client, name: str) -> AgentStatus:
+def _require_status(client: Client, name: str) -> AgentStatus:
     status = client.agent(name).status()
     if status is None:
-        raise _unknown(name)
+        raise _not_found(name)
     return status
 
 
-def _unknown(name: str) -> NotFoundError:
+def _not_found(name: str) -> NotFoundError:
     return NotFoundError(f"there is no agent {name!r}; `raftstate agent list` shows the names")
 
 
-def _parsed(data: str | None) -> object:
+def _parse_data(data: str | None) -> object:
     try:
         return None if data is None else jsonlib.loads(data)
     except ValueError as error:
@@ -269,21 +265,23 @@ def _parsed(data: str | None) -> object:
 
 
 def _print_transition(options: ClusterOptions, done: Transition) -> None:
-    readable = printable(f"{done.event}: {_way(done)}".encode()) + ("" if done.new else " (was done before)")
+    repeated = "" if done.new else " (was done before)"
+    readable = printable(f"{done.event}: {_state_change(done)}{repeated}".encode())
     options.report({**plain(done), "new": done.new}, readable)
 
 
-def _way(done: Transition) -> str:
-    return done.target or "" if done.source == done.target else f"{done.source} -> {done.target}"
+def _state_change(done: Transition) -> str:
+    if done.source == done.target:
+        return done.target or ""
+    return f"{done.source} -> {done.target}"
 
 
 def _fields(status: AgentStatus) -> dict[str, Any]:
     return {**plain(status), "events": status.events}
 
 
-def _short(data: object) -> Text:
-    text = "" if data is None else jsonlib.dumps(plain(data), ensure_ascii=False)
-    return cell(text[:_SHOWN_MAX] + "..." * (len(text) > _SHOWN_MAX))
+def _data_cell(data: object) -> Text:
+    return short_cell("" if data is None else json_text(data))
 
 
 def _duration(seconds: float | None) -> str:

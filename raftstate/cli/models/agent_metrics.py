@@ -15,7 +15,7 @@ from raftstate.cli._shared.exporter import ListenOption, export
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client
 
-_OF_STATES = {
+_STATE_GAUGES = {
     "raftstate_agents": ("agents", "Agents in a state."),
     "raftstate_agent_idle_seconds": ("idle_s", "The longest time that one of them has had no event."),
     "raftstate_agent_state_seconds": ("seconds", "Time that agents spent in a state before an event."),
@@ -28,7 +28,7 @@ class _Agents(Collector):
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
         stats = self._client.agent_stats()
-        for metric, (field, meaning) in _OF_STATES.items():
+        for metric, (field, meaning) in _STATE_GAUGES.items():
             family = GaugeMetricFamily(metric, meaning, labels=("state",))
             for state, figures in stats.states.items():
                 family.add_metric((state,), getattr(figures, field))

@@ -8,9 +8,15 @@ from typing import Annotated
 
 import msgspec
 import typer
-from rich.text import Text
 
-from raftstate.cli._shared.common import group, new_table, print_json, print_table, print_text, printable
+from raftstate.cli._shared.common import (
+    cell,
+    format_time,
+    group,
+    print_json,
+    print_text,
+    printable,
+)
 from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import InvalidArgumentError, NotFoundError
@@ -42,8 +48,8 @@ def list_conversations(
     period = period_of(since, until)
     if newest is not None and (owner is None or pending):
         raise InvalidArgumentError("--newest needs --owner, and does not go with --pending", field="newest")
-    table = new_table("conversation", "owner", "messages", "pending", "last", "title")
-    with options.reader() as client:
+    headings = "conversation", "owner", "messages", "pending", "last", "title"
+    with options.listing(*headings) as add_row, options.reader() as client:
         names: Iterable[str] = client.conversations(owner=owner, pending=pending)
         if owner is not None and newest is not None:
             recent = client.recent_conversations(owner, newest, since=period.since, until=period.until)
@@ -54,17 +60,11 @@ def list_conversations(
             length, last_at = (last[0].position, last[0].created_at) if last else (0, None)
             if not period.is_open and (last_at is None or not period.has(last_at)):
                 continue
-            whose, waiting, title = chat.owner(), len(chat.pending()), chat.title()
-            if options.json:
-                fields = {"name": name, "owner": whose, "messages": length, "pending": waiting}
-                print_json({**fields, "last_at": last_at and last_at.isoformat(), "title": title})
-                continue
-            when = f"{last_at:%Y-%m-%d %H:%M:%S}" if last_at else ""
-            # Use Text for names, because a str would be parsed as markup.
-            cells = (name, whose or "", f"{length:,}", f"{waiting:,}", when, title or "")
-            table.add_row(*(Text(printable(text.encode())) for text in cells))
-    if table.rows:
-        print_table(table)
+            its_owner, waiting, title = chat.owner(), len(chat.pending()), chat.title()
+            fields = {"name": name, "owner": its_owner, "messages": length, "pending": waiting}
+            fields |= {"last_at": last_at.isoformat() if last_at else None, "title": title}
+            cells = name, its_owner, f"{length:,}", f"{waiting:,}", format_time(last_at), title
+            add_row(fields, *map(cell, cells))
 
 
 @app.command()
@@ -86,17 +86,12 @@ def show(
             raise NotFoundError(_unknown(name))
         messages = chat.latest(limit) if before is None else chat.messages(before=before, limit=limit)
     for message in messages:
-        told = msgspec.to_builtins(message, enc_hook=str)
-        if options.json:
-            print_json(told)
+        fields, content = msgspec.to_builtins(message, enc_hook=str), message.content
+        if isinstance(content, str):
+            text = printable(content.encode())
         else:
-            content = message.content
-            text = (
-                printable(content.encode())
-                if isinstance(content, str)
-                else jsonlib.dumps(told["content"], ensure_ascii=False)
-            )
-            print_text(f"{message.position:>5}  {message.created_at:%Y-%m-%d %H:%M:%S}  {text}")
+            text = jsonlib.dumps(fields["content"], ensure_ascii=False)
+        options.report(fields, f"{message.position:>5}  {format_time(message.created_at)}  {text}")
 
 
 @app.command()
@@ -120,7 +115,8 @@ def erase(
         sharing = chat.erase(forks=forks)
     if options.json:
         print_json({"shared_with": sharing})
-    for other in [] if options.json else sharing:
+        return
+    for other in sharing:
         print_text(f"{printable(other.encode())} still has some of its messages")
 
 

@@ -6,7 +6,6 @@ import os
 import shutil
 import sys
 import tempfile
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -30,7 +29,14 @@ from raftstate.admin.export.memories import MemoriesLine
 from raftstate.admin.export.sessions import SessionLine
 from raftstate.admin.export.workflows import WorkflowLine
 from raftstate.admin.looking import require_store
-from raftstate.cli._shared.common import interrupted_once, new_table, print_json, without_controls, write_out
+from raftstate.cli._shared.common import (
+    ProgressPrinter,
+    interrupted_once,
+    new_table,
+    print_json,
+    without_controls,
+    write_out,
+)
 from raftstate.cli._shared.periods import SinceOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import (
@@ -59,7 +65,6 @@ KINDS = tuple(kind for kinds in MODELS.values() for kind in kinds)
 Model = StrEnum("Model", list(MODELS))  # type: ignore[misc]
 
 _OUTCOMES = "imported", "replaced", "present", "expired"
-_PROGRESS_S = 2.0
 
 
 def export(
@@ -100,7 +105,7 @@ def export(
     """
     wanted = Wanted(owner, name, job, ended, period_of(since, None).since)
     kinds = _kinds_of([*map(str, model or ())], wanted)
-    counts, progress = Counter[str](), _Progress()
+    counts, progress = Counter[str](), ProgressPrinter()
     omitted: set[str] = set()
 
     async def run(write: Callable[[bytes], object]) -> None:
@@ -126,12 +131,12 @@ def export(
     require_store(options.url)
     with interrupted_once(), _output(file, overwrite) as write, options.reader() as client:
         client._run(run(write))
-    told = ", ".join(f"{kind}: {count:,}" for kind, count in counts.items()) or "nothing"
+    summary = ", ".join(f"{kind}: {count:,}" for kind, count in counts.items()) or "nothing"
     if file == "-":
-        typer.echo(f"exported {told}", err=True)
+        typer.echo(f"exported {summary}", err=True)
     else:
         fields = {"file": file, "exported": counts, "left_out": sorted(omitted)}
-        options.report(fields, f"exported to {file}: {told}")
+        options.report(fields, f"exported to {file}: {summary}")
     if omitted:
         typer.echo(f"Left out: {'; '.join(sorted(omitted))}.", err=True)
 
@@ -150,7 +155,7 @@ def _kinds_of(models: list[str], wanted: Wanted) -> list[type[Thing]]:
 
 @contextmanager
 def _output(file: str, overwrite: bool) -> Iterator[Callable[[bytes], object]]:
-    """Yield what writes to a file. The file appears only when it is complete and on disk."""
+    """Yield a function that writes to a file. The file appears only when it is complete and on disk."""
     if file == "-":
         yield write_out
         return
@@ -205,7 +210,7 @@ def import_(
         log: Print one line of JSON for each thing, with its outcome.
     """
     counts: dict[str, Counter[str]] = {}
-    progress = _Progress()
+    progress = ProgressPrinter()
 
     def report(entry: ExportedThing, outcome: str) -> None:
         thing = entry.thing
@@ -267,15 +272,3 @@ def _adding_to_errors(sentence: str) -> Iterator[None]:
     except RaftstateError as error:
         error.message = f"{error.message.removesuffix('.')}\n{sentence}."
         raise
-
-
-class _Progress:
-    """Prints to stderr every few seconds."""
-
-    def __init__(self) -> None:
-        self._printed_s = time.monotonic()
-
-    def __call__(self, text: str) -> None:
-        if time.monotonic() - self._printed_s >= _PROGRESS_S:
-            self._printed_s = time.monotonic()
-            typer.echo(text, err=True)

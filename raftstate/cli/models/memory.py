@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from raftstate.cli._shared.common import cell, group, new_table, print_json, print_table
+from raftstate.cli._shared.common import cell, format_time, group
 from raftstate.cli._shared.functions import imported
 from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
@@ -49,16 +49,10 @@ KeepOption = Annotated[
 @app.command("list")
 def list_owners(options: ClusterOptions) -> None:
     """List the owners that have memories. With --json, one object per line."""
-    table = new_table("owner", "memories", right=["memories"])
-    with options.reader() as client:
+    with options.listing("owner", "memories", right=["memories"]) as add_row, options.reader() as client:
         for owner in client.memories():
             count = client.memory(owner).count()
-            if options.json:
-                print_json({"owner": owner, "memories": count})
-            else:
-                table.add_row(cell(owner), f"{count:,}")
-    if table.rows:
-        print_table(table)
+            add_row({"owner": owner, "memories": count}, cell(owner), f"{count:,}")
 
 
 @app.command()
@@ -103,22 +97,12 @@ def search(
 def history(options: ClusterOptions, owner: OwnerArgument, id: IdArgument) -> None:
     """Print all versions of a memory, the oldest first. With --json, one object per line."""
     with options.reader() as client:
-        versions = _one(client.memory(owner), id).history()
-    table = new_table("since (UTC)", "text", "because", "outcome", "score", "metadata")
-    for each in versions:
-        if options.json:
-            print_json(msgspec.to_builtins(each))
-        else:
-            texts = (
-                each.text,
-                each.because or "",
-                each.result or "",
-                "" if each.score is None else f"{each.score:g}",
-                str(each.metadata or ""),
-            )
-            table.add_row(f"{each.at:%Y-%m-%d %H:%M:%S}", *map(cell, texts))
-    if table.rows:
-        print_table(table)
+        versions = _require_memory(client.memory(owner), id).history()
+    with options.listing("since (UTC)", "text", "because", "outcome", "score", "metadata") as add_row:
+        for each in versions:
+            score = "" if each.score is None else f"{each.score:g}"
+            texts = each.text, each.because, each.result, score, str(each.metadata or "")
+            add_row(msgspec.to_builtins(each), format_time(each.at), *map(cell, texts))
 
 
 @app.command()
@@ -138,7 +122,7 @@ def add(
         kind: A name of your own, such as preference, pattern or decision.
         because: The reason for a decision.
     """
-    with _opened(options, owner, embed, keep) as memory:
+    with _open_memory(options, owner, embed, keep) as memory:
         added = memory.add(text, kind=kind, because=because)
     options.report({**added.to_dict(), "new": added.new}, added.id)
 
@@ -152,8 +136,8 @@ def update(
     Args:
         text: The new text.
     """
-    with _opened(options, owner, embed) as memory:
-        found = _one(memory, id)
+    with _open_memory(options, owner, embed) as memory:
+        found = _require_memory(memory, id)
         found.update(text)
     options.report(found.to_dict(), f"updated {id}")
 
@@ -184,7 +168,7 @@ def embed_function(path: str | None) -> Callable[..., Any] | None:
 
 
 @contextmanager
-def _opened(
+def _open_memory(
     options: ClusterOptions, owner: str, embed: str | None, keep: float | None = None
 ) -> Iterator[Memory]:
     """Open an owner's memories. If `embed` prints anything, that goes to stderr."""
@@ -192,7 +176,7 @@ def _opened(
         yield client.memory(owner, embed=embed_function(embed), keep=keep)
 
 
-def _one(memory: Memory, id: str) -> Remembered:
+def _require_memory(memory: Memory, id: str) -> Remembered:
     found = memory.get(id)
     if found is None:
         raise unknown(memory.owner, id)
@@ -200,12 +184,7 @@ def _one(memory: Memory, id: str) -> Remembered:
 
 
 def _print(options: ClusterOptions, found: list[Remembered]) -> None:
-    table = new_table("id", "updated (UTC)", "kind", "times", "text", right=["times"])
-    for each in found:
-        if options.json:
-            print_json(each.to_dict())
-        else:
-            when = f"{each.updated_at:%Y-%m-%d %H:%M:%S}"
-            table.add_row(each.id, when, cell(each.kind), f"{each.times:,}", cell(str(each)))
-    if table.rows:
-        print_table(table)
+    with options.listing("id", "updated (UTC)", "kind", "times", "text", right=["times"]) as add_row:
+        for each in found:
+            when = format_time(each.updated_at)
+            add_row(each.to_dict(), each.id, when, cell(each.kind), f"{each.times:,}", cell(str(each)))

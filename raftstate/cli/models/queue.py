@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-import json as jsonlib
 from collections.abc import Callable
-from datetime import datetime
 from typing import Annotated, Any, Literal
 
 import msgspec
 import typer
-from rich.text import Text
 
 from raftstate.admin import answers
 from raftstate.cli._shared.common import (
+    cell,
+    format_time,
     group,
+    json_text,
     new_table,
     plain,
     print_json,
     print_table,
     print_text,
     printable,
+    short_cell,
 )
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models import queue_retry
@@ -39,25 +40,21 @@ _COUNTS = ("waiting", "delayed", "running", "done", "dead", "cancelled", "schedu
 _FIELDS = ("id", "status", "data", "tries", "priority", "group", "owner", "key", "cron", "error")
 _LINKS = ("waiting_for", "parent")
 _TIMES = ("created_at", "due_at", "started_at", "ended_at")
-_SHOWN_MAX = 60
+
 _OwnerOption = Annotated[str | None, typer.Option(show_default="all")]
 
 
 @app.command("list")
 def list_queues(options: ClusterOptions) -> None:
     """List the queues with their figures. With --json, one object per line."""
-    table = new_table("queue", *_COUNTS, "oldest", "mean time", right=[*_COUNTS, "oldest", "mean time"])
-    with options.reader() as client:
+    numbers = *_COUNTS, "oldest", "mean time"
+    with options.listing("queue", *numbers, right=numbers) as add_row, options.reader() as client:
         for name in client.queues():
             stats = client.queue(name).stats()
-            if options.json:
-                print_json({"name": name, **msgspec.structs.asdict(stats)})
-                continue
+            fields = {"name": name, **msgspec.structs.asdict(stats)}
             counts = (f"{getattr(stats, each):,}" for each in _COUNTS)
             mean = "" if stats.mean_s is None else f"{stats.mean_s:,.3f} s"
-            table.add_row(_text(name), *counts, f"{stats.oldest_s:,.0f} s", mean)
-    if table.rows:
-        print_table(table)
+            add_row(fields, cell(name), *counts, f"{stats.oldest_s:,.0f} s", mean)
 
 
 @app.command()
@@ -86,7 +83,7 @@ def show(
     with options.reader() as client:
         queue = client.queue(name)
         if id is not None:
-            _show_job(options, _job(queue, id))
+            _show_job(options, _require_job(queue, id))
             return
         jobs = list(
             queue.jobs(
@@ -96,16 +93,14 @@ def show(
         if not jobs:
             _require_in_use(queue)
     waits = ["waits for"] if any(job.waiting_for for job in jobs[:limit]) else []
-    table = new_table("job", "status", "tries", "added (UTC)", "data", "error", *waits, right=["tries"])
-    for job in jobs[:limit]:
-        if options.json:
-            print_json(_fields(job) | {"cursor": job.cursor})
-            continue
-        texts = [_text(each, _SHOWN_MAX) for each in (_json(job.data), job.error or "")]
-        texts += [_text("; ".join(map(_wait, job.waiting_for)), 2 * _SHOWN_MAX) for _ in waits]
-        table.add_row(_text(job.id), job.status, str(job.tries), _time(job.created_at), *texts)
-    if table.rows:
-        print_table(table)
+    headings = "job", "status", "tries", "added (UTC)", "data", "error", *waits
+    with options.listing(*headings, right=["tries"]) as add_row:
+        for job in jobs[:limit]:
+            texts = [short_cell(json_text(job.data)), short_cell(job.error or "")]
+            if waits:
+                texts.append(short_cell("; ".join(map(_describe_wait, job.waiting_for)), 120))
+            fields = _fields(job) | {"cursor": job.cursor}
+            add_row(fields, cell(job.id), job.status, str(job.tries), format_time(job.created_at), *texts)
     if len(jobs) > limit:
         more = f"see --limit and --status, or go on with --after {jobs[limit - 1].cursor}"
         typer.echo(f"raftstate: there are more than these {limit:,}; {more}", err=True)
@@ -122,25 +117,26 @@ def _show_job(options: ClusterOptions, job: Job) -> None:
         return
     for name, value in fields.items():
         if value is not None and name != "waiting_for":
-            print_text(f"{name:<11} {printable(value.encode()) if isinstance(value, str) else _json(value)}")
+            print_text(
+                f"{name:<11} {printable(value.encode()) if isinstance(value, str) else json_text(value)}"
+            )
     for wait in job.waiting_for:
-        print_text(f"{'waits for':<11} {printable(_wait(wait).encode())}")
+        print_text(f"{'waits for':<11} {printable(_describe_wait(wait).encode())}")
     for hint in hints:
         print_text(f"{'hint':<11} {printable(str(hint).encode())}")
     for each in attempts:
-        told = f"{each.outcome}  {each.worker}  {each.error or ''}".rstrip()
-        print_text(f"{_time(each.started_at)}  try {each.number}  {printable(told.encode())}")
+        outcome = f"{each.outcome}  {each.worker}  {each.error or ''}".rstrip()
+        print_text(f"{format_time(each.started_at)}  try {each.number}  {printable(outcome.encode())}")
     for line in lines:
-        print_text(
-            f"{_time(line.at)}  try {line.attempt}  {printable(f'{line.level}  {line.message}'.encode())}"
-        )
+        logged = printable(f"{line.level}  {line.message}".encode())
+        print_text(f"{format_time(line.at)}  try {line.attempt}  {logged}")
     for text in (job.traceback or "").splitlines():
         print_text(printable(text.encode()))
 
 
-def _wait(wait: Wait) -> str:
-    until = "" if wait.until is None else f" until {_time(wait.until)}"
-    question = "" if wait.question is None else f": {_json(wait.question)}"
+def _describe_wait(wait: Wait) -> str:
+    until = "" if wait.until is None else f" until {format_time(wait.until)}"
+    question = "" if wait.question is None else f": {json_text(wait.question)}"
     return f"{wait.kind} {wait.topic or wait.name}{until}{question}"
 
 
@@ -149,23 +145,23 @@ def timeline(options: ClusterOptions, name: QueueArgument, id: _IdArgument) -> N
     """Show the tries, steps, failed attempts, waits and children of a job. With --json, one per line."""
     table, after = new_table("began (UTC)", "what", "name", "status", ""), None
     with options.reader() as client:
-        job = _job(client.queue(name), id)
+        job = _require_job(client.queue(name), id)
         while page := job.timeline(after=after):
             after = page[-1].id
             for each in page:
                 if options.json:
                     print_json(plain(each))
                     continue
-                more = each.error or ("" if each.result is None else _json(each.result))
+                more = each.error or ("" if each.result is None else json_text(each.result))
                 what = each.kind if each.number is None else f"{each.kind} {each.number}"
                 what += " (dropped)" * each.is_dropped
                 table.add_row(
-                    _time(each.started_at), what, _text(each.name), each.status, _text(more, _SHOWN_MAX)
+                    format_time(each.started_at), what, cell(each.name), each.status, short_cell(more)
                 )
                 if each.arguments is not None:
-                    table.add_row("", "", "", "called with", _text(each.arguments))
+                    table.add_row("", "", "", "called with", cell(each.arguments))
                 for step in each.running:
-                    table.add_row(_time(step.since), "step", _text(step.name), "running", "")
+                    table.add_row(format_time(step.since), "step", cell(step.name), "running", "")
     if table.rows:
         print_table(table)
 
@@ -190,7 +186,7 @@ def send(
     """
     value = json_argument(data)
     with options.client() as client:
-        job = _job(client.queue(name), id)
+        job = _require_job(client.queue(name), id)
         topics = sorted({wait.topic for wait in job.waiting_for if wait.topic is not None})
         asking = answers.typed_wait(job.waiting_for, topic)
         answers.check_answer(asking, value)
@@ -241,14 +237,14 @@ def retry(
     with options.client() as client:
         queue = client.queue(name)
         jobs = (
-            [_job(queue, id) for id in ids]
+            [_require_job(queue, id) for id in ids]
             if ids
             else queue_retry.dead_jobs(queue, owner, error, failed_step)
         )
         if not jobs:
             _require_in_use(queue)
         if from_step is None and not dry_run:
-            _change(options, jobs, Job.retry, "retried")
+            _change_jobs(options, jobs, Job.retry, "retried")
             return
         plans = queue_retry.plans_for(jobs, from_step, skips=dead)
         fields = queue_retry.plan_fields(plans)
@@ -257,7 +253,9 @@ def retry(
             return
         if plans:
             queue_retry.confirm(plans, is_json=options.json, yes=yes)
-        _change(options, list(plans), lambda job: queue_retry.retry_from(job, from_step), "retried", **fields)
+        _change_jobs(
+            options, list(plans), lambda job: queue_retry.retry_from(job, from_step), "retried", **fields
+        )
 
 
 @app.command()
@@ -282,8 +280,8 @@ def cancel(
     with options.client() as client:
         queue = client.queue(name)
         if status is None:
-            jobs = [_job(queue, id) for id in ids or ()]
-            _change(options, jobs, lambda job: job.cancel(tidy=tidy), "cancelled")
+            jobs = [_require_job(queue, id) for id in ids or ()]
+            _change_jobs(options, jobs, lambda job: job.cancel(tidy=tidy), "cancelled")
         else:
             _require_in_use(queue)
             count = queue.cancel_all(status=status, owner=owner, tidy=tidy)
@@ -304,7 +302,7 @@ def wake(
         ids: The ids of the jobs.
     """
     with options.client() as client:
-        _change(options, [_job(client.queue(name), id) for id in ids], Job.wake, "woken")
+        _change_jobs(options, [_require_job(client.queue(name), id) for id in ids], Job.wake, "woken")
 
 
 @app.command()
@@ -353,16 +351,16 @@ def limits(
         if changes:
             queue.set_limits(
                 limit=limit or old.limit,
-                rate=_rate(rate) or old.rate,
+                rate=_parse_rate(rate) or old.rate,
                 limit_per_key=limit_per_key or old.limit_per_key,
-                rate_per_key=_rate(rate_per_key) or old.rate_per_key,
+                rate_per_key=_parse_rate(rate_per_key) or old.rate_per_key,
                 fair=fair or old.fair,
             )
         fields = msgspec.structs.asdict(queue.limits())
-    options.report(fields, "\n".join(f"{field:<14} {_json(value)}" for field, value in fields.items()))
+    options.report(fields, "\n".join(f"{field:<14} {json_text(value)}" for field, value in fields.items()))
 
 
-def _rate(text: str | None) -> tuple[int, float] | None:
+def _parse_rate(text: str | None) -> tuple[int, float] | None:
     if text is None:
         return None
     count, _, seconds = text.partition("/")
@@ -372,7 +370,7 @@ def _rate(text: str | None) -> tuple[int, float] | None:
         raise typer.BadParameter(f"a rate is COUNT/SECONDS, such as 100/60; got {text!r}") from None
 
 
-def _change(
+def _change_jobs(
     options: ClusterOptions, jobs: list[Job], change: Callable[[Job], bool], done: str, **more: object
 ) -> None:
     changed = {job: change(job) for job in jobs}
@@ -396,7 +394,7 @@ def _require_in_use(queue: Queue) -> None:
         raise NotFoundError(f"there is no queue {queue.name!r}; `raftstate queue list` shows the names")
 
 
-def _job(queue: Queue, id: str) -> Job:
+def _require_job(queue: Queue, id: str) -> Job:
     job = queue.job(id)
     if job is None:
         raise NotFoundError(f"queue {queue.name!r} has no job {id!r}; `raftstate queue show` lists the jobs")
@@ -406,17 +404,3 @@ def _job(queue: Queue, id: str) -> Job:
 def _fields(job: Job) -> dict[str, Any]:
     fields: dict[str, Any] = plain({name: getattr(job, name) for name in (*_FIELDS, *_TIMES, *_LINKS)})
     return fields
-
-
-def _json(value: object) -> str:
-    return jsonlib.dumps(plain(value), ensure_ascii=False)
-
-
-def _text(text: str, length_max: int | None = None) -> Text:
-    """Return a cell of a table. A str would be parsed as markup."""
-    is_long = length_max is not None and len(text) > length_max
-    return Text(printable(text[:length_max].encode()) + "..." * is_long)
-
-
-def _time(time: datetime) -> str:
-    return f"{time:%Y-%m-%d %H:%M:%S}"

@@ -70,10 +70,12 @@ def add(
         )
         is_unserved = job.new and _lacks_workers(queue)
     if cron is not None:
-        told = f"{'added' if job.new else 'replaced'} schedule {job.id!r}"
+        message = f"{'added' if job.new else 'replaced'} schedule {job.id!r}"
     else:
-        told = f"added job {job.id!r}" if job.new else f"job {job.id!r} was added before, and is {job.status}"
-    options.report({"id": job.id, "new": job.new, "status": job.status}, told)
+        message = (
+            f"added job {job.id!r}" if job.new else f"job {job.id!r} was added before, and is {job.status}"
+        )
+    options.report({"id": job.id, "new": job.new, "status": job.status}, message)
     if is_unserved:
         typer.echo(
             f"raftstate: queue {name!r} has no worker; check its name, or start one (raftstate queue work)",

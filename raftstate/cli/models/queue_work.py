@@ -67,31 +67,32 @@ def work(
         raise typer.BadParameter("give --concurrency or --processes, not both")
     definitions = _definitions_in(function)
     given = {"retries": retries, "wait": wait, "timeout": job_timeout, "keep": keep, "keep_dead": keep_dead}
-    rules: dict[str, Any] = {each: value for each, value in given.items() if value is not None}
-    how: dict[str, Any] = {"ttl": ttl, "grace": grace, "until_empty": until_empty}
-    how |= {"processes": processes, "renew_after": renew_after}
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")  # unless the module has
+    queue_options: dict[str, Any] = {each: value for each, value in given.items() if value is not None}
+    run_options: dict[str, Any] = {"ttl": ttl, "grace": grace, "until_empty": until_empty}
+    run_options |= {"processes": processes, "renew_after": renew_after}
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")  # unless the module has done so
     if definitions:
-        if rules or queue:
+        if queue_options or queue:
             raise typer.BadParameter(
                 "a definition has its own queue and settings; give them to @raftstate.job"
             )
         source = context.get_parameter_source("concurrency")
-        _serve(options, definitions, None if source and source.name == "DEFAULT" else concurrency, how)
+        is_default = source is not None and source.name == "DEFAULT"
+        _run_definitions(options, definitions, None if is_default else concurrency, run_options)
         return
-    do, name = _job_function(function), queue or function.rpartition(":")[2]
-    whence = "" if queue else " (the function's name; --queue names another)"
-    typer.echo(f"raftstate: working on queue {name!r}{whence}; interrupt to stop", err=True)
+    job_function, name = _import_job_function(function), queue or function.rpartition(":")[2]
+    origin = "" if queue else " (the function's name; --queue names another)"
+    typer.echo(f"raftstate: working on queue {name!r}{origin}; interrupt to stop", err=True)
 
     async def as_tasks() -> None:
         async with connect_async(options.url, timeout=options.timeout) as store:
-            await store.queue(name, **rules).work(do, tasks=concurrency, **how)
+            await store.queue(name, **queue_options).work(job_function, tasks=concurrency, **run_options)
 
-    if inspect.iscoroutinefunction(do) and not processes:
+    if inspect.iscoroutinefunction(job_function) and not processes:
         run_for(options.url, as_tasks())
         return
     with options.client() as client:
-        client.queue(name, **rules).work(do, threads=concurrency, **how)
+        client.queue(name, **queue_options).work(job_function, threads=concurrency, **run_options)
 
 
 def _definitions_in(path: str) -> list[Definition]:
@@ -104,13 +105,15 @@ def _definitions_in(path: str) -> list[Definition]:
         return definitions
     raise InvalidArgumentError(
         f"module {path!r} has no definition of @raftstate.job; for a plain function give MODULE:FUNCTION,"
-        " such as"
-        " shop:send_mail"
+        " such as shop:send_mail"
     )
 
 
-def _serve(
-    options: ClusterOptions, definitions: list[Definition], concurrency: int | None, how: dict[str, Any]
+def _run_definitions(
+    options: ClusterOptions,
+    definitions: list[Definition],
+    concurrency: int | None,
+    run_options: dict[str, Any],
 ) -> None:
     coroutines = [each for each in definitions if each._is_async]
     names = ", ".join(repr(each.name) for each in definitions)
@@ -121,16 +124,16 @@ def _serve(
     async def as_tasks() -> None:
         async with connect_async(options.url, timeout=options.timeout) as store:
             tasks = concurrency or (_TASKS if coroutines == definitions else 1)
-            await store.work(*definitions, tasks=tasks, **how)
+            await store.work(*definitions, tasks=tasks, **run_options)
 
-    if coroutines and not how["processes"]:
+    if coroutines and not run_options["processes"]:
         run_for(options.url, as_tasks())
         return
     with options.client() as client:
-        client.work(*definitions, threads=concurrency or 1, **how)
+        client.work(*definitions, threads=concurrency or 1, **run_options)
 
 
-def _job_function(path: str) -> Callable[..., Any]:
+def _import_job_function(path: str) -> Callable[..., Any]:
     found, name = imported(path, "shop:send_mail"), path.partition(":")[2]
     if not _takes_a_job(found):  # a worker would fail with every job, until the whole queue is dead
         raise InvalidArgumentError(
@@ -145,5 +148,5 @@ def _takes_a_job(function: Callable[..., Any]) -> bool:
     except TypeError:
         return False
     except ValueError:
-        return True  # a compiled function may not tell
+        return True  # a compiled function may have no signature
     return True

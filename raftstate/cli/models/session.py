@@ -5,10 +5,13 @@ from __future__ import annotations
 from typing import Annotated
 
 import typer
-from rich.text import Text
 
 from raftstate._util.sync_wrapper import SyncIterator
-from raftstate.cli._shared.common import group, new_table, print_json, print_table, printable
+from raftstate.cli._shared.common import (
+    cell,
+    format_time,
+    group,
+)
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import InvalidArgumentError, NotFoundError
 from raftstate.models.base.filters import time_of
@@ -26,8 +29,8 @@ def list_sessions(options: ClusterOptions, owner: OwnerOption = None) -> None:
     Args:
         owner: Show only this owner's sessions.
     """
-    table = new_table("session", "owner", "created (UTC)", "used", "expires")
-    with options.reader() as client:
+    headings = "session", "owner", "created (UTC)", "used", "expires"
+    with options.listing(*headings) as add_row, options.reader() as client:
         rows = SessionRows(client._async, None)
         for record in SyncIterator(rows.living(owner), client._run):
             times = {
@@ -35,14 +38,9 @@ def list_sessions(options: ClusterOptions, owner: OwnerOption = None) -> None:
                 "used_at": time_of(record.used_ms),
                 "expires_at": time_of(record.until_ms),
             }
-            if options.json:
-                told = {name: time.isoformat() for name, time in times.items()}
-                print_json({"handle": record.id, "owner": record.owner, **told})
-            else:
-                whose = Text(printable((record.owner or "").encode()))  # a str would be parsed as markup
-                table.add_row(record.id, whose, *(f"{time:%Y-%m-%d %H:%M:%S}" for time in times.values()))
-    if table.rows:
-        print_table(table)
+            fields = {"handle": record.id, "owner": record.owner}
+            fields |= {name: time.isoformat() for name, time in times.items()}
+            add_row(fields, record.id, cell(record.owner), *map(format_time, times.values()))
 
 
 @app.command()

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
-import json as jsonlib
 from collections.abc import Iterator
-from datetime import datetime
 from typing import Annotated
 
 import typer
 
-from raftstate.cli._shared.common import cell, group, new_table, plain, print_json, print_table, print_text
+from raftstate.cli._shared.common import (
+    cell,
+    format_time,
+    group,
+    json_text,
+    new_table,
+    plain,
+    print_json,
+    print_table,
+    print_text,
+)
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.integrations.langgraph.inspection import NodeRun, checkpoints_of, messages_of, state_of
 from raftstate.integrations.langgraph.reading import Reader, ThreadSummary
@@ -32,14 +40,9 @@ def list_threads(options: ClusterOptions) -> None:
 
     with options.reader() as client:
         found = client._run(listed())
-    table = new_table("thread", "updated")
-    for each in found:
-        if options.json:
-            print_json(plain(each._asdict()))
-        else:
-            table.add_row(cell(each.thread_id), _time(each.updated_at))
-    if table.rows:
-        print_table(table)
+    with options.listing("thread", "updated") as add_row:
+        for each in found:
+            add_row(plain(each._asdict()), cell(each.thread_id), format_time(each.updated_at))
 
 
 @app.command()
@@ -59,13 +62,13 @@ def show(
     if options.json:
         print_json(plain(state))
         return
-    print_text(f"{state.status}, at checkpoint {state.checkpoint.id} of {_time(state.checkpoint.at)}")
+    print_text(f"{state.status}, at checkpoint {state.checkpoint.id} of {format_time(state.checkpoint.at)}")
     for each in state.messages:
-        print_text(f"{each.role}: {each.text} {_json(each.rest) if each.rest else ''}".rstrip())
+        print_text(f"{each.role}: {each.text} {json_text(each.rest) if each.rest else ''}".rstrip())
     for name, value in state.values.items():
-        print_text(f"{name} = {_json(value)}")
+        print_text(f"{name} = {json_text(value)}")
     for run in state.open:
-        for line in _troubles(run):
+        for line in _interrupts_and_error(run):
             print_text(f"{run.node} {line}")
     if state.next:
         print_text(f"next: {', '.join(state.next)}")
@@ -96,8 +99,12 @@ def history(
         if options.json:
             print_json(plain(each))
             continue
-        first = [_time(each.at), "" if each.step is None else str(each.step), each.id]
-        lines = [(run.node, line) for run in each.nodes for line in [*_troubles(run), *_changes(run)] or [""]]
+        first = [format_time(each.at), "" if each.step is None else str(each.step), each.id]
+        lines = [
+            (run.node, line)
+            for run in each.nodes
+            for line in [*_interrupts_and_error(run), *_changes(run)] or [""]
+        ]
         for node, line in lines or [("", "")]:
             table.add_row(*map(cell, (*first, node, _cut(line))))
             first = [""] * len(first)
@@ -105,8 +112,8 @@ def history(
         print_table(table)
 
 
-def _troubles(run: NodeRun) -> Iterator[str]:
-    yield from (f"asks {_json(value)}" for value in run.interrupts)
+def _interrupts_and_error(run: NodeRun) -> Iterator[str]:
+    yield from (f"asks {json_text(value)}" for value in run.interrupts)
     if run.error:
         yield f"failed: {run.error}"
 
@@ -114,18 +121,10 @@ def _troubles(run: NodeRun) -> Iterator[str]:
 def _changes(run: NodeRun) -> Iterator[str]:
     for channel, value in (run.changes or {}).items():
         if channel == "messages":
-            yield from (f"{each.role}: {each.text or _json(each.rest)}" for each in messages_of(value))
+            yield from (f"{each.role}: {each.text or json_text(each.rest)}" for each in messages_of(value))
         else:
-            yield f"{channel} = {_json(value)}"
-
-
-def _json(value: object) -> str:
-    return jsonlib.dumps(plain(value), ensure_ascii=False)
+            yield f"{channel} = {json_text(value)}"
 
 
 def _cut(line: str) -> str:
     return line if len(line) <= _CHANGE_LENGTH_MAX else f"{line[:_CHANGE_LENGTH_MAX]}…"
-
-
-def _time(at: datetime | None) -> str:
-    return "" if at is None else f"{at:%Y-%m-%d %H:%M:%S}"

@@ -11,7 +11,9 @@ import typer
 
 from raftstate.cli._shared.common import (
     cell,
+    format_time,
     group,
+    json_text,
     new_table,
     plain,
     print_json,
@@ -51,7 +53,6 @@ OutcomeOption = Annotated[
     ),
 ]
 OwnerOption = Annotated[str | None, typer.Option(help="Only this owner's.", show_default=False)]
-_TIME = "%Y-%m-%d %H:%M:%S"
 
 
 @app.command("list")
@@ -100,16 +101,11 @@ def recent(
     filters: dict[str, Any] = {"outcome": outcome, "owner": owner, **period_of(since, until)._asdict()}
     with options.reader() as client:
         found = client.recent_workflows(limit, **filters)
-    table = new_table("workflow", "last active", "outcome", "error")
-    for each in found:
-        if options.json:
-            print_json(msgspec.to_builtins(each))
-            continue
-        at = "" if each.updated_at is None else f"{each.updated_at:{_TIME}}"
-        state = "running" if each.status == "running" else each.outcome or ""
-        table.add_row(cell(each.name), at, state, cell(each.error or ""))
-    if table.rows:
-        print_table(table)
+    with options.listing("workflow", "last active", "outcome", "error") as add_row:
+        for each in found:
+            state = "running" if each.status == "running" else each.outcome or ""
+            cells = cell(each.name), format_time(each.updated_at), state, cell(each.error)
+            add_row(msgspec.to_builtins(each), *cells)
 
 
 @app.command()
@@ -132,11 +128,8 @@ def show(
     filters = _filters(metadata, since, until)
     with options.reader() as client:
         workflow = _open(client, name)
-        owner, steps, checkpoints = (
-            workflow.owner(),
-            workflow.steps(),
-            workflow.list(limit, tag=tag, **filters),
-        )
+        owner, steps = workflow.owner(), workflow.steps()
+        checkpoints = workflow.list(limit, tag=tag, **filters)
         runs, attempts = workflow.runs(), workflow.failed_attempts()
     if options.json:
         print_json(
@@ -153,18 +146,18 @@ def show(
     table = new_table("step", "done", "took", "result", right=["took"])
     for step in steps:
         took = "" if step.seconds is None else f"{step.seconds:,.3f} s"
-        table.add_row(cell(step.name), f"{step.done_at:{_TIME}}", took, _result(step))
+        table.add_row(cell(step.name), format_time(step.done_at), took, _result(step))
     print_table(table)
     table = new_table("checkpoint", "saved", "state", "stored", "tag")
     for each in checkpoints:
         sizes = (f"{each.size:,} bytes", f"{each.stored_bytes:,} bytes")
-        table.add_row(each.id, f"{each.created_at:{_TIME}}", *sizes, cell(each.tag or ""))
+        table.add_row(each.id, format_time(each.created_at), *sizes, cell(each.tag or ""))
     print_table(table)
     done = {step.name for step in steps}
     for step_name, error in {each.step: each.error for each in attempts if each.step not in done}.items():
         print_text(printable(f"step {step_name!r} failed: {error}".encode()))
     if runs and runs[0].outcome is not None:
-        print_text(f"run {runs[0].number}: {runs[0].outcome}, {runs[0].at:{_TIME}}")
+        print_text(f"run {runs[0].number}: {runs[0].outcome}, {format_time(runs[0].at)}")
         for line in (runs[0].traceback or "").splitlines():
             print_text(line)
 
@@ -196,15 +189,10 @@ def events(
             since=period.since,
             until=period.until,
         )
-    table = new_table("event", "time", "type", "correlation", "data", right=["event"])
-    for event in found:
-        if options.json:
-            print_json(plain(event))
-            continue
-        texts = event.type, event.correlation_id or "", jsonlib.dumps(plain(event.data), ensure_ascii=False)
-        table.add_row(str(event.position), f"{event.at:{_TIME}}", *map(cell, texts))
-    if table.rows:
-        print_table(table)
+    with options.listing("event", "time", "type", "correlation", "data", right=["event"]) as add_row:
+        for event in found:
+            texts = event.type, event.correlation_id, json_text(event.data)
+            add_row(plain(event), str(event.position), format_time(event.at), *map(cell, texts))
 
 
 @app.command()
@@ -221,7 +209,7 @@ def timeline(
     with options.reader() as client:
         workflow = client.workflow(name)
         if not _exists(workflow):
-            _print_thread(client, name, limit, options.json)
+            _print_thread(options, client, name, limit)
             return
         steps, checkpoints, runs = workflow.steps(), workflow.list(limit), workflow.runs(limit)
         attempts = workflow.failed_attempts()
@@ -235,30 +223,25 @@ def timeline(
             row = {"revision": revision, "at": time.isoformat(), "what": what, "name": which}
             print_json(row | ({"error": more or None} if what in ("run", "attempt") else {}))
         else:
-            table.add_row(f"{time:{_TIME}}", what, cell(which), cell(more))
+            table.add_row(format_time(time), what, cell(which), cell(more))
     if not options.json:
         print_table(table)
 
 
-def _print_thread(client: Client, name: str, limit: int, json: bool) -> None:
+def _print_thread(options: ClusterOptions, client: Client, name: str, limit: int) -> None:
     """Print the steps of a LangGraph thread. Raises `NotFoundError` if there is none with this name."""
     try:
         found = client._run(checkpoints_of(client._async, name, limit=limit))
     except (PermissionDeniedError, InvalidArgumentError):  # the user asked for a workflow, and may read those
-        raise _unknown(name) from None
+        raise _not_found(name) from None
     if not found:
-        raise _unknown(name)
-    table = new_table("time", "step", "then ran", "checkpoint")
-    for each in reversed(found):
-        nodes = [*dict.fromkeys(run.node for run in each.nodes if run.node != FROM_OUTSIDE)]
-        if json:
-            row = {"at": each.at and each.at.isoformat(), "what": "checkpoint", "name": each.id}
-            print_json({**row, "step": each.step or 0, "nodes": nodes})
-        else:
-            time = f"{each.at:{_TIME}}" if each.at else ""
-            table.add_row(time, str(each.step or 0), cell(", ".join(nodes)), each.id)
-    if not json:
-        print_table(table)
+        raise _not_found(name)
+    with options.listing("time", "step", "then ran", "checkpoint") as add_row:
+        for each in reversed(found):
+            nodes = [*dict.fromkeys(run.node for run in each.nodes if run.node != FROM_OUTSIDE)]
+            row = {"at": each.at.isoformat() if each.at else None, "what": "checkpoint", "name": each.id}
+            fields = {**row, "step": each.step or 0, "nodes": nodes}
+            add_row(fields, format_time(each.at), str(each.step or 0), cell(", ".join(nodes)), each.id)
 
 
 @app.command()
@@ -367,10 +350,10 @@ def delete(options: ClusterOptions, name: NameArgument) -> None:
     A worker that has claimed it can't write any more. If this is interrupted, repeat it.
     """
     with options.client() as client:
-        is_there = _exists(client.workflow(name))
+        existed = _exists(client.workflow(name))
         client.workflow(name).delete()  # in any case: an interrupted delete may have left something
-        if not is_there:
-            raise _unknown(name)
+        if not existed:
+            raise _not_found(name)
     if options.json:
         print_json({"deleted": name})
 
@@ -393,7 +376,7 @@ def _open(client: Client, name: str) -> Workflow:
     """Return a workflow. Raises NotFoundError if it does not exist."""
     workflow = client.workflow(name)
     if not _exists(workflow):
-        raise _unknown(name)
+        raise _not_found(name)
     return workflow
 
 
@@ -402,7 +385,7 @@ def _exists(workflow: Workflow) -> bool:
     return bool(is_begun or workflow.events.list(limit=1))
 
 
-def _unknown(name: str) -> NotFoundError:
+def _not_found(name: str) -> NotFoundError:
     return NotFoundError(f"there is no workflow {name!r}; `raftstate workflow list` shows the names")
 
 

@@ -89,7 +89,7 @@ def demo(
     if json not in (None, "-"):
         _check_writable(Path(json))
     paths = _what_to_hash(path)
-    database = url and os.path.basename(parse_url(url).sqlite)
+    database = os.path.basename(parse_url(url).sqlite) if url else ""
     if database:  # reading a store's files would drop SQLite's locks
         paths += [os.fsencode(database + suffix) for suffix in ("", "-wal", "-shm", "-lock")]
     try:
@@ -121,13 +121,7 @@ def demo(
 class _Demo:
     """One run of the demo. Each `run_on` method does all steps, or raises a `RaftstateError`."""
 
-    def __init__(
-        self,
-        lifeline: Lifeline,
-        log: Path,
-        paths: list[bytes],
-        output: Console,
-    ) -> None:
+    def __init__(self, lifeline: Lifeline, log: Path, paths: list[bytes], output: Console) -> None:
         self._workflow = demo_worker.WORKFLOW
         self._environment = dict(os.environ)
         """For the workers."""
@@ -166,7 +160,7 @@ class _Demo:
                         for _ in reports:
                             if self._done >= WORKER_DIES_AT * self._files:
                                 break
-                    killed_at = self._tell_of_kill()
+                    killed_at = self._report_worker_kill()
                     resumed_at = self._finish()
                 return self._check(store, began_s, None, killed_at, resumed_at, [])
             finally:
@@ -181,7 +175,7 @@ class _Demo:
         self._print(f"three nodes serve ({pids}); {leader} leads")
         with self._progress:
             leader, failover_ms = self._work_without_leader(cluster)
-            killed_at = self._tell_of_kill()
+            killed_at = self._report_worker_kill()
             # Don't restart it earlier: the worker might finish while the node starts.
             cluster.restart(leader)
             self._print(f"started {leader} again")
@@ -190,7 +184,7 @@ class _Demo:
         with connect(cluster.url, timeout=demo_worker.TIMEOUT_S, keys=False) as store:
             return self._check(store, began_s, failover_ms, killed_at, resumed_at, deaths)
 
-    def _tell_of_kill(self) -> int:
+    def _report_worker_kill(self) -> int:
         self._print(f"killed the worker with SIGKILL, {self._done:,} files into the job")
         return self._done
 
@@ -218,15 +212,15 @@ class _Demo:
                     self._print(f"killed the leader, {leader} (pid {pid}), with SIGKILL")
                 elif leader and not failover_ms and report.began_s > killed_s:
                     # Its write began after the kill: the old leader may have answered an earlier one.
-                    failover_ms = self._failed_over(killed_s, report.ended_s)
+                    failover_ms = self._report_failover(killed_s, report.ended_s)
                 if failover_ms and self._done >= WORKER_DIES_AT * self._files:
                     break
         if not failover_ms:  # there were so few files that the worker has finished already
             cluster.wait_for_leader()
-            failover_ms = self._failed_over(killed_s, time.monotonic())
+            failover_ms = self._report_failover(killed_s, time.monotonic())
         return leader, failover_ms
 
-    def _failed_over(self, killed_s: float, served_s: float) -> float:
+    def _report_failover(self, killed_s: float, served_s: float) -> float:
         failover_ms = (served_s - killed_s) * 1e3
         self._print(f"the cluster served again {failover_ms:,.0f} ms after the kill")
         return failover_ms
@@ -248,11 +242,11 @@ class _Demo:
             ) as process,
         ):
             try:
-                yield self._noted(process)
+                yield self._read_reports(process)
             finally:
                 process.kill()
 
-    def _noted(self, worker: subprocess.Popen[bytes]) -> Iterator[Report]:
+    def _read_reports(self, worker: subprocess.Popen[bytes]) -> Iterator[Report]:
         """Yield a worker's reports, and note them. Raises FailedPreconditionError if it fails."""
         assert worker.stdout is not None
         for line in worker.stdout:
@@ -264,8 +258,8 @@ class _Demo:
             self._progress.update(self._bar, completed=self._done, checkpoints=len(self._acknowledged))
             yield report
         if status := worker.wait():
-            said = self._log.read_text("utf-8", errors="replace").strip()
-            raise FailedPreconditionError(f"the worker ended with exit code {status}: {said}")
+            output = self._log.read_text("utf-8", errors="replace").strip()
+            raise FailedPreconditionError(f"the worker ended with exit code {status}: {output}")
 
     def _check(
         self,
@@ -279,12 +273,12 @@ class _Demo:
         self._print("comparing with a fresh hash of all files, and with what the workers reported")
         workflow = store.workflow(self._workflow)
         restored = workflow.restore()
-        made = workflow.list(limit=len(self._acknowledged) + 100)
+        stored = workflow.list(limit=len(self._acknowledged) + 100)
         damaged = {each.id: each.reason for each in workflow.verify()}
         lost = [
             f"checkpoint {each.id} was acknowledged, and {damaged.get(each.id, 'is not there any more')}"
             for each in self._acknowledged
-            if each not in made or each.id in damaged
+            if each not in stored or each.id in damaged
         ]
         manifest: Manifest = restored.state if restored is not None else {}
         wrong = _differences(manifest, *self._paths)
@@ -296,8 +290,8 @@ class _Demo:
             skipped=dict(skipped),
             checkpoints=len(self._acknowledged),
             create_ms={"p50": _percentile(create_ms, 0.5), "p99": _percentile(create_ms, 0.99)},
-            state_bytes=sum(checkpoint.size for checkpoint in made),
-            stored_bytes=sum(checkpoint.stored_bytes for checkpoint in made),
+            state_bytes=sum(checkpoint.size for checkpoint in stored),
+            stored_bytes=sum(checkpoint.stored_bytes for checkpoint in stored),
             failover_ms=failover_ms,
             worker_killed_at_files=killed_at,
             resumed_at_files=resumed_at,
@@ -312,7 +306,7 @@ class _Demo:
 
 
 def _differences(manifest: Manifest, root: bytes, *left_out: bytes) -> list[str]:
-    """Return a line for each file that a fresh hash finds otherwise than the manifest has it."""
+    """Hash all files again. Return a line for each file whose hash differs from the manifest."""
     paths = demo_worker.list_files(root, *left_out)
     fresh = {path: demo_worker.hash_file(os.path.join(root, path)) for path in paths}
     return [

@@ -62,7 +62,7 @@ def mcp(
         )
     from raftstate.integrations.mcp.server import Service
 
-    if http:  # callers must never get the rights of whoever has started the server
+    if http:  # callers must never get the rights of the user who started the server
         os.environ.pop(TOKEN_VARIABLE, None)
         os.environ.pop(FILE_VARIABLE, None)
     connect = partial(connect_async, options.url, timeout=options.timeout)
@@ -79,7 +79,7 @@ def mcp(
                 finally:
                     os.dup2(2, 1)  # for buffers and exit handlers
             name, wants_tokens = host or _HOST, await service.wants_tokens()
-            _check_reach(name, wants_tokens)
+            _check_exposure(name, wants_tokens)
             with _listener(name, _PORT if port is None else port) as listener:
                 url = f"http://{join_address(name, listener.getsockname()[1])}/mcp"
                 needs = "; callers need a token of the cluster" if wants_tokens else ""
@@ -97,7 +97,7 @@ def mcp(
 
 @contextmanager
 def _stdout_to_stderr() -> Iterator[None]:
-    """Libraries print as they load, also from compiled code, and clients hang up on such a line."""
+    """Redirect stdout. Libraries may print as they load, and an MCP client hangs up on such a line."""
     stdout = os.dup(1)
     os.dup2(2, 1)
     try:
@@ -108,7 +108,7 @@ def _stdout_to_stderr() -> Iterator[None]:
         os.close(stdout)
 
 
-def _check_reach(host: str, wants_tokens: bool) -> None:
+def _check_exposure(host: str, wants_tokens: bool) -> None:
     if is_loopback(host):
         return
     if not wants_tokens:

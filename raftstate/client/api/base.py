@@ -29,12 +29,12 @@ SessionRequest = TypeVar("SessionRequest", kv_pb2.GetRequest, kv_pb2.RangeReques
 _CLOSED = "the client is closed; connect again"
 
 STATUS_S_MAX = 2.0
-"""A node that takes longer to tell its status can't be distinguished from a dead one anyway."""
+"""A node that takes longer to report its status can't be distinguished from a dead one anyway."""
 
 
 @runtime_checkable
 class MayLoseCommits(Protocol):
-    """A maker of transports whose store can lose commits in a failover."""
+    """A transport factory whose store can lose commits in a failover."""
 
     def has_lost_commits(self) -> bool:
         """Return whether all calls fail for that reason."""
@@ -209,7 +209,7 @@ class BaseClient:
     def _connect(self, loop: asyncio.AbstractEventLoop) -> Connections:
         if self._closed or loop in self._left:
             raise ClosedError(_CLOSED)
-        require_threads()  # somebody may have replaced them since
+        require_threads()  # gevent or eventlet may have patched them since
         require_fitting_loop(self.endpoints, loop)
         others = list(self._connections.values())
         made = self._connections[loop] = Connections(

@@ -129,8 +129,8 @@ class KvCalls(ValueCalls):
                 pipeline.give_up(write)
             raise
         errors = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
-        for error in sorted(errors, key=lambda each: not isinstance(each, IndefiniteError)):
-            raise error
+        if errors:
+            raise next((error for error in errors if isinstance(error, IndefiniteError)), errors[0])
         return [outcome for outcome in outcomes if isinstance(outcome, PutResult)]
 
     async def delete(

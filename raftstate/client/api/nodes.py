@@ -10,7 +10,7 @@ from raftstate.client.api.base import STATUS_S_MAX, BaseClient
 from raftstate.client.connection.discovery import check_one_cluster
 from raftstate.client.connection.engine import engine_of, require_erasing, require_history
 from raftstate.client.connection.errors import RpcFailure
-from raftstate.client.connection.leader import LeaderTracker, stranger
+from raftstate.client.connection.leader import LeaderTracker, other_cluster_text
 from raftstate.client.connection.methods import DEFRAGMENT, TRANSFER_LEADER
 from raftstate.client.connection.url import endpoints_of
 from raftstate.errors import InvalidArgumentError, NoLeaderError
@@ -36,7 +36,7 @@ class NodeCalls(BaseClient):
             InvalidArgumentError: this client does not know that node.
             ClosedError: the client is closed.
         """
-        if not self._connected().tracker.settle(endpoint):
+        if not self._connected().tracker.set_home(endpoint):
             raise InvalidArgumentError(
                 f"this client knows no node at {endpoint!r}; `status` shows the nodes",
                 field="endpoint",
@@ -85,7 +85,7 @@ class NodeCalls(BaseClient):
                 if member.client_address and member.id not in answered
             }
             named = await _ask_all(tracker, sorted(others.difference(asked)), timeout_s)
-            found += [_unless_stranger(node, next(iter(clusters.values()))) for node in named]
+            found += [_flag_other_cluster(node, next(iter(clusters.values()))) for node in named]
         if all(node.error for node in found):
             tracker.raise_refusal()
             raise _nobody_answered(found, min(timeout_s, STATUS_S_MAX))
@@ -200,11 +200,11 @@ async def _ask_all(tracker: LeaderTracker, endpoints: Iterable[str], timeout_s: 
     return list(await asyncio.gather(*map(ask, endpoints)))
 
 
-def _unless_stranger(node: NodeStatus, cluster_id: int) -> NodeStatus:
+def _flag_other_cluster(node: NodeStatus, cluster_id: int) -> NodeStatus:
     """Return a node's status if it belongs to this cluster, otherwise an error for its address."""
     if node.error or node.cluster_id == cluster_id:
         return node
-    return NodeStatus(endpoint=node.endpoint, error=stranger(node.cluster_id, cluster_id))
+    return NodeStatus(endpoint=node.endpoint, error=other_cluster_text(node.cluster_id, cluster_id))
 
 
 def _nobody_answered(nodes: list[NodeStatus], waited_s: float) -> NoLeaderError:

@@ -1,4 +1,4 @@
-"""The calls through which all values leave and reach a client.
+"""The few calls through which a client sends and receives all values.
 
 A client with keys replaces them (`raftstate.encryption.client`). Those here belong to a client without keys.
 It refuses owners and sealed values, so that a program that lacks its keys does not go on unnoticed.
@@ -34,7 +34,7 @@ class ValueCalls(BaseClient):
     """Whether sealed values are returned as they are stored."""
 
     def _put(self, put: Put, timeout: float | None) -> Awaitable[PutResult]:
-        """Run a put that nobody else holds."""
+        """Run a put that no other code refers to, so that a client with keys may encrypt it in place."""
         return self._write(put, timeout) if put.prev_kv or put.owner else self._execute(put, timeout)
 
     async def _write(self, operation: Operation[T], timeout: float | None) -> T:
@@ -54,7 +54,7 @@ class ValueCalls(BaseClient):
         return command
 
     async def _opened(self, key: bytes, pair: KeyValue | None, timeout: float | None) -> KeyValue | None:
-        """Return the pair of a get of `key` as its caller gets it."""
+        """Return the result of a get of `key` for the caller. A client with keys decrypts it here."""
         if not self._is_raw:
             refuse_sealed((pair,))
         return pair
@@ -71,7 +71,8 @@ class ValueCalls(BaseClient):
 
 
 def _refuse_owners(operation: object) -> None:
-    for each in operation.success + operation.failure if isinstance(operation, TxnCommand) else (operation,):
+    operations = operation.success + operation.failure if isinstance(operation, TxnCommand) else (operation,)
+    for each in operations:
         if isinstance(each, Put) and each.owner:
             raise owner_needs_keys(each.owner)
 

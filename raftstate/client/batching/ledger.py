@@ -33,8 +33,8 @@ from raftstate.client.connection.errors import (
     as_indefinite,
     detail_of,
     is_crowded_out,
-    passes,
-    refuses,
+    is_not_applied,
+    is_retryable,
 )
 from raftstate.errors import DeadlineError, IndefiniteError, NoLeaderError, RaftstateError
 from raftstate.pb.v1 import common_pb2, pipeline_pb2
@@ -90,7 +90,7 @@ class Batch:
 class Write:
     """A write in progress.
 
-    `deadline`: on the loop's clock. `timeout_s`: the caller's timeout. `extends`: that begins anew
+    `deadline`: on the loop's clock. `timeout_s`: the caller's timeout. `extends`: the timeout restarts
     whenever the cluster finishes another write. `future`: receives the operation's result.
     """
 
@@ -155,7 +155,7 @@ class Ledger:
         self.answers = 0
         self._open: dict[int, Write] = {}
         self._given_up: set[int] = set()
-        self._again: list[Write] = []
+        self._to_resend: list[Write] = []
         self.crowded_out: list[Write] = []
         """Writes to resend once a node may have room; see `send_crowded_out`."""
         self._serial = 0
@@ -165,7 +165,7 @@ class Ledger:
     @property
     def has_work(self) -> bool:
         """Whether writes are waiting to be sent or resent."""
-        return bool(self.queue or self._again)
+        return bool(self.queue or self._to_resend)
 
     def add(self, write: Write) -> None:
         """Queue a write."""
@@ -174,7 +174,7 @@ class Ledger:
     def add_first(self, write: Write) -> None:
         """Queue an urgent write, such as the renewal of a lease, before others.
 
-        Writes that already have a serial still come first, because they may be needed to move a full window.
+        Writes that already have a serial still come first, because a full window may be waiting for them.
         """
         sent = 0
         for other in self.queue:
@@ -197,7 +197,7 @@ class Ledger:
         """Take the next batch from the queue; None: there is nothing to send, or it is better to wait for
         answers.
         """
-        self._queue_again()
+        self._queue_resends()
         count_max = self._commands_to_send() if self.queue else 0
         if not count_max:
             return None
@@ -229,12 +229,12 @@ class Ledger:
             return renewals
         return BATCH_COMMANDS_MAX if self.batches_in_flight < BATCHES_MAX and self._fills_a_batch() else 0
 
-    def _queue_again(self) -> None:
+    def _queue_resends(self) -> None:
         """Put writes that were already sent before new ones, because the lowest serial blocks the window."""
-        if self._again:
-            self._again.sort(key=lambda write: write.serial, reverse=True)
-            self.queue.extendleft(self._again)
-            self._again.clear()
+        if self._to_resend:
+            self._to_resend.sort(key=lambda write: write.serial, reverse=True)
+            self.queue.extendleft(self._to_resend)
+            self._to_resend.clear()
 
     def _fill(self, batch: Batch, count_max: int, ceiling: int, now: float) -> float:
         """Move up to `count_max` writes from the queue into a batch, and return their latest deadline.
@@ -247,9 +247,9 @@ class Ledger:
         count = 0
         while queue and count < count_max:
             write = queue[0]
-            due = self._due(write)
+            due = self._deadline_of(write)
             if write.refusal is not None and not write.lost and due - now < RESEND_S_MIN:
-                write.end(_always_refused(write, write.refusal))
+                write.end(_refusal_error(write, write.refusal))
                 self.give_up(write)
             if write.future.done():
                 queue.popleft()
@@ -322,7 +322,7 @@ class Ledger:
         write = self._open.get(answer.serial)
         if write is None:
             return None
-        self._land(write)
+        self._leave_batch(write)
         if answer.HasField("error"):
             return self._refused(write, answer.error)
         del self._open[write.serial]
@@ -334,26 +334,25 @@ class Ledger:
 
     def _refused(self, write: Write, error: common_pb2.Error) -> tuple[Advice, common_pb2.Error] | None:
         """Process the refusal of one copy: resend it if it may still succeed, otherwise end the write."""
-        if refuses(error):
+        if is_not_applied(error):
             write.refusal = error
         else:
             write.lost = True
         code = error.code
-        log.debug(
-            "write refused", serial=write.serial, code=_CODES.get(code, code)
-        )  # the message may name a key
+        # The error's message is not logged, because it may contain a key.
+        log.debug("write refused", serial=write.serial, code=_CODES.get(code, code))
         # The stream may have begun with a token that was replaced since. The next one takes the new token. If
         # that is refused, too, the search for the leader ends all writes.
-        if passes(error) or error.code == common_pb2.ERROR_CODE_UNAUTHENTICATED:
-            self._again.append(write)
+        if is_retryable(error) or error.code == common_pb2.ERROR_CODE_UNAUTHENTICATED:
+            self._to_resend.append(write)
             return Advice.MOVE, error
         if code == common_pb2.ERROR_CODE_WINDOW:
             # Stored answers fill the session until the floor has passed them. It will have moved by the next
             # batch.
-            self._again.append(write)
+            self._to_resend.append(write)
             return None
         if code == common_pb2.ERROR_CODE_SESSION_EXPIRED:
-            self._again.append(write)
+            self._to_resend.append(write)
             return Advice.RENEW, error
         if write.lost and is_crowded_out(error):
             # Only the session knows the outcome of the lost copy.
@@ -370,10 +369,10 @@ class Ledger:
 
     def send_crowded_out(self) -> None:
         """Queue the writes again that a node had no room for."""
-        self._again.extend(self.crowded_out)
+        self._to_resend.extend(self.crowded_out)
         self.crowded_out.clear()
 
-    # ---- what ends without an answer
+    # ---- writes that get no answer
 
     def stream_broken(self) -> None:
         """Queue everything again that was in flight on a broken stream, and record that the outcome of those
@@ -385,7 +384,7 @@ class Ledger:
         for write in unanswered:
             write.batch = None
             write.lost = True
-        self._again.extend(unanswered)
+        self._to_resend.extend(unanswered)
         self.batches_in_flight = 0
 
     def session_lost(self, reason: RaftstateError) -> None:
@@ -393,7 +392,7 @@ class Ledger:
         not run again.
         """
         log.debug("session lost", open_writes=len(self._open))
-        self._queue_again()
+        self._queue_resends()
         for write in self._open.values():
             write.serial = 0
             if write.lost:
@@ -405,7 +404,7 @@ class Ledger:
         """Forget a write whose caller is gone. After the next batch, late copies of it don't run."""
         if write.serial and self._open.pop(write.serial, None) is not None:
             self._given_up.add(write.serial)
-            self._land(write)
+            self._leave_batch(write)
         if not write.future.cancelled() and write.future.done():
             # The caller left just when this arrived, and nobody else will look at it.
             write.future.exception()
@@ -416,19 +415,22 @@ class Ledger:
         `unsent(timeout_s)`: returns the error for writes that were never sent. `advice`: for the
         errors of the others.
         """
-        self._queue_again()
+        self._queue_resends()
         ahead = len(self._open)  # before this gives them up
-        for write in self._waiting():
-            if self._due(write) <= now and not write.future.done():
-                write.end(self._late(write, ahead, unsent, advice))
+        for write in self._unfinished():
+            if self._deadline_of(write) <= now and not write.future.done():
+                write.end(self._timeout_error(write, ahead, unsent, advice))
                 self.give_up(write)
         self.queue = deque(write for write in self.queue if not write.future.done())
 
     def next_deadline(self) -> float | None:
         """Return the earliest deadline; None: there are no writes."""
-        return min((self._due(write) for write in self._waiting() if not write.future.done()), default=None)
+        return min(
+            (self._deadline_of(write) for write in self._unfinished() if not write.future.done()),
+            default=None,
+        )
 
-    def _due(self, write: Write) -> float:
+    def _deadline_of(self, write: Write) -> float:
         """Return when a write times out, unless the cluster finishes others before."""
         if not write.extends:
             return write.deadline
@@ -437,18 +439,18 @@ class Ledger:
 
     def end_all(self, reason: RaftstateError) -> None:
         """End every write with the same reason."""
-        for write in self._waiting():
+        for write in self._unfinished():
             write.end(type(reason)(reason.message, field=reason.field, detail=reason.detail))
             self.give_up(write)
         self.queue.clear()
-        self._again.clear()
+        self._to_resend.clear()
         self.crowded_out.clear()
 
-    def _waiting(self) -> list[Write]:
+    def _unfinished(self) -> list[Write]:
         """All unfinished writes: open ones, and queued ones that were never sent."""
         return [*self._open.values(), *(write for write in self.queue if not write.serial)]
 
-    def _late(
+    def _timeout_error(
         self, write: Write, ahead: int, unsent: Callable[[float], RaftstateError], advice: str
     ) -> RaftstateError:
         """Return the reason for a timeout, assuming that the write was never sent or always refused.
@@ -463,7 +465,7 @@ class Ledger:
                 advice = f"{ahead:,} writes are under way; {LESS_AT_ONCE}"
             return DeadlineError(f"{message}; {advice}" if advice else message)
         if write.refusal is not None:
-            return _always_refused(write, write.refusal)
+            return _refusal_error(write, write.refusal)
         if self.batches_in_flight or self._settled_at > write.deadline - write.timeout_s:
             advice = advice or LESS_AT_ONCE
             return DeadlineError(
@@ -471,7 +473,7 @@ class Ledger:
             )
         return unsent(write.timeout_s)
 
-    def _land(self, write: Write) -> None:
+    def _leave_batch(self, write: Write) -> None:
         """Record that a write's copy is no longer in flight."""
         batch, write.batch = write.batch, None
         if batch is not None:
@@ -480,7 +482,7 @@ class Ledger:
                 self.batches_in_flight -= 1
 
 
-def _always_refused(write: Write, error: common_pb2.Error) -> NoLeaderError:
+def _refusal_error(write: Write, error: common_pb2.Error) -> NoLeaderError:
     return NoLeaderError(
         f"every attempt within {write.timeout_s:g} s was refused, the last one with: {error.message}",
         field=error.field,

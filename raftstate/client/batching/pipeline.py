@@ -2,7 +2,8 @@
 
 
 One task (`_run`) finds the leader, opens a session and a stream, and starts over when the stream is finished.
-On a stream, a sender takes batches from the ledger, and a receiver enters the answers. A stream ends when
+On a stream, a sender takes batches from the ledger, and a receiver passes it the answers. The stream ends
+when
 
 - it breaks;
 - its node refuses writes because there is no leader, or the term changes. Then nothing more is sent, and the
@@ -21,7 +22,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from raftstate.client.batching.ledger import LESS_AT_ONCE, Advice, Ledger, Write
-from raftstate.client.connection.errors import RpcFailure, as_error, error_of_ended, passes
+from raftstate.client.connection.errors import RpcFailure, as_error, error_of_ended, is_retryable
 from raftstate.client.connection.leader import LATE_S, LeaderTracker, backoff_s
 from raftstate.client.connection.methods import CLOSE, REGISTER, WRITE
 from raftstate.client.connection.transport import Stream, Transport
@@ -30,23 +31,23 @@ from raftstate.pb.v1 import common_pb2, pipeline_pb2, session_pb2
 from raftstate.protocol.operations import Operation
 
 STALL_S = 0.25
-"""If a stream owes answers but gives none for this long, it is checked. This is less than an election takes,
-so that writes only wait for the new leader, not for this client to notice the change.
+"""If a stream has open writes and no answer for this long, check its node. This is less than an election
+takes, so writes only wait for the new leader, not for this client to notice the change.
 """
-LOOK_S = 0.1
+RECHECK_S = 0.1
 """How soon to check again while no node claims to lead, because an election may end at any moment."""
-PATIENCE_MAX = 4.0
-"""A node that claims to lead but owes answers is busy. Its time is doubled at each check, up to this multiple
+STALL_FACTOR_MAX = 4.0
+"""A node that claims to lead but doesn't answer is busy. Its time doubles at each check, up to this multiple
 of `STALL_S`. Otherwise hundreds of clients that keep asking all nodes would distract it.
 """
-PATIENCE_KEPT = 0.9
+STALL_FACTOR_DECAY = 0.9
 """The factor for reducing that time whenever answers are in time."""
 IDLE_S = 5.0
 """A stream is closed after this long without writes. While it is open, gRPC sends keepalive pings, and
 servers with gRPC's default limits disconnect clients that send nothing else.
 """
 BUSY_S = 3.0
-"""While the other nodes still hear the leader, the stream's node gets this long to report that it is useful.
+"""While the other nodes still hear the leader, the stream's node gets this long to answer a probe.
 It may be busy, and resending its writes elsewhere would give it even more work.
 """
 CROWDED_S = 1.0
@@ -61,7 +62,7 @@ CLOSE_SESSION_S = 0.5
 
 CATCH_UP_S = 1.0
 """How much longer writes have if the event loop was blocked when they were due."""
-SWEEP_S_MIN = 0.01
+EXPIRY_RESOLUTION_S = 0.01
 """The resolution of deadlines, because one timer serves all writes."""
 
 _WriteStream = Stream[pipeline_pb2.CommandBatch, pipeline_pb2.BatchReply]
@@ -80,20 +81,20 @@ class Pipeline:
         self._draining = False
         self._term = 0
         """The term in which the stream's node was last known to lead or to forward writes."""
-        self._patience = 1.0
+        self._stall_factor = 1.0
         """How long the stream's node may give no answer, as a multiple of `STALL_S`."""
-        self._asked_leader: asyncio.Task[bool] | None = None
-        """A question to the node of a stream without answers: can it still handle writes?"""
+        self._probe: asyncio.Task[bool] | None = None
+        """Asks the node of a stalled stream whether it can still handle writes."""
         self._late_leader: str | None = None
         """A node that has not finished its writes in time, until the next search has ended."""
         self._task: asyncio.Task[None] | None = None
-        self._sweep: asyncio.TimerHandle | None = None
-        self._sweep_at = float("inf")
-        self._catches_up = False
+        self._expiry_timer: asyncio.TimerHandle | None = None
+        self._expiry_at = float("inf")
+        self._is_catching_up = False
         """Whether the event loop was blocked when writes were due, and no answer has come since."""
-        self._no_sweep_until = 0.0
+        self._no_expiry_until = 0.0
         """No write times out before this, so that the loop can catch up."""
-        self._crowded: asyncio.TimerHandle | None = None
+        self._resend_timer: asyncio.TimerHandle | None = None
         self._closed = False
 
     def submit(
@@ -104,7 +105,7 @@ class Pipeline:
         Args:
             operation: the write.
             timeout_s: the caller's timeout.
-            patient: extend the timeout while the cluster finishes other writes of this client.
+            extends: extend the timeout while the cluster finishes other writes of this client.
             first: send it before writes that are already waiting.
 
         Raises `ClosedError`.
@@ -118,12 +119,12 @@ class Pipeline:
             self._ledger.add_first(write)
         else:
             self._ledger.add(write)
-        if write.deadline < self._sweep_at:
-            self._sweep_before(write.deadline)
+        if write.deadline < self._expiry_at:
+            self._schedule_expiry(write.deadline)
         self._work.set()
         if self._task is None:
             self._task = asyncio.create_task(self._run(), name="raftstate-pipeline")
-            self._task.add_done_callback(self._ended)
+            self._task.add_done_callback(self._on_task_end)
         return write
 
     def give_up(self, write: Write) -> None:
@@ -139,10 +140,10 @@ class Pipeline:
         if self._closed:
             return
         self._closed = True
-        if self._sweep is not None:
-            self._sweep.cancel()
-        if self._crowded is not None:
-            self._crowded.cancel()
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+        if self._resend_timer is not None:
+            self._resend_timer.cancel()
         self._ledger.end_all(ClosedError("the client was closed"))
         if self._task is not None:
             self._task.cancel()
@@ -169,7 +170,7 @@ class Pipeline:
             attempt = 0 if self._ledger.answers != answers else attempt + 1
             await asyncio.sleep(backoff_s(attempt))
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_end(self, task: asyncio.Task[None]) -> None:
         """Report the end of the task at once, so that callers need not wait for their deadlines."""
         self._task = None
         if not self._closed:
@@ -198,11 +199,11 @@ class Pipeline:
         finally:
             for task in tasks:
                 task.cancel()
-            self._ask_no_more()
+            self._cancel_probe()
             stream.cancel()
             self._ledger.stream_broken()
             if self._ledger.has_work:
-                self._sweep_before(self._loop.time())  # they have less time now
+                self._schedule_expiry(self._loop.time())  # they have less time now
             outcomes = await asyncio.gather(*tasks, return_exceptions=True)
         self._end_of_stream(outcomes, address)
 
@@ -212,30 +213,30 @@ class Pipeline:
         """
         ledger, loop = self._ledger, self._loop
         busy_at = loop.time()
-        self._patience, pause_s = 1.0, STALL_S
+        self._stall_factor, pause_s = 1.0, STALL_S
         while True:
             answers = ledger.answers
             done, _ = await asyncio.wait(tasks, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
             if done:
                 return
             is_stalled = ledger.batches_in_flight and ledger.answers == answers
-            look_s = await self._look_into(address) if is_stalled and not self._draining else None
+            recheck_s = await self._check_stalled_node(address) if is_stalled and not self._draining else None
             if is_stalled and ledger.answers == answers:  # and no answer came during the check
-                if look_s is None:
+                if recheck_s is None:
                     self._tracker.note_failure(address, f"gave no answer for {pause_s:g} s")
                     return
-                pause_s = look_s
+                pause_s = recheck_s
             else:
-                self._ask_no_more()
-                self._patience = max(1.0, self._patience * PATIENCE_KEPT)
-                pause_s = STALL_S * self._patience
+                self._cancel_probe()
+                self._stall_factor = max(1.0, self._stall_factor * STALL_FACTOR_DECAY)
+                pause_s = STALL_S * self._stall_factor
             if ledger.batches_in_flight or ledger.has_work or ledger.answers != answers:
                 busy_at = loop.time()
             elif loop.time() - busy_at >= IDLE_S:
                 self._draining = True  # it is finished, which is no reason to look for another leader
                 return
 
-    async def _look_into(self, address: str) -> float | None:
+    async def _check_stalled_node(self, address: str) -> float | None:
         """If a node gives no answers, look for a better one. Return the seconds until the next check; None:
         there is a better one.
         """
@@ -243,33 +244,33 @@ class Pipeline:
         found = await tracker.locate()
         if found == address:
             self._term = tracker.term
-            return self._patiently()
+            return self._extend_stall_time()
         if found is None:
-            return min(LOOK_S, STALL_S)
+            return min(RECHECK_S, STALL_S)
         if tracker.term != self._term:
             return None
         # Without a new term, there is no other leader, and the other nodes only offer to forward. So this
         # node gets time to report that it leads or forwards, too. Nobody waits for that answer, because
         # another leader may be elected meanwhile.
         tracker.leader = address
-        if self._asked_leader is None:
-            self._asked_leader = asyncio.create_task(tracker.still_serves(address, BUSY_S))
-        if not self._asked_leader.done():
-            return min(LOOK_S, STALL_S)
-        still_serves = self._asked_leader.result()
-        self._asked_leader = None
-        return self._patiently() if still_serves else None
+        if self._probe is None:
+            self._probe = asyncio.create_task(tracker.still_serves(address, BUSY_S))
+        if not self._probe.done():
+            return min(RECHECK_S, STALL_S)
+        still_serves = self._probe.result()
+        self._probe = None
+        return self._extend_stall_time() if still_serves else None
 
-    def _patiently(self) -> float:
+    def _extend_stall_time(self) -> float:
         """Return how long a busy leader may take from now on."""
-        self._patience = min(PATIENCE_MAX, 2 * self._patience)
-        return STALL_S * self._patience
+        self._stall_factor = min(STALL_FACTOR_MAX, 2 * self._stall_factor)
+        return STALL_S * self._stall_factor
 
-    def _ask_no_more(self) -> None:
-        """Cancel the open question, because its answer could be mistaken for a later one's."""
-        if self._asked_leader is not None:
-            self._asked_leader.cancel()
-            self._asked_leader = None
+    def _cancel_probe(self) -> None:
+        """Cancel the running probe, because its answer could be mistaken for a later one's."""
+        if self._probe is not None:
+            self._probe.cancel()
+            self._probe = None
 
     def _end_of_stream(self, outcomes: Iterable[BaseException | None], address: str) -> None:
         """React to the end of a stream's tasks: raise final errors, and forget a node that is gone."""
@@ -301,25 +302,25 @@ class Pipeline:
             if tracker.leader != address:
                 self._draining = True
             advice = ledger.accept(reply, self._loop.time())
-            self._catches_up = False
+            self._is_catching_up = False
             if advice is not None:
-                self._follow(advice, address)
-            if ledger.crowded_out and self._crowded is None:
-                self._crowded = self._loop.call_later(CROWDED_S, self._send_crowded_out)
+                self._apply_advice(advice, address)
+            if ledger.crowded_out and self._resend_timer is None:
+                self._resend_timer = self._loop.call_later(CROWDED_S, self._send_crowded_out)
             if self._draining and not ledger.batches_in_flight:
                 return
             if ledger.has_work:
                 self._work.set()
 
     def _send_crowded_out(self) -> None:
-        self._crowded = None
+        self._resend_timer = None
         self._ledger.send_crowded_out()
         self._work.set()
 
-    def _follow(self, advice: tuple[Advice, common_pb2.Error], address: str) -> None:
-        what, error = advice
+    def _apply_advice(self, advice: tuple[Advice, common_pb2.Error], address: str) -> None:
+        action, error = advice
         self._draining = True
-        if what is Advice.RENEW:
+        if action is Advice.RENEW:
             self._session = None
         else:
             self._late_leader = address if error.outcome == common_pb2.OUTCOME_UNKNOWN else None
@@ -331,8 +332,8 @@ class Pipeline:
     async def _register(self, address: str) -> common_pb2.SessionId:
         """Open a session.
 
-        A random nonce makes it this process's own session: a stranger's session may have the same index, but
-        not the same nonce.
+        A random nonce makes it this process's own session: another client's session may have the same index,
+        but not the same nonce.
         """
         request = session_pb2.RegisterRequest(nonce=secrets.randbits(64), cluster_id=self._tracker.cluster_id)
         seen_index = self._tracker.applied_index
@@ -341,9 +342,9 @@ class Pipeline:
         except RpcFailure as failure:
             error = failure.error
             # If the node belongs to another cluster by now, treat it like one that is gone.
-            if error is not None and not passes(error) and error.code != common_pb2.ERROR_CODE_WRONG_CLUSTER:
-                raise as_error(error) from failure
-            raise
+            if error is None or is_retryable(error) or error.code == common_pb2.ERROR_CODE_WRONG_CLUSTER:
+                raise
+            raise as_error(error) from failure
         # Batches need no such check, because a node that has started over does not know their session.
         self._tracker.observe(address, reply.header, seen_index=seen_index)
         self._ledger.session_lost(SessionExpiredError("its session has ended"))
@@ -358,29 +359,29 @@ class Pipeline:
 
     # ---- deadlines
 
-    def _sweep_before(self, deadline: float) -> None:
-        if self._sweep is not None:
-            self._sweep.cancel()
-        self._sweep_at = max(deadline, self._loop.time() + SWEEP_S_MIN)
-        self._sweep = self._loop.call_at(self._sweep_at, self._expire)
+    def _schedule_expiry(self, deadline: float) -> None:
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+        self._expiry_at = max(deadline, self._loop.time() + EXPIRY_RESOLUTION_S)
+        self._expiry_timer = self._loop.call_at(self._expiry_at, self._expire)
 
     def _expire(self) -> None:
-        now, due = self._loop.time(), self._sweep_at
-        self._sweep, self._sweep_at = None, float("inf")
+        now, due = self._loop.time(), self._expiry_at
+        self._expiry_timer, self._expiry_at = None, float("inf")
         is_late = now > due + LATE_S and self._ledger.next_deadline() is not None
-        if is_late and not self._catches_up:
-            self._catches_up, self._no_sweep_until = True, now + CATCH_UP_S
-        if now < self._no_sweep_until:
-            self._sweep_before(self._no_sweep_until)
+        if is_late and not self._is_catching_up:
+            self._is_catching_up, self._no_expiry_until = True, now + CATCH_UP_S
+        if now < self._no_expiry_until:
+            self._schedule_expiry(self._no_expiry_until)
             return
-        self._catches_up = False
-        self._ledger.expire(now, self._unsent, self._tracker.advice)
+        self._is_catching_up = False
+        self._ledger.expire(now, self._unsent_error, self._tracker.advice)
         earliest = self._ledger.next_deadline()
         if earliest is not None:
-            self._sweep_before(earliest)
+            self._schedule_expiry(earliest)
         self._work.set()
 
-    def _unsent(self, waited_s: float) -> RaftstateError:
+    def _unsent_error(self, waited_s: float) -> RaftstateError:
         """Return the error for a write that was never sent."""
         leader = self._tracker.leader or self._late_leader
         if leader is None:

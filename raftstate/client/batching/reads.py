@@ -2,7 +2,7 @@
 
 If thousands of reads are issued at once, only some are sent, and the others wait for their turn. If all were
 sent, a node would need longer for the last ones than an attempt may take. They would be retried, and be late
-again. The time of a read that waits for its turn begins anew with each answer to another read.
+again. While a read waits for its turn, each answer to another read restarts its timeout.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Protocol, TypeVar
 
-from raftstate.client.connection.errors import RpcFailure, StatusCode, passes
+from raftstate.client.connection.errors import RpcFailure, StatusCode, is_retryable
 from raftstate.client.connection.leader import LATE_S, LeaderTracker, backoff_s
 from raftstate.client.connection.transport import Method, Transport
 from raftstate.errors import DeadlineError, NoLeaderError
@@ -82,7 +82,7 @@ class Reads:
             method: the method to call.
             request: the request.
             timeout_s: the caller's timeout.
-            patient: extend the timeout while it waits for its turn and others are answered.
+            extends: extend the timeout while it waits for its turn and others are answered.
             if_stale: what to do if a node can't prove that a bounded read is fresh enough.
 
         Raises `NoLeaderError` or `DeadlineError` after the timeout, and a node's definite errors at once.
@@ -93,17 +93,19 @@ class Reads:
         self._open += 1
         try:
             if self._turns.locked():
-                await self._turn(timeout_s, deadline, extension_s)
+                await self._wait_for_turn(timeout_s, deadline, extension_s)
                 deadline = max(deadline, self._answered_at + extension_s)
             else:
                 await self._turns.acquire()  # no waiting reads, so this takes no time
             try:
-                reply = await self._ask(method, request, timeout_s, deadline, if_stale)
+                reply = await self._retrying_read(method, request, timeout_s, deadline, if_stale)
             except (DeadlineError, NoLeaderError):
                 if not extends or loop.time() < deadline + LATE_S:
                     raise
                 # The loop was blocked when the answer came.
-                reply = await self._ask(method, request, timeout_s, loop.time() + timeout_s, if_stale)
+                reply = await self._retrying_read(
+                    method, request, timeout_s, loop.time() + timeout_s, if_stale
+                )
             finally:
                 self._turns.release()
             self._answered_at = loop.time()
@@ -111,28 +113,28 @@ class Reads:
             self._open -= 1
         return reply
 
-    async def _turn(self, timeout_s: float, deadline: float, extension_s: float) -> None:
+    async def _wait_for_turn(self, timeout_s: float, deadline: float, extension_s: float) -> None:
         """Wait for a turn, until the deadline and for `extension_s` after each answer to another read. Raises
         `DeadlineError`.
         """
         loop = self._loop
         limit = asyncio.timeout(None)
         timer: asyncio.TimerHandle
-        catches_up = False
+        is_catching_up = False
 
-        def look() -> None:
-            nonlocal timer, catches_up
+        def check_deadline() -> None:
+            nonlocal timer, is_catching_up
             now = loop.time()
             due = max(deadline, self._answered_at + extension_s)
-            catches_up = now > timer.when() + LATE_S and not catches_up
-            if catches_up:
+            is_catching_up = now > timer.when() + LATE_S and not is_catching_up
+            if is_catching_up:
                 due = max(due, now + extension_s)
             if now < due:
-                timer = loop.call_at(due, look)
+                timer = loop.call_at(due, check_deadline)
             else:
                 limit.reschedule(due)
 
-        timer = loop.call_at(deadline, look)
+        timer = loop.call_at(deadline, check_deadline)
         try:
             async with limit:
                 await self._turns.acquire()
@@ -144,7 +146,7 @@ class Reads:
         finally:
             timer.cancel()
 
-    async def _ask(
+    async def _retrying_read(
         self,
         method: Method[ReadRequest, ReadReply],
         request: ReadRequest,
@@ -153,36 +155,39 @@ class Reads:
         if_stale: IfStale,
     ) -> ReadReply:
         loop, transport, tracker = self._loop, self._transport, self._tracker
-        asked = getattr(request, "consistency", common_pb2.CONSISTENCY_LINEARIZABLE)  # members have no other
-        linearizable = asked == common_pb2.CONSISTENCY_LINEARIZABLE
+        # Requests without this field, such as the list of members, are always linearizable.
+        consistency = getattr(request, "consistency", common_pb2.CONSISTENCY_LINEARIZABLE)
+        linearizable = consistency == common_pb2.CONSISTENCY_LINEARIZABLE
         silent_s = max(_SILENT_S_MIN, timeout_s / _SILENT_PARTS)
         attempt = 0
-        last: RpcFailure | None = None
+        previous: RpcFailure | None = None
         while True:
             if linearizable:
-                address = tracker.leader or await _find(tracker.find, deadline, timeout_s, tracker, last)
+                address, find = tracker.leader, tracker.find
             else:
-                address = tracker.home or await _find(tracker.find_home, deadline, timeout_s, tracker, last)
+                address, find = tracker.home, tracker.find_home
+            address = address or await _find_node(find, deadline, timeout_s, tracker, previous)
             left_s = deadline - loop.time()
             seen_index = tracker.applied_index if linearizable else 0
             try:
                 reply = await transport.unary(address, method, request, left_s, min(left_s, silent_s))
                 tracker.observe(address, reply.header, seen_index=seen_index)
             except RpcFailure as failure:
-                if not _worth_another(failure) and not (_is_damage(failure) and attempt < _DAMAGE_ATTEMPTS):
+                if not _is_retryable(failure) and not (_is_damage(failure) and attempt < _DAMAGE_ATTEMPTS):
                     raise failure.as_error(write=False) from failure
                 too_old = _why_too_old(failure)
                 if too_old and if_stale == "fail":
                     raise DeadlineError(f"{address}: {too_old}", field="max_lag_ms") from failure
-                if last is not None and left_s < LATE_S and failure.status is StatusCode.DEADLINE_EXCEEDED:
-                    raise _late(tracker, last, timeout_s) from last  # this attempt had no chance
-                last = failure
+                had_no_chance = left_s < LATE_S and failure.status is StatusCode.DEADLINE_EXCEEDED
+                if had_no_chance and previous is not None:
+                    raise _timeout_error(tracker, previous, timeout_s) from previous
+                previous = failure
                 tracker.note_failure(address, failure.text)
                 if not too_old or if_stale == "forward":
                     tracker.forget(address)
                 pause_s = backoff_s(attempt)
                 if loop.time() + pause_s >= deadline:
-                    raise _late(tracker, failure, timeout_s) from failure
+                    raise _timeout_error(tracker, failure, timeout_s) from failure
             else:
                 return reply
             await asyncio.sleep(pause_s)
@@ -190,30 +195,26 @@ class Reads:
             silent_s *= 2
 
 
-async def _find(
+async def _find_node(
     find: Callable[[float, float], Awaitable[str]],
     deadline: float,
     timeout_s: float,
     tracker: LeaderTracker,
-    last: RpcFailure | None,
+    previous: RpcFailure | None,
 ) -> str:
     """Find a node to ask. If the time runs out after an attempt, the error is about that attempt."""
     try:
         return await find(deadline, timeout_s)
     except NoLeaderError as error:
-        if last is None:
+        if previous is None:
             raise
-        raise _late(tracker, last, timeout_s) from error
+        raise _timeout_error(tracker, previous, timeout_s) from error
 
 
-def _worth_another(failure: RpcFailure) -> bool:
+def _is_retryable(failure: RpcFailure) -> bool:
     if failure.error is not None:
-        return passes(failure.error)
-    return failure.status in (
-        StatusCode.UNAVAILABLE,
-        StatusCode.DEADLINE_EXCEEDED,
-        StatusCode.CANCELLED,
-    )
+        return is_retryable(failure.error)
+    return failure.status in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
 
 
 def _is_damage(failure: RpcFailure) -> bool:
@@ -229,7 +230,7 @@ def _why_too_old(failure: RpcFailure) -> str:
     return error.message if error is not None and error.field == "max_staleness_ms" else ""
 
 
-def _late(tracker: LeaderTracker, failure: RpcFailure, timeout_s: float) -> Exception:
+def _timeout_error(tracker: LeaderTracker, failure: RpcFailure, timeout_s: float) -> Exception:
     """Return the error for a read that timed out, based on its last attempt."""
     if _is_damage(failure):
         return failure.as_error(write=False)

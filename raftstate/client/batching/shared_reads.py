@@ -43,7 +43,7 @@ class SharedReads:
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        self._lines: dict[str, _Line] = {}
+        self._nodes: dict[str, _NodeReads] = {}
         self._old_until: dict[str, float] = {}
 
     async def unary(
@@ -56,12 +56,12 @@ class SharedReads:
     ) -> Response:
         """See `transport.Transport.unary`."""
         operation = _OPERATIONS.get(method.name)
-        if operation is None or (self._old_until and not self._is_new(address)):
+        if operation is None or (self._old_until and not self._supports_batches(address)):
             return await self._transport.unary(address, method, request, timeout_s, silent_s)
-        line = self._lines.get(address)
-        if line is None:
-            line = self._lines[address] = _Line(self._transport, address, self._lines)
-        read = line.ask(operation, request, timeout_s, silent_s or timeout_s)
+        node = self._nodes.get(address)
+        if node is None:
+            node = self._nodes[address] = _NodeReads(self._transport, address, self._nodes)
+        read = node.submit(operation, request, timeout_s, silent_s or timeout_s)
         try:
             response: Response = await read.answer
         except RpcFailure as failure:
@@ -73,10 +73,10 @@ class SharedReads:
         else:
             return response
         finally:
-            line.land(read)
+            node.finish(read)
         return await self._transport.unary(address, method, request, timeout_s, silent_s)
 
-    def _is_new(self, address: str) -> bool:
+    def _supports_batches(self, address: str) -> bool:
         """Return whether a node may have this stream."""
         until = self._old_until.get(address)
         if until is None:
@@ -93,11 +93,11 @@ class SharedReads:
     async def close(self) -> None:
         """See `transport.Transport.close`."""
         loop = asyncio.get_running_loop()
-        lines = [line for line in self._lines.values() if line.task.get_loop() is loop]  # others have ended
-        for line in lines:
-            line.task.cancel()
-        if lines:
-            await asyncio.wait([line.task for line in lines])
+        nodes = [node for node in self._nodes.values() if node.task.get_loop() is loop]  # others have ended
+        for node in nodes:
+            node.task.cancel()
+        if nodes:
+            await asyncio.wait([node.task for node in nodes])
         await self._transport.close()
 
 
@@ -126,19 +126,19 @@ class _Read(msgspec.Struct, eq=False):
     """The batch that it was sent with, until it is finished."""
 
 
-class _Line:
+class _NodeReads:
     """The reads at one node, and their stream, until it breaks or is idle.
 
     Args:
         transport: opens the stream.
         address: the node's address.
-        lines: all lines by address. This line removes itself when it accepts no more reads.
+        nodes: all objects of this class, by address. This one removes itself when it accepts no more reads.
     """
 
-    def __init__(self, transport: Transport, address: str, lines: dict[str, _Line]) -> None:
+    def __init__(self, transport: Transport, address: str, nodes: dict[str, _NodeReads]) -> None:
         self._transport = transport
         self._address = address
-        self._lines = lines
+        self._nodes = nodes
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[_Read] = deque()
         self._sent: dict[int, _Read] = {}
@@ -151,22 +151,22 @@ class _Line:
         """One timer serves all reads, because making and cancelling one for each is slow."""
         self._timer_at_s = math.inf
         self._work = asyncio.Event()
-        self.task = asyncio.create_task(self._carry(), name="raftstate-reads")
-        self.task.add_done_callback(self._ended)
+        self.task = asyncio.create_task(self._run_stream(), name="raftstate-reads")
+        self.task.add_done_callback(self._on_task_end)
 
-    def ask(self, operation: str, request: object, timeout_s: float, silent_s: float) -> _Read:
-        """Begin a read. Its answer raises the errors of `transport.Transport.unary`. Call `land` when you no
-        longer wait for it.
+    def submit(self, operation: str, request: object, timeout_s: float, silent_s: float) -> _Read:
+        """Begin a read. Its answer raises the errors of `transport.Transport.unary`. Call `finish` when you
+        no longer wait for it.
         """
         now_s = self._loop.time()
         answer = self._loop.create_future()
         read = _Read(operation, request, answer, timeout_s, now_s + timeout_s, silent_s, now_s)
         self._waiting.append(read)
         self._work.set()
-        self._expire_by(now_s + min(silent_s, timeout_s))
+        self._schedule_expiry(now_s + min(silent_s, timeout_s))
         return read
 
-    def _expire_by(self, at_s: float) -> None:
+    def _schedule_expiry(self, at_s: float) -> None:
         if at_s < self._timer_at_s:
             if self._timer is not None:
                 self._timer.cancel()
@@ -181,7 +181,7 @@ class _Line:
         for read in [*self._sent.values(), *self._waiting]:
             due_s = min(read.deadline, max(read.asked_at_s, self._heard_at_s) + read.silent_s)
             if now_s < due_s:
-                self._expire_by(due_s)
+                self._schedule_expiry(due_s)
                 continue
             waited_s = round(read.timeout_s if now_s >= read.deadline else read.silent_s, 3)
             status = StatusCode.DEADLINE_EXCEEDED
@@ -191,7 +191,7 @@ class _Line:
         if not read.answer.done():
             read.answer.set_exception(error)
 
-    def land(self, read: _Read) -> None:
+    def finish(self, read: _Read) -> None:
         """Record that a read is finished."""
         batch, read.batch = read.batch, None
         if batch is not None:
@@ -203,11 +203,11 @@ class _Line:
 
     # ---- the stream
 
-    def _ended(self, task: asyncio.Task[Exception | None]) -> None:
+    def _on_task_end(self, task: asyncio.Task[Exception | None]) -> None:
         """Report the end of the task to all waiting reads, even if it was cancelled before it began. A retry
-        then finds a closed transport, or gets a new line.
+        then finds a closed transport, or gets a new stream.
         """
-        self._leave()
+        self._unregister()
         if self._timer is not None:
             self._timer.cancel()
         error = None if task.cancelled() else task.exception() or task.result()
@@ -216,11 +216,11 @@ class _Line:
         for read in [*self._waiting, *self._sent.values()]:
             self._fail(read, error)
 
-    def _leave(self) -> None:
-        if self._lines.get(self._address) is self:
-            del self._lines[self._address]
+    def _unregister(self) -> None:
+        if self._nodes.get(self._address) is self:
+            del self._nodes[self._address]
 
-    async def _carry(self) -> Exception | None:
+    async def _run_stream(self) -> Exception | None:
         """Send and receive until the stream ends. Return the reason, if known."""
         stream = self._transport.stream(self._address, READ)
         tasks = (asyncio.create_task(self._send(stream)), asyncio.create_task(self._receive(stream)))
@@ -231,7 +231,7 @@ class _Line:
                 done, _ = await asyncio.wait(tasks, timeout=IDLE_S, return_when=asyncio.FIRST_COMPLETED)
                 if done:
                     break
-            self._leave()  # without an await before it: new reads need a line that is not about to end
+            self._unregister()  # without an await before it: new reads need a stream that is not about to end
         finally:
             for task in tasks:
                 task.cancel()
@@ -284,7 +284,7 @@ class _Line:
                 read = self._sent.get(answer.serial)
                 if read is None:
                     continue
-                self.land(read)
+                self.finish(read)
                 result = answer.WhichOneof("result")
                 if result == "error":
                     self._fail(read, _refusal(self._address, answer.error))

@@ -85,12 +85,12 @@ class Channels:
         self._certificates = certificates
         self._token = token
         self._channels: dict[str, _Channel] = {}
-        self._shown: Loaded | None = None
+        self._in_use: Loaded | None = None
         """The certificates that these channels use."""
-        self._former: list[_Channel] = []
+        self._outdated: list[_Channel] = []
         """Channels with older certificates, kept until their calls have ended."""
         self._closed = False
-        self._names = Names(self._moved)
+        self._names = Names(self._close_moved)
         self._closing: set[asyncio.Task[None]] = set()
         self.on_move: Callable[[str], None] = lambda address: None
         """Called when the channel to an address was given up, because its name leads elsewhere now."""
@@ -98,9 +98,9 @@ class Channels:
     def _channel(self, address: str) -> _Channel:
         if self._closed:
             raise ClosedError("the client was closed")
-        if self._certificates is not None and self._certificates.now() is not self._shown:
-            self._shown = self._certificates.now()
-            self._former += self._channels.values()
+        if self._certificates is not None and self._certificates.now() is not self._in_use:
+            self._in_use = self._certificates.now()
+            self._outdated += self._channels.values()
             self._channels.clear()
         channel = self._channels.get(address)
         if channel is None:
@@ -109,13 +109,13 @@ class Channels:
 
     def _open(self, address: str) -> _Channel:
         if fork.may_use_grpc():
-            return _GrpcChannel(address, self._shown)
+            return _GrpcChannel(address, self._in_use)
         from raftstate.client.connection.forked_channels import ForkedChannel
 
         keepalive_s = KEEPALIVE_INTERVAL_MS / 1_000, KEEPALIVE_TIMEOUT_MS / 1_000
-        return ForkedChannel(address, self._shown and self._shown.client, keepalive_s)
+        return ForkedChannel(address, self._in_use.client if self._in_use else None, keepalive_s)
 
-    def _moved(self, address: str) -> None:
+    def _close_moved(self, address: str) -> None:
         if not self._closed and address in self._channels:
             closing = asyncio.create_task(self._channels.pop(address).close())
             self._closing.add(closing)
@@ -156,7 +156,7 @@ class Channels:
     async def close(self) -> None:
         """Close every channel for good. Their open calls end."""
         self._closed = True
-        for channel in (*self._former, *self._channels.values()):
+        for channel in (*self._outdated, *self._channels.values()):
             await channel.close()
 
 
@@ -181,8 +181,10 @@ class _GrpcChannel:
         if certificates is None:
             self._channel = grpc.aio.insecure_channel(target, options=_OPTIONS)
         else:
-            shown = grpc.ssl_channel_credentials(certificates.ca, certificates.key, certificates.certificate)
-            self._channel = grpc.aio.secure_channel(target, shown, options=_OPTIONS)
+            credentials = grpc.ssl_channel_credentials(
+                certificates.ca, certificates.key, certificates.certificate
+            )
+            self._channel = grpc.aio.secure_channel(target, credentials, options=_OPTIONS)
 
     async def unary(
         self, method: Method[Request, Response], request: Request, timeout_s: float, metadata: Metadata
@@ -207,7 +209,7 @@ class _GrpcChannel:
 
     def _multicallable(self, kind: str, method: Method[Request, Response]) -> Any:
         """Return an object for calling a method. grpc does not cache these, but a client needs only a few."""
-        request: Any = method.request  # messages, all of them
+        request: Any = method.request  # always a protobuf class, which the type variable doesn't say
         response: Any = method.response
         return getattr(self._channel, kind)(
             method.path,

@@ -50,8 +50,8 @@ class Connections:
         self.pipeline = Pipeline(self.transport, self.tracker)
         self.reads = Reads(self.transport, self.tracker)
         self.watcher = Watcher(self.transport, self.tracker)
-        self.watches_of_holders = asyncio.Semaphore(HOLDERS_WATCHED_MAX)
-        self.watches_of_waiting = asyncio.Semaphore(WAITING_WATCHES_MAX)
+        self.holder_watches = asyncio.Semaphore(HOLDERS_WATCHED_MAX)
+        self.waiter_watches = asyncio.Semaphore(WAITING_WATCHES_MAX)
         self._background: set[asyncio.Task[None]] = set()
         self._finishing: set[asyncio.Task[None]] = set()
         self._closing: asyncio.Task[None] | None = None

@@ -37,16 +37,16 @@ Ask = Callable[[str], Awaitable[cluster_pb2.StatusResponse | None]]
 class Discovery:
     """The addresses in a URL, until their cluster is known.
 
-    `strangers`: addresses that belong to another cluster than the one named by the user.
+    `foreign`: addresses that belong to another cluster than the one named by the user.
     """
 
-    def __init__(self, endpoints: tuple[str, ...], strangers: Set[str] = frozenset()) -> None:
+    def __init__(self, endpoints: tuple[str, ...], foreign: Set[str] = frozenset()) -> None:
         self._endpoints = endpoints
-        self._strangers = strangers
-        # Nobody has named the default addresses, so those without a node don't count as missing.
+        self._foreign = foreign
+        # The user did not choose the default addresses, so those without a node don't count as missing.
         self._confirm_s = 0.0 if endpoints == endpoints_of(URL_DEFAULT) else CONFIRM_S
-        self._doubted_since = -math.inf
-        self._doubted_at = -math.inf
+        self._lone_since = -math.inf
+        self._lone_last_seen_at = -math.inf
 
     async def ask(self, ask: Ask) -> tuple[dict[str, cluster_pb2.StatusResponse], bool]:
         """Ask all addresses once. Return the answers by address, and whether they can be trusted.
@@ -56,36 +56,39 @@ class Discovery:
         """
         began = asyncio.get_running_loop().time()
         replies: dict[str, cluster_pb2.StatusResponse] = {}
-        asking = {asyncio.ensure_future(ask(address)): address for address in self._endpoints}
+        pending = {asyncio.ensure_future(ask(address)): address for address in self._endpoints}
         try:
-            while asking:
+            while pending:
                 moment_s = MOMENT_S if self._is_majority(replies) else None
-                done, _ = await asyncio.wait(asking, timeout=moment_s, return_when=asyncio.FIRST_COMPLETED)
+                done, _ = await asyncio.wait(pending, timeout=moment_s, return_when=asyncio.FIRST_COMPLETED)
                 if not done:
                     break
                 for task in done:
-                    address, reply = asking.pop(task), task.result()
+                    address, reply = pending.pop(task), task.result()
                     if reply is not None:
                         replies[address] = reply
         finally:
-            for task in asking:
+            for task in pending:
                 task.cancel()
         check_one_cluster({address: reply.header.cluster_id for address, reply in replies.items()})
-        replies = self._of_one_birth(replies)
+        replies = self._keep_main_cluster(replies)
         has_several = any(len(reply.members) > 1 for reply in replies.values())
-        return replies, has_several or self._is_majority(replies) or self._is_patience_over(replies, began)
+        return replies, has_several or self._is_majority(replies) or self._has_waited_enough(replies, began)
 
-    def _of_one_birth(
+    def _keep_main_cluster(
         self, replies: dict[str, cluster_pb2.StatusResponse]
     ) -> dict[str, cluster_pb2.StatusResponse]:
+        """Drop the answers of nodes that have the same cluster id but another *birth*: a random number that a
+        cluster's first leader commits. Raises `WrongClusterError` if no birth has a majority.
+        """
         births = {reply.header.birth for reply in replies.values()}
         if len(births) < 2:
             return replies
         # Nodes without a birth are of an older release, or behind. They belong to whichever cluster has most
         # addresses without them, or have most themselves.
         for birth in sorted(births, reverse=True):
-            of_it = {each: reply for each, reply in replies.items() if reply.header.birth == birth}
-            if self._is_majority(of_it):
+            same_birth = {each: reply for each, reply in replies.items() if reply.header.birth == birth}
+            if self._is_majority(same_birth):
                 return {each: reply for each, reply in replies.items() if reply.header.birth in (0, birth)}
         if len(births - {0}) == 1:
             return replies
@@ -98,17 +101,17 @@ class Discovery:
     def _is_majority(self, replies: Mapping[str, cluster_pb2.StatusResponse]) -> bool:
         """Whether most of the addresses have answered, or belong to members named in the answers."""
         known = {member.client_address for reply in replies.values() for member in reply.members}
-        wanted = set(self._endpoints) - self._strangers
+        wanted = set(self._endpoints) - self._foreign
         return 2 * len(known.union(replies) & wanted) > len(wanted)
 
-    def _is_patience_over(self, replies: Mapping[str, cluster_pb2.StatusResponse], began: float) -> bool:
-        """Whether a single node has been doubted for long enough, by a round of questions that began then."""
+    def _has_waited_enough(self, replies: Mapping[str, cluster_pb2.StatusResponse], began: float) -> bool:
+        """Whether a lone node has been the only answer for long enough. `began`: this round's start."""
         if not replies:
             return False
-        if began - self._doubted_at > CONFIRM_S:  # nobody has asked the others meanwhile
-            self._doubted_since = began
-        self._doubted_at = asyncio.get_running_loop().time()
-        return self._doubted_at - self._doubted_since >= self._confirm_s
+        if began - self._lone_last_seen_at > CONFIRM_S:  # nobody has asked the others meanwhile
+            self._lone_since = began
+        self._lone_last_seen_at = asyncio.get_running_loop().time()
+        return self._lone_last_seen_at - self._lone_since >= self._confirm_s
 
 
 def check_one_cluster(clusters: Mapping[str, int]) -> None:
@@ -118,9 +121,9 @@ def check_one_cluster(clusters: Mapping[str, int]) -> None:
         addresses[cluster_id].append(address)
     if len(addresses) < 2:
         return
-    told = "; ".join(f"{', '.join(those)}: cluster {id:016x}" for id, those in addresses.items())
+    listing = "; ".join(f"{', '.join(nodes)}: cluster {id:016x}" for id, nodes in addresses.items())
     raise WrongClusterError(
-        f"the addresses lead to {len(addresses)} clusters ({told}); nothing was read or written; check the"
+        f"the addresses lead to {len(addresses)} clusters ({listing}); nothing was read or written; check the"
         " addresses, and that no node was started without its disk, as a new cluster; to go on with one of"
         " them, name it: ?cluster=ID in the URL"
     )

@@ -1,4 +1,4 @@
-"""The kinds of stores that a URL can name, and what each can do. Other modules ask here, not the URL."""
+"""The kinds of stores that a URL can name, and what each can do. Other modules use this, not the URL."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def engine_of(endpoints: Sequence[str]) -> Engine:
 
 
 def require_history(endpoints: Sequence[str], what: str) -> None:
-    """Raise `UnimplementedError` unless raftstate keeps the store's history. `what`: what needs that."""
+    """Raise `UnimplementedError` unless raftstate keeps the store's history. `what` ends its message."""
     if not (engine := engine_of(endpoints)).has("history"):
         raise UnimplementedError(
             f"this store is {engine.name}, and only nodes of raftstate, SQLite and PostgreSQL {what}"
@@ -54,7 +54,7 @@ def require_history(endpoints: Sequence[str], what: str) -> None:
 
 
 def require_erasing(endpoints: Sequence[str], what: str) -> None:
-    """Raise `UnimplementedError` unless an erase reaches the store's files. `what`: what needs that."""
+    """Raise `UnimplementedError` unless an erase reaches the store's files. `what` ends its message."""
     if not (engine := engine_of(endpoints)).has("erasing"):
         raise UnimplementedError(
             f"this store is {engine.name}, and only nodes of raftstate and SQLite {what}"

@@ -124,7 +124,7 @@ class TlsFailure(RpcFailure):
 def as_error(error: common_pb2.Error) -> RaftstateError:
     """Convert a node's error to an exception."""
     kind = _CLASS_OF_CODE.get(error.code, FailedPreconditionError)
-    if not refuses(error):
+    if not is_not_applied(error):
         kind = IndefiniteError
     return kind(error.message, field=error.field, detail=detail_of(error))
 
@@ -139,17 +139,22 @@ def as_indefinite(error: common_pb2.Error) -> IndefiniteError:
     )
 
 
-def refuses(error: common_pb2.Error) -> bool:
+def not_applied(code: common_pb2.ErrorCode, message: str, field: str = "") -> common_pb2.Error:
+    """Return the error that an engine sends for a request that was not applied and never will be."""
+    return common_pb2.Error(code=code, outcome=common_pb2.OUTCOME_NOT_APPLIED, message=message, field=field)
+
+
+def is_not_applied(error: common_pb2.Error) -> bool:
     """Whether this copy of the request certainly was not applied and never will be."""
     return error.outcome == common_pb2.OUTCOME_NOT_APPLIED
 
 
-def passes(error: common_pb2.Error) -> bool:
+def is_retryable(error: common_pb2.Error) -> bool:
     """Whether the same request may succeed later or on another node, and can safely be repeated in its
     session.
     """
     # Without a code, the node failed in an unexpected way or ran out of time.
-    return not refuses(error) or error.code in (
+    return not is_not_applied(error) or error.code in (
         common_pb2.ERROR_CODE_NO_LEADER,
         common_pb2.ERROR_CODE_UNSPECIFIED,
     )
@@ -176,8 +181,9 @@ def detail_of(error: common_pb2.Error) -> dict[str, object]:
 
 
 def error_of_ended(task: asyncio.Task[None], what: str) -> RaftstateError:
-    """Return the error for those who wait for a client's background task that has ended too early: because of
-    a bug, which asyncio logs, or because somebody has cancelled all tasks of the loop.
+    """Return the error for the callers of a background task that has ended too early.
+
+    The cause is either a bug, which asyncio logs, or a program that cancels all tasks of the loop.
     """
     error = None if task.cancelled() else task.exception()
     if error is None:

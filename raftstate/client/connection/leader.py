@@ -43,7 +43,7 @@ distant cluster is not a dead one.
 _SILENT_MS_MAX = 200
 """If a follower has not heard from the leader for over two heartbeats, it is no use for forwarding."""
 
-_FORGETFUL = "leads, but lacks what this client has seen: it was started without its disk, as a new cluster"
+_LOST_DATA = "leads, but lacks what this client has seen: it was started without its disk, as a new cluster"
 
 REFRESH_S = 10.0
 """How old the member list may get while replies arrive. That is one small request per interval, and replacing
@@ -78,16 +78,16 @@ class LeaderTracker:
     """
 
     def __init__(self, endpoints: tuple[str, ...], transport: Transport, cluster_id: int = 0) -> None:
-        self._given = endpoints
+        self._user_addresses = endpoints
         self._checks_index = engine_of(endpoints) is not POSTGRES
-        """That engine notices lost commits by itself, and may be told to go on."""
-        self._strangers: dict[str, int] = {}
+        """Off for PostgreSQL: that engine notices lost commits itself, and its URL may allow them."""
+        self._foreign: dict[str, int] = {}
         """Addresses whose last answer came from another cluster, with that cluster's id."""
         self._untrusted: dict[str, str] = {}
         """Addresses that could not be reached with TLS at the last attempt, with the reason."""
         self._refused: dict[str, RpcFailure] = {}
         """Addresses whose node refused the client's token at the last attempt."""
-        self._discovery = Discovery(endpoints, self._strangers.keys())
+        self._discovery = Discovery(endpoints, self._foreign.keys())
         self._is_discovered = False
         self._learned: tuple[str, ...] = ()
         """The members' addresses besides the user's."""
@@ -98,7 +98,7 @@ class LeaderTracker:
         self._refresh: asyncio.Task[None] | None = None
         self.cluster_id = cluster_id
         self.birth = 0
-        """Tells the cluster from others with the same id; 0: not known yet."""
+        """A random number that distinguishes clusters with the same id; 0: not known yet."""
         self.applied_index = 0
         """The highest applied index in any reply. A node that has applied as much returns nothing older than
         this client has seen.
@@ -107,25 +107,25 @@ class LeaderTracker:
         self.term = 0
         self._transport = transport
         self._home = random.choice(endpoints)
-        self._tried: dict[str, str] = {}
+        self._last_outcome: dict[str, str] = {}
         self._round: asyncio.Task[str | None] | None = None
         self._ask_s = _ASK_S_MIN
         self.advice = ""
-        """For the errors of timeouts: that of the last question, if it got no answer."""
+        """The advice of the last status request, if it failed. Timeout errors include it."""
 
     # ---- what is known
 
     @property
     def endpoints(self) -> tuple[str, ...]:
         """The usable addresses: the user's, and those of members that have answered."""
-        return (*self._given, *(address for address in self._learned if address in self._reached))
+        return (*self._user_addresses, *(address for address in self._learned if address in self._reached))
 
     @property
     def home(self) -> str | None:
         """The endpoint for reads that need no leader. It stays the same while it answers, so that reads don't
         go back in time. None: call `locate` first, to find a node of this cluster.
         """
-        return None if not self._is_discovered or self._home in self._strangers else self._home
+        return None if not self._is_discovered or self._home in self._foreign else self._home
 
     def adopt(self, other: LeaderTracker) -> None:
         """Keep to the cluster that the client has found on another event loop, and to what it has seen."""
@@ -133,7 +133,7 @@ class LeaderTracker:
         self.birth = self.birth or other.birth
         self.applied_index = max(self.applied_index, other.applied_index)
 
-    def settle(self, address: str) -> bool:
+    def set_home(self, address: str) -> bool:
         """Make an endpoint `home`. Return False, with nothing done, if it is unknown."""
         if address not in self.endpoints:
             return False
@@ -148,17 +148,17 @@ class LeaderTracker:
         """
         is_other = self.birth != header.birth and 0 not in (self.birth, header.birth)
         if header.cluster_id not in (0, self.cluster_id) or is_other:
-            self._strangers[address] = header.cluster_id
+            self._foreign[address] = header.cluster_id
             self.forget(address)
             failure = RpcFailure(
-                address, StatusCode.UNAVAILABLE, stranger(header.cluster_id, self.cluster_id), None
+                address, StatusCode.UNAVAILABLE, other_cluster_text(header.cluster_id, self.cluster_id), None
             )
             self.note_failure(address, failure.text)
             raise failure
-        self._strangers.pop(address, None)
+        self._foreign.pop(address, None)
         if header.applied_index < seen_index and self._checks_index:
-            self.note_failure(address, _FORGETFUL)
-            raise RpcFailure(address, StatusCode.UNAVAILABLE, _FORGETFUL, None)
+            self.note_failure(address, _LOST_DATA)
+            raise RpcFailure(address, StatusCode.UNAVAILABLE, _LOST_DATA, None)
         if header.applied_index >= self.applied_index:
             self.applied_index = header.applied_index
             if self._is_discovered and not self.birth:  # a node that has begun anew is behind
@@ -180,36 +180,36 @@ class LeaderTracker:
             others = self.endpoints
             after = others.index(address) + 1 if address in others else 0
             others = (*others[after:], *others[:after])
-            self._home = next((other for other in others if other not in self._strangers), others[0])
+            self._home = next((other for other in others if other not in self._foreign), others[0])
 
     def learn_members(self, members: Iterable[cluster_pb2.Member], header: common_pb2.ResponseHeader) -> None:
-        """Learn the members' addresses from a reply, unless a later state has already told them."""
-        if header.applied_index < self._learned_index or not engine_of(self._given).has("addresses"):
+        """Learn the members' addresses from a reply, unless they are known from a later state."""
+        if header.applied_index < self._learned_index or not engine_of(self._user_addresses).has("addresses"):
             return
         addresses = dict.fromkeys(member.client_address for member in members if member.client_address)
         if addresses:
             self._learned_index = header.applied_index
-            self._learned = tuple(address for address in addresses if address not in self._given)
+            self._learned = tuple(address for address in addresses if address not in self._user_addresses)
             self._reached.intersection_update(self._learned)
 
     def note_failure(self, address: str, reason: str) -> None:
         """Remember why a node could not be used, for error messages."""
         log.debug("node not usable", address=address, reason=reason)
-        self._tried[address] = reason
+        self._last_outcome[address] = reason
 
     def no_leader(self, waited_s: float, what: str) -> NoLeaderError:
         """Return the error for a request that found no leader. `what`: what did not happen, for example
         "nothing was sent".
         """
         tried = ", ".join(
-            f"{address} ({self._tried.get(address, 'no answer yet')})"
-            for address in dict.fromkeys((*self._given, *self._tried))
+            f"{address} ({self._last_outcome.get(address, 'no answer yet')})"
+            for address in dict.fromkeys((*self._user_addresses, *self._last_outcome))
         )
-        if engine_of(self._given) is SQLITE:
+        if engine_of(self._user_addresses) is SQLITE:
             return NoLeaderError(f"the file could not be used within {waited_s:g} s; {what}; tried {tried}")
-        leader = "primary" if engine_of(self._given) is POSTGRES else "leader"
+        leader = "primary" if engine_of(self._user_addresses) is POSTGRES else "leader"
         message = f"no {leader} was found within {waited_s:g} s; {what}; tried {tried}"
-        if URL_DEFAULT.endswith(f"//{','.join(self._given)}") and not self._reached:
+        if URL_DEFAULT.endswith(f"//{','.join(self._user_addresses)}") and not self._reached:
             message += ". `raftstate dev` starts a cluster there; RAFTSTATE_URL can name another one"
         return NoLeaderError(message)
 
@@ -262,7 +262,7 @@ class LeaderTracker:
             reply = await self._transport.unary(address, STATUS, cluster_pb2.StatusRequest(), timeout_s)
         except RpcFailure as failure:
             self.advice = failure.advice
-            self._strangers.pop(address, None)
+            self._foreign.pop(address, None)
             self._untrusted.pop(address, None)
             if isinstance(failure, TlsFailure):
                 self._untrusted[address] = failure.text
@@ -275,8 +275,8 @@ class LeaderTracker:
         self.advice = ""
         if self.cluster_id:
             if reply.role == cluster_pb2.ROLE_LEADER and 0 < reply.last_log_index < seen_index:
-                self.note_failure(address, _FORGETFUL)
-                raise RpcFailure(address, StatusCode.FAILED_PRECONDITION, _FORGETFUL, None)
+                self.note_failure(address, _LOST_DATA)
+                raise RpcFailure(address, StatusCode.FAILED_PRECONDITION, _LOST_DATA, None)
             self._learn(address, reply)
         return reply
 
@@ -294,14 +294,14 @@ class LeaderTracker:
         self.leader = address
         return True
 
-    def error_of_strangers(self, endpoints: Iterable[str]) -> WrongClusterError | None:
+    def _wrong_cluster_error(self, endpoints: Iterable[str]) -> WrongClusterError | None:
         """Return the error to raise if all of these addresses are known to belong to other clusters."""
-        told = {address: self._strangers.get(address) for address in endpoints}
-        if None in told.values():
+        cluster_ids = {address: self._foreign.get(address) for address in endpoints}
+        if None in cluster_ids.values():
             return None
         found = ", ".join(
             f"{address}: " + ("the same id" if id == self.cluster_id else f"cluster {id:016x}")
-            for address, id in told.items()
+            for address, id in cluster_ids.items()
         )
         return WrongClusterError(
             f"no node of this client's cluster, {self.cluster_id:016x}, answers, but nodes of others do"
@@ -318,7 +318,7 @@ class LeaderTracker:
     def raise_for(self, endpoints: Iterable[str]) -> None:
         """Raise an error that retrying can't solve, if all of these addresses have one: `WrongClusterError`,
         or `ConfigError` for TLS."""
-        if (error := self.error_of_strangers(endpoints)) is not None:
+        if (error := self._wrong_cluster_error(endpoints)) is not None:
             raise error
         faults = [self._untrusted.get(address) for address in endpoints]
         if None not in faults:
@@ -338,7 +338,8 @@ class LeaderTracker:
         loop = asyncio.get_running_loop()
         if loop.time() < self._refresh_due:
             return
-        first, self._refresh_due = self._refresh_due == 0, loop.time() + REFRESH_S
+        first = self._refresh_due == 0
+        self._refresh_due = loop.time() + REFRESH_S
         if not first and self._refresh is None:
             self._refresh = loop.create_task(self._ask_for_members(), name="raftstate-members")
             self._refresh.add_done_callback(self._refreshed)
@@ -352,11 +353,11 @@ class LeaderTracker:
 
     async def _discover(self) -> None:
         """Find out which cluster this is, if that is already possible. Raises `WrongClusterError`."""
-        replies, believed = await self._discovery.ask(self._claim)
+        replies, is_trusted = await self._discovery.ask(self._try_status)
         if not replies:
             self.raise_refusal()
-            self.raise_for(self._given)
-        if not believed:
+            self.raise_for(self._user_addresses)
+        if not is_trusted:
             self._ask_s = min(_ASK_S_MAX, self._ask_s * 2)
             for address in replies:
                 self.note_failure(
@@ -383,24 +384,24 @@ class LeaderTracker:
             await self._discover()
             if self.leader or not self._is_discovered:
                 return self.leader
-        asked = {*self._given, *self._learned}
-        asking = {asyncio.create_task(self._claim(address)): address for address in sorted(asked)}
-        named: list[tuple[int, str]] = []
+        asked = {*self._user_addresses, *self._learned}
+        pending = {asyncio.create_task(self._try_status(address)): address for address in sorted(asked)}
+        followers: list[tuple[int, str]] = []
         voters: set[int] = set()
         leaderless: set[int] = set()  # of the voters, because learners elect nobody
         answered = False
         try:
-            while asking:
+            while pending:
                 # While a dead leader is still being asked, the other nodes may elect a new one, so ask again
                 # soon.
-                is_moot = not named and 2 * len(leaderless) > len(voters)
+                has_no_leader = not followers and 2 * len(leaderless) > len(voters)
                 done, _ = await asyncio.wait(
-                    asking, timeout=MOMENT_S if is_moot else None, return_when=asyncio.FIRST_COMPLETED
+                    pending, timeout=MOMENT_S if has_no_leader else None, return_when=asyncio.FIRST_COMPLETED
                 )
                 if not done:
                     break
                 for task in done:
-                    address = asking.pop(task)
+                    address = pending.pop(task)
                     reply = task.result()
                     if reply is None:
                         continue
@@ -410,44 +411,43 @@ class LeaderTracker:
                         return address
                     leader = _leader_address(reply)
                     if _hears_leader(reply):
-                        named.append((reply.header.term, address))
+                        followers.append((reply.header.term, address))
                     else:
                         voters = {member.id for member in reply.members if not member.learner}
                         leaderless |= voters & {reply.header.node_id}
                     # The leader named by the answer, and nodes that this client has not heard from before.
                     for other in sorted({leader, *self._learned} - asked - {""}):
                         asked.add(other)
-                        asking[asyncio.create_task(self._claim(other))] = other
+                        pending[asyncio.create_task(self._try_status(other))] = other
         finally:
-            for task in asking:
+            for task in pending:
                 task.cancel()
             self._ask_s = _ASK_S_MIN if answered else min(_ASK_S_MAX, self._ask_s * 2)
         if not answered:
             self.raise_refusal()
-            self.raise_for(self._given)
-        forwarders = [address for term, address in named if term >= self.term]
+            self.raise_for(self._user_addresses)
+        forwarders = [address for term, address in followers if term >= self.term]
         self.leader = forwarders[0] if forwarders else None
         return self.leader
 
-    async def _claim(self, address: str) -> cluster_pb2.StatusResponse | None:
+    async def _try_status(self, address: str) -> cluster_pb2.StatusResponse | None:
         try:
             reply = await self.ask(address, self._ask_s)
         except RpcFailure:
             return None
-        leader = (
-            "leads"
-            if reply.role == cluster_pb2.ROLE_LEADER
-            else f"follows {_leader_address(reply) or 'a leader without address'}"
-            if reply.leader_id
-            else "knows no leader"
-        )
-        told = f"{leader}, term {reply.header.term}"
+        if reply.role == cluster_pb2.ROLE_LEADER:
+            role = "leads"
+        elif reply.leader_id:
+            role = f"follows {_leader_address(reply) or 'a leader without address'}"
+        else:
+            role = "knows no leader"
+        outcome = f"{role}, term {reply.header.term}"
         if reply.header.term < self.term:
-            told += (
+            outcome += (
                 f"; this client has seen term {self.term}, so the node was cut off, or started without"
                 " its disk. If it lost its disk, connect again"
             )
-        self._tried[address] = told
+        self._last_outcome[address] = outcome
         return reply
 
     def _round_done(self, task: asyncio.Task[str | None]) -> None:
@@ -461,12 +461,12 @@ class LeaderTracker:
         """Learn from a node's status. Raises `RpcFailure` like `observe`."""
         self.observe(address, reply.header)
         self._reached.add(address)
-        if self._home in self._strangers:
+        if self._home in self._foreign:
             self._home = address
         self.learn_members(reply.members, reply.header)
 
 
-def stranger(cluster_id: int, own_id: int) -> str:
+def other_cluster_text(cluster_id: int, own_id: int) -> str:
     """Return the error text for a node of another cluster."""
     if cluster_id == own_id:
         return "belongs to another cluster with the same id: it has lost its data and begun anew"

@@ -19,7 +19,7 @@ _HOSTS = re.compile(r"((\[[0-9a-fA-F:.%\w]+\]|[^:,\[\]]*)(:\d+)?(,|$))+")
 _HOST_AND_PORT = re.compile(r"(?:\[(.+)\]|([^:,/]+)):(\d+)")
 _ASYNCPG_NAMES = {"ssl": "sslmode", "timeout": "connect_timeout", "database": "dbname"}
 _SSL_FLAGS = {"true": "require", "false": "disable"}
-_OF_DRIVERS = ("async_fallback", "prepared_statement_cache_size", "statement_cache_size")
+_DRIVER_OPTIONS = ("async_fallback", "prepared_statement_cache_size", "statement_cache_size")
 """Options of SQLAlchemy and asyncpg that mean nothing here."""
 
 
@@ -51,25 +51,25 @@ class PostgresUrl:
 
 def parse_postgres_url(url: str, source: str) -> PostgresUrl:
     """Parse a URL that begins with `SCHEME`. `source`: its name in messages. Raises `ConfigError`."""
-    place, _, query = url.partition("://")[2].partition("?")
-    authority, slash, database = place.partition("/")
+    location, _, query = url.partition("://")[2].partition("?")
+    authority, slash, database = location.partition("/")
     login, _, hosts = authority.rpartition("@")
     user, has_password, password = login.partition(":")
     pairs = [part.partition("=") for part in query.split("&") if part]
     # With a bare / or ? in a password, a part of it would pass for the host or the database, and be shown.
-    is_cut = "@" in database or (
+    has_cut_password = "@" in database or (
         ":" in hosts and not login and "@" in re.sub("(^|&)(user|password)=[^&]*", "", query)
     )
     is_garbled = not all(re.fullmatch("[a-z_]+", name) and equals for name, equals, _ in pairs)
     # After a wrong separator, a password would pass for a part of another value.
     shown = [hosts, database, *(value for name, _, value in pairs if not name.endswith("password"))]
     is_garbled = is_garbled or any(map(NAMED_SECRET.search, shown))
-    if is_cut or is_garbled or "\0" in unquote(url) or not _HOSTS.fullmatch(hosts):
+    if has_cut_password or is_garbled or "\0" in unquote(url) or not _HOSTS.fullmatch(hosts):
         raise ConfigError(
             f"{source} is not {_FORM}. In a password, write / as %2F, ? as %3F, & as %26 and % as %25",
             field="url",
         )
-    options = _for_libpq(pairs, has_driver="+" in url.partition("://")[0])
+    options = _libpq_options(pairs, has_driver="+" in url.partition("://")[0])
     if has_password:
         options["password"] = unquote(password)
     schema, poll = options.pop("schema", SCHEMA_DEFAULT), options.pop("poll", None)
@@ -90,14 +90,14 @@ def check_schema(name: str, source: str) -> None:
         raise ConfigError(f"{source}: a schema's name has up to 63 small letters, digits and _", field="url")
 
 
-def _for_libpq(pairs: list[tuple[str, str, str]], *, has_driver: bool) -> dict[str, str]:
+def _libpq_options(pairs: list[tuple[str, str, str]], *, has_driver: bool) -> dict[str, str]:
     """Return a query's options, with the spellings of SQLAlchemy and asyncpg translated."""
     options: dict[str, str] = {}
     hosts = []
-    for name, _, written in pairs:
+    for name, _, encoded in pairs:
         # SQLAlchemy writes a space as +, which libpq takes literally.
-        has_spaces = re.search(r"-c\+|\+-", written) if name == "options" else has_driver
-        value = unquote_plus(written) if has_spaces and not name.endswith("password") else unquote(written)
+        has_spaces = re.search(r"-c\+|\+-", encoded) if name == "options" else has_driver
+        value = unquote_plus(encoded) if has_spaces and not name.endswith("password") else unquote(encoded)
         if name == "ssl":
             value = _SSL_FLAGS.get(value.lower(), value)
         if name == "host":
@@ -105,7 +105,7 @@ def _for_libpq(pairs: list[tuple[str, str, str]], *, has_driver: bool) -> dict[s
             hosts.append((match[1] or match[2], match[3]) if match else (value, ""))
         elif name in _ASYNCPG_NAMES:
             options.setdefault(_ASYNCPG_NAMES[name], value)
-        elif name not in _OF_DRIVERS:
+        elif name not in _DRIVER_OPTIONS:
             options[name] = value
     if hosts:
         options["host"] = ",".join(host for host, _ in hosts)

@@ -59,7 +59,7 @@ class TcpStreams:
         firewall.
         """
         self._connections: weakref.WeakKeyDictionary[Frames, str] = weakref.WeakKeyDictionary()
-        """With the address of each one's node."""
+        """The open connections, each with its node's address."""
 
     async def unary(
         self,
@@ -109,9 +109,11 @@ class TcpStreams:
         await self._transport.close()
 
     def _learn(self, address: str, status: cluster_pb2.StatusResponse) -> None:
-        own = next((each for each in status.members if each.id == status.header.node_id), None)
+        member = next((each for each in status.members if each.id == status.header.node_id), None)
         # If the client uses another port than the node reports, something is in between on purpose.
-        is_direct = own is not None and own.client_address.rpartition(":")[2] == address.rpartition(":")[2]
+        is_direct = (
+            member is not None and member.client_address.rpartition(":")[2] == address.rpartition(":")[2]
+        )
         if status.stream_port and is_direct:
             self._ports[address] = _StreamPort(status.stream_port, status.stream_token)
         else:
@@ -147,8 +149,8 @@ class TcpStreams:
     def disconnect(self, address: str) -> None:
         """Break the streams to a node whose name has moved. Its old place may have looked like a firewall."""
         self.is_firewalled = False
-        for frames, to in list(self._connections.items()):
-            if to == address:
+        for frames, node_address in list(self._connections.items()):
+            if node_address == address:
                 frames.abort()
 
     async def _open(
@@ -196,7 +198,7 @@ class FramedStream(Generic[Request, Response]):
 
     async def write(self, message: Request) -> None:
         """See `transport.Stream.write`."""
-        sent: Any = message  # messages, all of them
+        sent: Any = message  # always a protobuf message, which the type variable doesn't say
         body = sent.SerializeToString()
         if len(body) > MESSAGE_BYTES_MAX:
             text = f"a message of {len(body):,} bytes; the limit is {MESSAGE_BYTES_MAX:,}"

@@ -9,7 +9,7 @@ import time
 from raftstate._util.address import split_address
 from raftstate._util.tls import HAS_EXPIRED, Certificates, fault_of, no_certificate
 
-_LOOK_S = 1.0
+_CHECK_S = 1.0
 """The time limit for this check. A call that has already failed takes this much longer if nobody answers."""
 
 
@@ -20,7 +20,7 @@ async def fault_at(address: str, certificates: Certificates | None) -> str:
     """
     address = address.rpartition("://")[2]  # an etcd's address includes the scheme
     try:
-        async with asyncio.timeout(_LOOK_S):
+        async with asyncio.timeout(_CHECK_S):
             if certificates is None:
                 return await _fault_of_plain(address)
             return await _fault_of_tls(address, certificates)

@@ -33,7 +33,7 @@ class Token:
             text = decoded(Path(self._file).read_bytes())
         except (OSError, ValueError) as error:
             raise ConfigError(f"can't read the token in {self._file}: {error}", field="token") from error
-        return _checked(text.strip(), f"the file {self._file}")
+        return _check_token(text.strip(), f"the file {self._file}")
 
 
 NO_TOKEN = Token()
@@ -55,18 +55,18 @@ def token_from(given: str | None) -> Token:
             raise InvalidArgumentError(
                 "token must be a str, as `raftstate user add` prints it", field="token"
             )
-        return Token(_checked(given, "token="))
-    told = os.environ.get(TOKEN_VARIABLE, "").strip()
-    if told:
-        return Token(_checked(told, TOKEN_VARIABLE))
+        return Token(_check_token(given, "token="))
+    from_environment = os.environ.get(TOKEN_VARIABLE, "").strip()
+    if from_environment:
+        return Token(_check_token(from_environment, TOKEN_VARIABLE))
     file = os.environ.get(FILE_VARIABLE, "")
     # The program may change its directory.
-    token = Token(file=file and str(Path(os.path.expanduser(file)).absolute()))
-    token.read()
+    token = Token(file=str(Path(os.path.expanduser(file)).absolute()) if file else "")
+    token.read()  # so that a missing file fails now
     return token
 
 
-def _checked(token: str, source: str) -> str:
+def _check_token(token: str, source: str) -> str:
     """Return a token, after checking that it fits into a header. `source`: where it came from."""
     if token and token.isascii() and token.isprintable() and " " not in token:
         return token

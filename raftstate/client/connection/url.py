@@ -82,7 +82,7 @@ def parse_url(url: str | None, cluster: str | int | None = None) -> StoreUrl:
     id_end = _ETCD_ID_END if is_etcd else _CLUSTER_ID_END
     given_id = 0 if cluster is None else _cluster_id(cluster, id_end)
     if postgres_url.SCHEME.match(url):
-        return _postgres(postgres_url.parse_postgres_url(url, source), given_id, source)
+        return _postgres_store_url(postgres_url.parse_postgres_url(url, source), given_id, source)
     if SQLITE_SCHEME.match(url):
         path = _sqlite_path(url, source)
         return StoreUrl((SQLITE.scheme + path,), given_id, sqlite=path)
@@ -93,17 +93,17 @@ def parse_url(url: str | None, cluster: str | int | None = None) -> StoreUrl:
             raise InvalidArgumentError(
                 f"{source} {url!r} names a store by its directory; leave out cluster=", field="cluster"
             )
-        return StoreUrl((_embedded(url, source),), 0)
+        return StoreUrl((_embedded_endpoint(url, source),), 0)
     scheme = ETCD.scheme if is_etcd else _SCHEME
     rest = url[len(scheme) :] if url[: len(scheme)].lower() == scheme else url
     if "://" in rest:
         raise ConfigError(f"{source} {url!r} has an unknown scheme; {_FORM}", field="url")
-    addresses, asked, query = rest.partition("?")
+    addresses, has_query, query = rest.partition("?")
     endpoints = [part.strip() for part in addresses.removesuffix("/").split(",")]
     try:
         for endpoint in endpoints:
             split_address(endpoint)
-        url_id, tls = _queried(query, id_end) if asked else (0, "")
+        url_id, tls = _parse_query(query, id_end) if has_query else (0, "")
     except (ConfigError, InvalidArgumentError) as error:
         raise ConfigError(f"{source} {url!r}: {error.message}; {_FORM}", field="url") from None
     if is_etcd:
@@ -116,7 +116,7 @@ def parse_url(url: str | None, cluster: str | int | None = None) -> StoreUrl:
     return StoreUrl(tuple(dict.fromkeys(endpoints)), url_id or given_id, tls)
 
 
-def _postgres(url: PostgresUrl, given_id: int, source: str) -> StoreUrl:
+def _postgres_store_url(url: PostgresUrl, given_id: int, source: str) -> StoreUrl:
     url_id = _cluster_id(url.cluster, _CLUSTER_ID_END) if url.cluster else 0
     if url_id and given_id not in (0, url_id):
         raise InvalidArgumentError(
@@ -161,7 +161,7 @@ def endpoints_of(url: str | None) -> tuple[str, ...]:
     return parse_url(url).endpoints
 
 
-def _queried(query: str, end: int) -> tuple[int, str]:
+def _parse_query(query: str, end: int) -> tuple[int, str]:
     """Return the cluster's id (0: none) and the path of the certificates (empty: none)."""
     cluster_id, tls = 0, ""
     for part in query.split("&"):
@@ -191,21 +191,21 @@ def _cluster_id(cluster: str | int, end: int) -> int:
     return number
 
 
-def _embedded(url: str, source: str) -> str:
-    directory, asked, query = url.removeprefix(EMBEDDED.scheme).partition("?")
+def _embedded_endpoint(url: str, source: str) -> str:
+    directory, has_query, query = url.removeprefix(EMBEDDED.scheme).partition("?")
     name, _, listen = query.partition("=")
     if any(part.startswith("cluster=") for part in query.split("&")):
         raise ConfigError(f"{source} {url!r} names a store by its directory; leave out cluster=", field="url")
-    if not directory or "\0" in url or directory.startswith("//") or (asked and name != "listen"):
+    if not directory or "\0" in url or directory.startswith("//") or (has_query and name != "listen"):
         raise ConfigError(
             f"{source} {url!r} is not embedded:DIR or embedded:DIR?listen=HOST:PORT, for example"
             " embedded:./state",
             field="url",
         )
-    if asked:
+    if has_query:
         try:
             split_address(listen)
         except ConfigError as error:
             raise ConfigError(f"{source} {url!r}: {error.message}", field="url") from None
     path = os.path.realpath(os.path.expanduser(directory))
-    return EMBEDDED.scheme + path + (f"?listen={listen}" if asked else "")
+    return EMBEDDED.scheme + path + (f"?listen={listen}" if has_query else "")

@@ -44,7 +44,7 @@ class AsyncLeadership(Holder):
         return self._campaign().__await__()
 
     async def __aenter__(self) -> Self:
-        if self._turn is None or self._turn.is_returned:
+        if self._turn is None or self._turn.is_released:
             await self._campaign()
         await self._enter()
         return self
@@ -155,10 +155,10 @@ class AsyncObserver:
     def __init__(self, client: AsyncClient, queue: LockQueue) -> None:
         self._client = client
         self._queue = queue
-        self._turn = asyncio.Lock()
+        self._step_lock = asyncio.Lock()
         self._watch: AsyncWatch | None = None
-        self._running: dict[bytes, KeyValue] = {}
-        self._shown: KeyValue | None = None
+        self._candidates: dict[bytes, KeyValue] = {}
+        self._last_leader: KeyValue | None = None
         self._closed = False
 
     async def __aenter__(self) -> Self:
@@ -173,32 +173,32 @@ class AsyncObserver:
         return self
 
     async def __anext__(self) -> KeyValue:
-        async with self._turn:
+        async with self._step_lock:
             while not self._closed:
-                watch = self._watch or await self._begin()
-                leader = min(self._running.values(), key=position, default=None)
-                if leader is not None and leader != self._shown:
-                    self._shown = leader
+                watch = self._watch or await self._start_watch()
+                leader = min(self._candidates.values(), key=position, default=None)
+                if leader is not None and leader != self._last_leader:
+                    self._last_leader = leader
                     return leader
                 try:
-                    self._take(await watch.next())
+                    self._apply_event(await watch.next())
                 except OutOfRangeError:
-                    await self._end()  # compacted while nobody asked for the next leader: read who leads
+                    await self._close_watch()  # its changes were compacted, so read the queue again
                 except RaftstateError:
                     if not self._closed:
-                        await self._end()
+                        await self._close_watch()
                         raise
             raise StopAsyncIteration
 
     async def close(self) -> None:
         """End the iteration for all tasks that wait for a step."""
         self._closed = True
-        await self._end()
+        await self._close_watch()
 
-    async def _begin(self) -> AsyncWatch:
+    async def _start_watch(self) -> AsyncWatch:
         """Read who leads, and watch from there."""
         pairs, revision = await self._queue.read(self._client, keys_only=False)
-        self._running = {pair.key: pair for pair in pairs}
+        self._candidates = {pair.key: pair for pair in pairs}
         watch = self._client.watch(self._queue.first, range_end=self._queue.end, start_revision=revision + 1)
         if self._closed:
             await watch.close()
@@ -206,16 +206,16 @@ class AsyncObserver:
             self._watch = watch
         return watch
 
-    async def _end(self) -> None:
+    async def _close_watch(self) -> None:
         watch, self._watch = self._watch, None
         if watch is not None:
             await watch.close()
 
-    def _take(self, event: WatchEvent) -> None:
+    def _apply_event(self, event: WatchEvent) -> None:
         if event.kind == "delete":
-            self._running.pop(event.key, None)
+            self._candidates.pop(event.key, None)
         elif event.key in self._queue:
-            self._running[event.key] = event.kv
+            self._candidates[event.key] = event.kv
 
 
 class Leadership(SyncHolder[AsyncLeadership]):

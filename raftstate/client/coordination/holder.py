@@ -1,4 +1,4 @@
-"""What locks and leaderships have in common: their holder wins a turn in a queue, and may lose it."""
+"""The base of locks and leaderships. A holder waits in a queue until its `Turn` comes, and may lose it."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class Holder:
         self._held().check()
 
     def _held(self) -> Turn:
-        if self._turn is None or self._turn.is_returned:
+        if self._turn is None or self._turn.is_released:
             raise self._not_held()
         return self._turn
 
@@ -96,11 +96,11 @@ class Holder:
             if self._turn is not None:
                 await self._turn.withdraw()
                 self._turn = None
-            turn = await Turn.stake(self._client, self._queue, self._ttl_s, value, deadline)
+            turn = await Turn.join_queue(self._client, self._queue, self._ttl_s, value, deadline)
             try:
                 await turn.wait_turn(deadline)
                 self._interrupted = False
-                turn.guard(self._lost)
+                turn.guard(self._on_lost)
             except BaseException:
                 await turn.withdraw()
                 raise
@@ -138,7 +138,7 @@ class Holder:
         self._body = asyncio.current_task()
         self._cancelling = self._body.cancelling() if self._body is not None else 0
 
-    def _lost(self) -> None:
+    def _on_lost(self) -> None:
         self._interrupted = True
         if self._body is not None:
             self._body.cancel()
@@ -148,7 +148,7 @@ class Holder:
     ) -> None:
         body, self._body = self._body, None
         if body is not None and self._interrupted:
-            # As asyncio.timeout does it: further cancellations come from somebody else.
+            # As in asyncio.timeout: any further cancellation was requested by other code.
             is_ours = body.uncancel() <= self._cancelling
             if isinstance(error, asyncio.CancelledError) and is_ours:
                 await self._leave(None, cause=error)

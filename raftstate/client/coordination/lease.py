@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from raftstate.client.async_client import AsyncClient
 
 _RENEWALS = 3
-"""A lease is renewed after this fraction of its time to live. The rest is for retries."""
+"""A lease is renewed this often within its time to live. That leaves time for retries."""
 
 _DRIFT = 0.001
 """How much slower this machine's clock may run than the cluster's, as a fraction: twice the rate at which
@@ -81,10 +81,10 @@ class AsyncLease:
         self._ttl_ms = ttl_ms
         self._renewed_s = float("-inf")
         self._lives_until_s: float | None = None
-        self._ended = ""
+        self._end_reason = ""
         self._revoked = False
         self._revoke_sent_s = float("-inf")
-        self._over = asyncio.Event()
+        self._ended_event = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._pid = 0
         """The process that has granted it or keeps it alive; 0: none yet."""
@@ -163,7 +163,7 @@ class AsyncLease:
             LeaseNotFoundError: the lease has ended.
             RaftstateError: otherwise as `AsyncClient.put`.
         """
-        if self._ended:
+        if self._end_reason:
             raise self._error()
         sent_s = self._now_s()
         try:
@@ -189,9 +189,9 @@ class AsyncLease:
                 itself.
         """
         if self._is_inherited:
-            raise FailedPreconditionError(self._of_parent())
+            raise FailedPreconditionError(self._inherited_message())
         revoke = RevokeLease(self.id)
-        self._stop()
+        self._stop_renewing()
         self._revoke_sent_s = self._lives_until_s = self._now_s()
         try:
             deleted = await self._client._execute(revoke, timeout, first=True)
@@ -232,14 +232,14 @@ class AsyncLease:
         """
         if self._is_inherited:
             return
-        self._stop()
+        self._stop_renewing()
         if not self._id or self._revoked:
             return
-        if self._ended:
+        if self._end_reason:
             raise self._error()
         await self.revoke()
 
-    # ---- what is known without asking
+    # ---- local knowledge
 
     def check(self) -> None:
         """Raise if the lease may have ended. This uses only local knowledge and sends nothing.
@@ -249,18 +249,18 @@ class AsyncLease:
                 time to live.
             FailedPreconditionError: the lease is not granted yet.
         """
-        if self._ended:
+        if self._end_reason:
             raise self._error()
         if self._is_inherited:
-            raise LeaseNotFoundError(self._of_parent())
+            raise LeaseNotFoundError(self._inherited_message())
         if self.id and self._lives_until_s is not None and self._now_s() >= self._lives_until_s:
-            raise LeaseNotFoundError(self._late())
+            raise LeaseNotFoundError(self._overdue_message())
 
     async def wait_ended(self) -> LeaseNotFoundError:
         """Wait until the lease has ended. If it is kept alive, wait only until it may have ended. Return the
         error for that.
         """
-        await self._over.wait()
+        await self._ended_event.wait()
         return self._error()
 
     # ---- in the background
@@ -273,20 +273,20 @@ class AsyncLease:
             LeaseNotFoundError: the lease has ended.
             FailedPreconditionError: the lease is not granted yet.
         """
-        if self._ended:
+        if self._end_reason:
             raise self._error()
         name = f"raftstate-lease-{self.id}"
         if self._task is None:
             self._pid = self._pid or os.getpid()
             self._task = self._client._spawn(self._keep_alive(), name)
-            self._task.add_done_callback(self._keeper_done)
+            self._task.add_done_callback(self._on_renewal_task_end)
 
     async def _keep_alive(self) -> None:
         failures = 0
-        while not self._ended:
+        while not self._end_reason:
             left_s, due_s = self._schedule()
             if left_s <= 0:
-                self._end(self._late())
+                self._end(self._overdue_message())
             elif due_s > 0:
                 await asyncio.sleep(min(due_s, left_s))
             elif await self._renew_within(left_s):
@@ -295,9 +295,9 @@ class AsyncLease:
                 failures += 1
                 await asyncio.sleep(min(backoff_s(failures), left_s))
 
-    def _keeper_done(self, task: asyncio.Task[None]) -> None:
+    def _on_renewal_task_end(self, task: asyncio.Task[None]) -> None:
         if task is self._task and task.cancelled():
-            # `_stop` forgets a task before it cancels it, so this was the client's end.
+            # `_stop_renewing` forgets a task before it cancels it, so this was the client's end.
             self._end(f"lease {self._id} is not kept alive any more: the client was closed")
 
     def _schedule(self) -> tuple[float, float]:
@@ -305,9 +305,9 @@ class AsyncLease:
         if self._lives_until_s is None:
             return self._client.timeout_s, 0.0
         now_s = self._now_s()
-        return self._lives_until_s - now_s, self._renewed_s + self._third_s() - now_s
+        return self._lives_until_s - now_s, self._renewed_s + self._renewal_interval_s() - now_s
 
-    def _third_s(self) -> float:
+    def _renewal_interval_s(self) -> float:
         return (self.ttl_s or self._client.timeout_s) / _RENEWALS
 
     async def _renew_within(self, timeout_s: float) -> bool:
@@ -322,12 +322,12 @@ class AsyncLease:
             return False
         return True
 
-    def _stop(self) -> None:
+    def _stop_renewing(self) -> None:
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
 
-    # ---- inside
+    # ---- internals
 
     def _note_renewed(self, granted: Granted, sent_s: float) -> None:
         self._ttl_ms = granted.ttl_ms
@@ -337,17 +337,17 @@ class AsyncLease:
         self._lives_until_s = self._renewed_s + granted.ttl_ms / 1_000 * (1 - _DRIFT)
 
     def _end(self, message: str) -> None:
-        if not self._ended:
-            self._ended = message
-            self._over.set()
+        if not self._end_reason:
+            self._end_reason = message
+            self._ended_event.set()
 
     def _error(self) -> LeaseNotFoundError:
-        return LeaseNotFoundError(self._ended, field="lease")
+        return LeaseNotFoundError(self._end_reason, field="lease")
 
-    def _of_parent(self) -> str:
+    def _inherited_message(self) -> str:
         return f"lease {self._id} belongs to process {self._pid}, from which this one was forked"
 
-    def _late(self) -> str:
+    def _overdue_message(self) -> str:
         if self._lives_until_s == self._revoke_sent_s:
             return f"lease {self._id} may have ended: a revoke was sent, and no renewal has succeeded since"
         return f"lease {self._id} may have ended: it was not renewed for its time to live of {self.ttl_s:g} s"

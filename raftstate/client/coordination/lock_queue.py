@@ -8,7 +8,7 @@ A turn is lost when somebody deletes the key or when its lease ends. A client al
 can't be sure any more: when the time to live has passed since it sent the last renewal.
 
 A node serves 10,000 watches to all its clients, so the locks of one client share a few. The next in a queue
-gets a watch first. Whoever has none asks every second whether its key is still there.
+gets a watch first. A contender without a watch polls every second.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ deletes the key.
 POLL_S = 1.0
 """How often to check whether a key still exists, without a watch."""
 
-PASSING = (NoLeaderError, DeadlineError)
+_RETRYABLE = (NoLeaderError, DeadlineError)
 """Errors after which a read is repeated as long as the lease lives."""
 
 _ID_DIGITS = 16
@@ -87,7 +87,7 @@ class LockQueue:
         return self._pattern.fullmatch(key) is not None
 
     async def read(self, client: AsyncClient, *, keys_only: bool) -> tuple[list[KeyValue], int]:
-        """Return the pairs in the queue, whose turn it is first, and the revision of the read."""
+        """Return the pairs in the order of the queue, and the revision of the read."""
         scan = client.scan(self.first, self.end, keys_only=keys_only)
         pairs = [pair async for pair in scan if pair.key in self]
         return sorted(pairs, key=position), scan.revision or 0
@@ -99,45 +99,33 @@ def position(pair: KeyValue) -> tuple[int, bytes]:
 
 
 class Turn:
-    """One contender's turn: it waits for it, has it, and gives it back. `pair`: its key as created."""
+    """One contender's place in a queue, from joining until the release. `pair`: its key as created."""
 
     def __init__(self, client: AsyncClient, queue: LockQueue, lease: AsyncLease, pair: KeyValue) -> None:
         self._client = client
         self._queue = queue
-        self._lease = lease
+        self.lease = lease
+        self.key = pair.key
+        self.token = pair.create_revision
+        """The fencing token."""
         self._pair = pair
         self._lost = ""
         self._guard: asyncio.Task[None] | None = None
-        self._returning: asyncio.Task[None] | None = None
+        self._release_task: asyncio.Task[None] | None = None
         self._ahead: KeyValue | None = None
 
-    @property
-    def key(self) -> bytes:
-        """Its key."""
-        return self._pair.key
-
-    @property
-    def token(self) -> int:
-        """The create revision of its key."""
-        return self._pair.create_revision
-
-    @property
-    def lease(self) -> AsyncLease:
-        """The lease of its key."""
-        return self._lease
-
     @classmethod
-    async def stake(
+    async def join_queue(
         cls, client: AsyncClient, queue: LockQueue, ttl_s: float, value: bytes, deadline: Deadline
     ) -> Self:
         """Join the end of a queue. If this fails or is cancelled, it leaves nothing behind."""
         lease = client.lease(ttl_s)
         try:
-            await lease.grant(timeout=deadline.of_call(client))
+            await lease.grant(timeout=deadline.call_timeout_s(client))
             lease.keep_alive()
             key = queue.key(lease.id)
             txn = client.txn().when(where(key).missing()).then(Put(key, value, lease=lease))
-            result = await txn.commit(timeout=deadline.of_call(client))
+            result = await txn.commit(timeout=deadline.call_timeout_s(client))
             if not result.succeeded:
                 raise FailedPreconditionError(
                     f"{queue.what}: somebody else has put the key {key!r}, which belongs to lease {lease.id};"
@@ -151,7 +139,7 @@ class Turn:
     async def withdraw(self) -> None:
         """Leave the queue. Errors are ignored."""
         self._stop_guard()
-        await _withdraw(self._client, self._lease)
+        await _withdraw(self._client, self.lease)
 
     async def release(self, timeout: float | None) -> None:
         """End the turn. If cancelled, this continues in the background. Another call waits for it, or retries
@@ -159,40 +147,40 @@ class Turn:
 
         Raises `LockLostError` if the turn was already lost.
         """
-        if self._returning is None:
+        if self._release_task is None:
             self._stop_guard()
             try:
                 self.check()
             except LockLostError:
-                await _withdraw(self._client, self._lease)
+                await _withdraw(self._client, self.lease)
                 raise
-            await self._return(self._revoke(timeout))
-        elif not self._returning.done() or self.is_returned:
-            await _outcome(self._returning)
+            await self._run_release(self._revoke(timeout))
+        elif not self._release_task.done() or self.is_released:
+            await _wait_shielded(self._release_task)
         else:
-            await self._return(self._revoke_again(timeout))
+            await self._run_release(self._revoke_again(timeout))
 
-    async def _return(self, revoke: Coroutine[Any, Any, None]) -> None:
-        task = self._client._spawn(revoke, f"raftstate-return-{self._lease.id}", finishes=True)
-        task.add_done_callback(_retrieve)
-        self._returning = task
-        await _outcome(task)
+    async def _run_release(self, revoke: Coroutine[Any, Any, None]) -> None:
+        task = self._client._spawn(revoke, f"raftstate-return-{self.lease.id}", finishes=True)
+        task.add_done_callback(_mark_error_seen)
+        self._release_task = task
+        await _wait_shielded(task)
 
     async def _revoke(self, timeout: float | None) -> None:
         try:
-            await self._lease.revoke(timeout=timeout)
+            await self.lease.revoke(timeout=timeout)
         except LeaseNotFoundError as error:
             self._lost = error.message
             raise self._error(error.message) from error
 
     async def _revoke_again(self, timeout: float | None) -> None:
         with contextlib.suppress(LeaseNotFoundError):  # the first revoke ended it, or it has expired since
-            await self._lease.revoke(timeout=timeout)
+            await self.lease.revoke(timeout=timeout)
 
     @property
-    def is_returned(self) -> bool:
+    def is_released(self) -> bool:
         """Whether the turn was given back, or was found to be lost when trying that."""
-        task = self._returning
+        task = self._release_task
         if task is None or not task.done() or task.cancelled():
             return False
         return task.exception() is None or isinstance(task.exception(), LockLostError)
@@ -208,13 +196,13 @@ class Turn:
             async with asyncio.timeout_at(deadline.at):
                 await self._wait_turn(deadline, at_once=False)
         except TimeoutError:
-            async with confirming(self._late(deadline)):
+            async with confirming(self._timeout_message(deadline)):
                 await self._wait_turn(deadline, at_once=True)
 
     async def _wait_turn(self, deadline: Deadline, *, at_once: bool) -> None:
         """`at_once`: raise `WaitTimeoutError` instead of waiting."""
         turn = asyncio.ensure_future(self._until_first(deadline, at_once))
-        ended = asyncio.ensure_future(self._lease.wait_ended())
+        ended = asyncio.ensure_future(self.lease.wait_ended())
         try:
             await asyncio.wait((turn, ended), return_when=asyncio.FIRST_COMPLETED)
             if not turn.done():
@@ -222,13 +210,13 @@ class Turn:
             turn.result()
             self.check()
         finally:
-            await _end_all(turn, ended)
+            await _cancel_all(turn, ended)
 
     async def _until_first(self, deadline: Deadline, at_once: bool) -> None:
         while True:
             try:
                 pairs, revision = await self._queue.read(self._client, keys_only=True)
-            except (*PASSING, OutOfRangeError):
+            except (*_RETRYABLE, OutOfRangeError):
                 continue  # retry as long as the lease lives
             places = [pair.key for pair in pairs if pair.create_revision <= self.token]
             if self.key not in places:
@@ -238,40 +226,40 @@ class Turn:
                 return
             self._ahead = pairs[place - 1]
             if at_once:
-                raise WaitTimeoutError(self._late(deadline))
-            watches = self._client._connected().watches_of_waiting
+                raise WaitTimeoutError(self._timeout_message(deadline))
+            watches = self._client._connected().waiter_watches
             await until_deleted(self._client, self._ahead, revision, watches)
 
-    def _late(self, deadline: Deadline) -> str:
+    def _timeout_message(self, deadline: Deadline) -> str:
         """Return the message for a timeout while waiting for the turn."""
         ahead, timeout_s = self._ahead, deadline.timeout_s
-        whom = (
+        blocker = (
             "" if ahead is None else f": {ahead.key!r}, created at revision {ahead.create_revision}, is ahead"
         )
         when = f" within {timeout_s:g} s" if timeout_s else ""
-        return f"{self._queue.what} was not free{when}{whom}"
+        return f"{self._queue.what} was not free{when}{blocker}"
 
-    # ---- having it
+    # ---- holding the turn
 
-    def guard(self, lost: Callable[[], None]) -> None:
-        """Call `lost` as soon as the turn is over or may be, unless it was given back."""
-        self._guard = self._client._spawn(self._watch_over(lost), f"raftstate-turn-{self._lease.id}")
+    def guard(self, on_lost: Callable[[], None]) -> None:
+        """Call `on_lost` as soon as the turn is over or may be, unless it was given back."""
+        self._guard = self._client._spawn(self._run_guard(on_lost), f"raftstate-turn-{self.lease.id}")
 
-    async def _watch_over(self, lost: Callable[[], None]) -> None:
-        watches = self._client._connected().watches_of_holders
+    async def _run_guard(self, on_lost: Callable[[], None]) -> None:
+        watches = self._client._connected().holder_watches
         deleted = asyncio.ensure_future(until_deleted(self._client, self._pair, self.token, watches))
-        ended = asyncio.ensure_future(self._lease.wait_ended())
+        ended = asyncio.ensure_future(self.lease.wait_ended())
         try:
             await asyncio.wait((deleted, ended), return_when=asyncio.FIRST_COMPLETED)
             # If both have finished, the lease ended and its key was deleted with it.
-            self._lost = ended.result().message if ended.done() else _why(deleted)
+            self._lost = ended.result().message if ended.done() else _watch_end_reason(deleted)
         except asyncio.CancelledError:
             if self._guard is not asyncio.current_task():
                 raise
             self._lost = "the client was closed"
         finally:
-            await _end_all(deleted, ended)
-        lost()
+            await _cancel_all(deleted, ended)
+        on_lost()
 
     def _stop_guard(self) -> None:
         guard, self._guard = self._guard, None
@@ -283,7 +271,7 @@ class Turn:
         if self._lost:
             raise self._error(self._lost)
         try:
-            self._lease.check()
+            self.lease.check()
         except LeaseNotFoundError as error:
             raise self._error(error.message) from error
 
@@ -300,19 +288,19 @@ class Turn:
         return LockLostError(f"{self._queue.what} is lost: {why}")
 
 
-def _why(deleted: asyncio.Future[None]) -> str:
+def _watch_end_reason(deleted: asyncio.Future[None]) -> str:
     """Return why the watch on a key ended."""
     error = deleted.exception()
     return "its key was deleted" if error is None else f"its key can't be watched any more: {error}"
 
 
-def _retrieve(task: asyncio.Task[None]) -> None:
+def _mark_error_seen(task: asyncio.Task[None]) -> None:
     """Mark a task's error as seen. Its waiter may have been cancelled, and then nobody needs to know."""
     if not task.cancelled():
         task.exception()
 
 
-async def _outcome(task: asyncio.Task[None]) -> None:
+async def _wait_shielded(task: asyncio.Task[None]) -> None:
     """Wait for a task without cancelling it when the waiter is cancelled. Raise what the task raised."""
     await asyncio.wait([task])
     if task.cancelled():
@@ -322,7 +310,7 @@ async def _outcome(task: asyncio.Task[None]) -> None:
     task.result()
 
 
-async def _end_all(*tasks: asyncio.Future[Any]) -> None:
+async def _cancel_all(*tasks: asyncio.Future[Any]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
@@ -347,13 +335,13 @@ async def _withdraw(client: AsyncClient, lease: AsyncLease) -> None:
 async def until_deleted(
     client: AsyncClient, pair: KeyValue, revision: int, watches: asyncio.Semaphore
 ) -> None:
-    """Wait until a pair that existed at a revision is deleted. `watches`: those that may be used."""
+    """Wait until a pair that existed at a revision is deleted. `watches`: limits the client's watches."""
     while True:
         try:
             async with asyncio.timeout(POLL_S):
                 await watches.acquire()
         except TimeoutError:
-            pass  # others still need theirs
+            pass  # all watches are in use, so poll
         else:
             try:
                 if await _sees_deletion(client, pair.key, revision):
@@ -362,7 +350,7 @@ async def until_deleted(
                 watches.release()
         try:
             page = await client.range(pair.key, pair.key + b"\x00", keys_only=True)
-        except PASSING:
+        except _RETRYABLE:
             continue
         if not any(each.create_revision == pair.create_revision for each in page):
             return
@@ -401,7 +389,7 @@ class Deadline:
         self.timeout_s = wait_s(timeout)
         self.at = asyncio.get_running_loop().time() + self.timeout_s if self.timeout_s else None
 
-    def of_call(self, client: AsyncClient) -> float | None:
+    def call_timeout_s(self, client: AsyncClient) -> float | None:
         """Return the timeout for a single call, in seconds; None: the client's."""
         if self.at is None:
             return None

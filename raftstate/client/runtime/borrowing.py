@@ -27,7 +27,7 @@ _loan: ContextVar[Loan | None] = ContextVar("raftstate_loan", default=None)
 
 
 class Loan:
-    """Where a client's reads go. Tasks may outlive it in their context, so it has an `end`."""
+    """Redirects a client's reads. A task's context may keep it after the block, so `end` turns it off."""
 
     def __init__(self, client: object) -> None:
         self._client = client
@@ -53,7 +53,7 @@ class Loan:
 
 
 def borrowed_read(client: object) -> Read | None:
-    """Return what answers a client's reads in this context; None: its own connections."""
+    """Return the function for a client's reads in this context; None: use its own connections."""
     loan = _loan.get()
     if loan is None or loan._client is not client or loan._loop is not asyncio.get_running_loop():
         return None
@@ -99,7 +99,8 @@ class CallerThread:
         with suppress(Empty):
             while True:
                 if waiting := self._inbox.get_nowait():
-                    waiting[1].fail(asyncio.CancelledError())
+                    _, outcome = waiting
+                    outcome.fail(asyncio.CancelledError())
 
     def _serve(self, call: Call[Any]) -> None:
         while not call.is_known:

@@ -24,11 +24,11 @@ DRAIN_S = 1.0
 async def drain(tasks: Collection[asyncio.Task[Any]]) -> None:
     """Wait until tasks have ended. Cancel those that take too long."""
     if tasks:
-        _, late = await asyncio.wait(tasks, timeout=DRAIN_S)
-        for task in late:
+        _, unfinished = await asyncio.wait(tasks, timeout=DRAIN_S)
+        for task in unfinished:
             task.cancel()
-        if late:
-            await asyncio.wait(late)
+        if unfinished:
+            await asyncio.wait(unfinished)
 
 
 class ClusterThread:
@@ -61,8 +61,8 @@ class ClusterThread:
         """See `SharedLoop.remove_user`."""
         self._users.pop()
         if not self._users:
-            self._take_no_more()
-        if not self._users:
+            self._refuse_new_users()
+        if not self._users:  # again, because another thread may have added a user in between
             self._unused.set()
             return True
         if not self._holds_grpc and fork.uses_grpc():
@@ -74,13 +74,13 @@ class ClusterThread:
             self._holds_grpc = True
         return False
 
-    def _take_no_more(self) -> None:
+    def _refuse_new_users(self) -> None:
         if _threads.open.get(_OPEN) is self:
             del _threads.open[_OPEN]
 
     async def end(self) -> None:
         """End the thread, even if it has users. Runs on the loop."""
-        self._take_no_more()
+        self._refuse_new_users()
         self._unused.set()
 
     def _serve(self) -> None:

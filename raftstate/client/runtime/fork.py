@@ -23,7 +23,7 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
 
-class _Forgets(Protocol):
+class _Resettable(Protocol):
     def _reset_after_fork(self) -> None:
         """Start over. Called in a forked child before any other code."""
 
@@ -41,7 +41,7 @@ class _Process:
 
 
 _process = _Process()
-_living: weakref.WeakSet[_Forgets] = weakref.WeakSet()
+_resettables: weakref.WeakSet[_Resettable] = weakref.WeakSet()
 
 kept: list[object] = []
 """Objects that a child keeps and never touches. Closing the parent's channels would shut down shared
@@ -49,9 +49,9 @@ sockets.
 """
 
 
-def reset_in_child(owner: _Forgets) -> None:
+def reset_in_child(owner: _Resettable) -> None:
     """Call `owner._reset_after_fork()` in each process forked from now on, as long as `owner` exists."""
-    _living.add(owner)
+    _resettables.add(owner)
 
 
 def may_use_grpc() -> bool:
@@ -66,7 +66,7 @@ def uses_grpc() -> bool:
 
 
 def _runs_grpc_threads() -> bool:
-    """Return whether grpcio is at work, as for a cloud's SDK. Only Linux tells the names of threads."""
+    """Return whether grpcio is at work, as for a cloud's SDK. Only Linux shows the names of threads."""
     with suppress(OSError):
         for thread in os.listdir("/proc/self/task"):
             with suppress(OSError):  # it has ended
@@ -81,7 +81,7 @@ def _before_fork() -> None:
 
 def _in_child() -> None:
     _process.inherited = _process.has_channels = _process.has_channels or _process.others_use_grpc
-    for owner in list(_living):
+    for owner in list(_resettables):
         owner._reset_after_fork()
 
 

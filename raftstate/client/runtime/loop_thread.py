@@ -49,32 +49,32 @@ class LoopThread:
     def stop(self, client: AsyncClient) -> None:
         """Close the client, and end the thread unless others need it.
 
-        This blocks, in a coroutine, too: whoever closed an embedded store may copy, move or delete its folder
-        next. Only the store's own threads don't wait, because the store would wait for itself.
+        This blocks even in a coroutine, because the caller may next copy, move or delete an embedded store's
+        folder. Only the store's own threads don't wait, because the store would wait for itself.
         """
         if on_own_thread():
             self.abandon(client)
             return
-        leaving = Call(self._leave(client))
-        self._begin_to_leave(leaving)
+        closing = Call(self._close_client(client))
+        self._begin_closing(closing)
         # The loop has already ended, because the process is ending; or it is a parent's.
         with suppress(ClosedError, FailedPreconditionError):
-            if leaving.result():
+            if closing.result():
                 self._loop.ended.result()
 
     def abandon(self, client: AsyncClient) -> None:
         """Like `stop`, for the garbage collector, which may call it on any thread at any point. So it takes
         no lock and does not wait.
         """
-        self._begin_to_leave(Call(_unheard(self._leave(client))))
+        self._begin_closing(Call(_log_errors(self._close_client(client))))
 
-    def _begin_to_leave(self, leaving: Call[Any]) -> None:
-        calls = _leaving.calls
-        calls.add(leaving)
-        leaving.when_known(partial(calls.discard, leaving))
-        self._loop.begin(leaving)
+    def _begin_closing(self, closing: Call[Any]) -> None:
+        calls = _closing_calls.calls
+        calls.add(closing)
+        closing.when_known(partial(calls.discard, closing))
+        self._loop.begin(closing)
 
-    async def _leave(self, client: AsyncClient) -> bool:
+    async def _close_client(self, client: AsyncClient) -> bool:
         """Close the client and release the loop. Return whether that ends the loop.
 
         Interrupted calls end first, because they need the client to undo things, such as a place in the queue
@@ -95,7 +95,7 @@ class LoopThread:
         return [call.task for call in list(self._calls) if call.task is not None]
 
 
-async def _unheard(work: Coroutine[Any, Any, object]) -> None:
+async def _log_errors(work: Coroutine[Any, Any, object]) -> None:
     """Await something whose errors nobody waits for. asyncio logs them."""
     try:
         await work
@@ -104,7 +104,7 @@ async def _unheard(work: Coroutine[Any, Any, object]) -> None:
         asyncio.get_running_loop().call_exception_handler(context)
 
 
-class _Leaving:
+class _ClosingCalls:
     """`calls`: the calls that are closing clients. The process waits for them before it ends."""
 
     def __init__(self) -> None:
@@ -121,5 +121,5 @@ class _Leaving:
                 call.result()
 
 
-_leaving = _Leaving()
-at_end(_leaving.wait)
+_closing_calls = _ClosingCalls()
+at_end(_closing_calls.wait)

@@ -5,7 +5,7 @@
 When the watch is created again, on any node, it begins at `revision` and skips the first `seen` events,
 because the events of a revision always come in the same order. A progress notification moves the resume point
 past its revision. So wherever a stream breaks, nothing is missed or repeated. Events below the resume point
-are ignored, whoever sends them.
+are ignored, whichever node sends them.
 
 The loop's thread adds events. One other thread may take them.
 """

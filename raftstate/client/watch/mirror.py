@@ -75,15 +75,15 @@ class AsyncMirror(Mapping[Key, bytes]):
         self._period_s = PERIOD_S if max_lag_ms is None else min(PERIOD_S, max_lag_ms / 1_000 / PERIODS)
         self._pairs: dict[bytes, bytes] = {}
         self._revision = 0
-        self._known_ns: int | None = None
+        self._current_as_of_ns: int | None = None
         """The copy includes every write acknowledged before this time."""
         self._problem: RaftstateError | None = None
         """Why the copy is getting older; None: it isn't, or the cluster is silent."""
         self._watch: AsyncWatch | None = None
         self._tasks: list[asyncio.Task[None]] = []
-        self._moved = asyncio.Event()
+        self._changed = asyncio.Event()
         """Set when the revision or the age has changed."""
-        self._wanted = asyncio.Event()
+        self._sync_requested = asyncio.Event()
         """Set when somebody waits for the next question."""
 
     # ---- reading, from any thread
@@ -96,29 +96,29 @@ class AsyncMirror(Mapping[Key, bytes]):
     @property
     def staleness_ms(self) -> float:
         """The copy's maximum age: it includes every write acknowledged earlier than that."""
-        if self._known_ns is None:
+        if self._current_as_of_ns is None:
             return float("inf")
-        return (now_ns() - self._known_ns) * DRIFT / 1e6
+        return (now_ns() - self._current_as_of_ns) * DRIFT / 1e6
 
     def __getitem__(self, key: Key) -> bytes:
-        return self._young_pairs()[key.encode() if isinstance(key, str) else key]
+        return self._fresh_pairs()[key.encode() if isinstance(key, str) else key]
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(list(self._young_pairs()))
+        return iter(list(self._fresh_pairs()))
 
     def __len__(self) -> int:
-        return len(self._young_pairs())
+        return len(self._fresh_pairs())
 
     def items(self) -> ItemsView[Key, bytes]:
         """Return a snapshot of all pairs. Later changes don't affect it."""
-        return self._young_pairs().copy().items()
+        return self._fresh_pairs().copy().items()
 
     def values(self) -> ValuesView[bytes]:
         """Return a snapshot of all values, in the order of `items`."""
-        return self._young_pairs().copy().values()
+        return self._fresh_pairs().copy().values()
 
-    def _young_pairs(self) -> dict[bytes, bytes]:
-        if self._known_ns is None:
+    def _fresh_pairs(self) -> dict[bytes, bytes]:
+        if self._current_as_of_ns is None:
             raise FailedPreconditionError(
                 "the mirror has copied nothing yet; use it as `with`, or `async with`"
             )
@@ -126,11 +126,11 @@ class AsyncMirror(Mapping[Key, bytes]):
         if max_lag_ms is not None and (age_ms := self.staleness_ms) > max_lag_ms:
             raise DeadlineError(
                 f"the mirror may be {age_ms:.0f} ms old, and max_lag_ms is {max_lag_ms}"
-                f"{self._why() or ': the cluster does not answer, or too late'}; `sync` waits for it"
+                f"{self._problem_text() or ': the cluster does not answer, or too late'}; `sync` waits for it"
             ) from self._problem
         return self._pairs  # read after the age was checked: `_load` may replace both in between
 
-    # ---- its life
+    # ---- following the store
 
     async def __aenter__(self) -> Self:
         await self._load()
@@ -170,27 +170,27 @@ class AsyncMirror(Mapping[Key, bytes]):
         called_ns = now_ns()
         try:
             async with asyncio.timeout(timeout_s):
-                while self._known_ns is None or self._known_ns < called_ns:
-                    self._wanted.set()
-                    self._moved.clear()
-                    await self._moved.wait()
+                while self._current_as_of_ns is None or self._current_as_of_ns < called_ns:
+                    self._sync_requested.set()
+                    self._changed.clear()
+                    await self._changed.wait()
         except TimeoutError:
             raise DeadlineError(
-                f"the mirror was not up to date within {timeout_s:g} s{self._why()}"
+                f"the mirror was not up to date within {timeout_s:g} s{self._problem_text()}"
             ) from self._problem
 
-    def _why(self) -> str:
+    def _problem_text(self) -> str:
         return "" if self._problem is None else f": {self._problem.message}"
 
     async def _load(self) -> None:
         """Copy all pairs, and replace the old copy."""
         asked_ns = now_ns()
         scan = self._client.scan(prefix=self._prefix)
-        skipped = len(self._prefix)
-        pairs = {pair.key[skipped:]: pair.value async for page in Pages(scan) for pair in page}
+        prefix_length = len(self._prefix)
+        pairs = {pair.key[prefix_length:]: pair.value async for page in Pages(scan) for pair in page}
         assert scan.revision is not None
-        self._pairs, self._revision, self._known_ns = pairs, scan.revision, asked_ns
-        self._moved.set()
+        self._pairs, self._revision, self._current_as_of_ns = pairs, scan.revision, asked_ns
+        self._changed.set()
 
     async def _follow(self) -> None:
         """Apply the changes that the watch delivers. If compaction removed some before they arrived, copy
@@ -201,7 +201,7 @@ class AsyncMirror(Mapping[Key, bytes]):
             self._watch = self._client.watch(prefix=self._prefix, start_revision=self._revision + 1)
             try:
                 while True:
-                    self._take_in(await self._watch.news(self._revision), self._watch.revision)
+                    self._apply_events(await self._watch.news(self._revision), self._watch.revision)
                     attempt = 0
             except ClosedError:
                 return
@@ -213,20 +213,20 @@ class AsyncMirror(Mapping[Key, bytes]):
                     with contextlib.suppress(RaftstateError):  # the copy's age grows, so readers notice
                         await self._load()
 
-    def _take_in(self, events: Sequence[WatchEvent], revision: int) -> None:
-        skipped = len(self._prefix)
+    def _apply_events(self, events: Sequence[WatchEvent], revision: int) -> None:
+        prefix_length = len(self._prefix)
         for event in events:
             if event.kind == "put":
-                self._pairs[event.key[skipped:]] = event.value
+                self._pairs[event.key[prefix_length:]] = event.value
             else:
-                self._pairs.pop(event.key[skipped:], None)
+                self._pairs.pop(event.key[prefix_length:], None)
         self._revision = revision
-        self._moved.set()
+        self._changed.set()
 
     async def _measure(self) -> None:
         """Ask for the latest revision again and again, and note when the copy has reached it."""
         while True:
-            self._wanted.clear()
+            self._sync_requested.clear()
             asked_ns = now_ns()
             try:
                 latest = await self._client._latest_revision(self._prefix)
@@ -239,11 +239,11 @@ class AsyncMirror(Mapping[Key, bytes]):
             while self._revision < latest:
                 if self._watch is not None:
                     self._watch.ask_for_progress()
-                self._moved.clear()
-                await _within(BEHIND_S, self._moved)
-            self._known_ns, self._problem = asked_ns, None
-            self._moved.set()
-            await _within(self._period_s, self._wanted)
+                self._changed.clear()
+                await _within(BEHIND_S, self._changed)
+            self._current_as_of_ns, self._problem = asked_ns, None
+            self._changed.set()
+            await _within(self._period_s, self._sync_requested)
 
 
 async def _within(timeout_s: float, event: asyncio.Event) -> None:

@@ -1,13 +1,15 @@
 """Receives the events of all of a client's watches over one stream to one node.
 
 One task (`_run`) keeps a stream to the tracker's home node while there are watches. If the stream breaks or
-its node becomes useless, every watch is created again on the next node, from its own resume point
+the client leaves its node, every watch is created again on the next node, from its own resume point
 (`inbox`). Each creation has its own id, so late events for an earlier creation are not mistaken for
 current ones.
 
-A node is useless if it has been quiet and does not answer a question; if it has not heard from a leader for
-some time, because it then misses new commits; and if a stream is silent that should at least carry progress
-notifications.
+The client leaves a node in three cases:
+
+- it has been quiet, and does not answer a status request;
+- it has not heard from a leader for some time, so it misses new commits;
+- its stream does not even carry progress notifications.
 
 If far more watches were ended than are left, the client does not send a message for each. It opens another
 stream to the node, and the old stream takes the ended watches with it.
@@ -21,7 +23,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from raftstate.client.connection.errors import (
     RpcFailure,
@@ -29,7 +31,7 @@ from raftstate.client.connection.errors import (
     as_error,
     detail_of,
     error_of_ended,
-    passes,
+    is_retryable,
 )
 from raftstate.client.connection.leader import LeaderTracker, backoff_s
 from raftstate.client.connection.methods import WATCH
@@ -50,7 +52,7 @@ QUIET_S = 3.0
 """The same after this long without events for any watch."""
 ASK_S = 2.0
 """A live node answers within this time."""
-CUT_OFF_ASKS = 2
+LEADERLESS_CHECKS_MAX = 2
 """If a node hears no leader in this many checks in a row, the client leaves it. By then, an election is
 over.
 """
@@ -94,7 +96,7 @@ class Watcher:
         """The current stream's node, once it has sent something."""
         self._tried: dict[str, str] = {}
         self._heard_at = 0.0
-        self._left_at = -STREAM_ENDS_S
+        self._stream_closed_at = -STREAM_ENDS_S
         """When a stream that may have had watches was last closed."""
         self._events = 0
         self._task: asyncio.Task[None] | None = None
@@ -111,7 +113,7 @@ class Watcher:
             self._create(inbox)
         if self._task is None:
             self._task = asyncio.create_task(self._run(), name="raftstate-watcher")
-            self._task.add_done_callback(self._ended)
+            self._task.add_done_callback(self._on_task_end)
 
     def remove(self, inbox: Inbox) -> None:
         """End a watch. Harmless if it has ended."""
@@ -142,7 +144,7 @@ class Watcher:
         if self._serving is not None and not self._to_send:
             self._enqueue(watch_pb2.WatchRequest(progress=watch_pb2.WatchProgress()))
 
-    def late(self, timeout_s: float) -> NoLeaderError | DeadlineError:
+    def timeout_error(self, timeout_s: float) -> NoLeaderError | DeadlineError:
         """Return the error for a watch that no node has created in time."""
         if self._serving is None:
             return self._tracker.no_leader(timeout_s, "the watch was not created")
@@ -151,7 +153,7 @@ class Watcher:
         )
 
     @property
-    def standing(self) -> str:
+    def status_text(self) -> str:
         """Describe the state of the stream for messages."""
         if self._serving is not None:
             return f"the watch is served by {self._serving}"
@@ -168,10 +170,10 @@ class Watcher:
             self._task.cancel()
             await asyncio.wait([self._task])
 
-    def _call_soon(self, function: object, inbox: Inbox) -> None:
+    def _call_soon(self, function: Callable[[Inbox], None], inbox: Inbox) -> None:
         # If the loop is closed, its client's watches have already ended.
         with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(function, inbox)  # type: ignore[arg-type]
+            self._loop.call_soon_threadsafe(function, inbox)
 
     def _refill(self, inbox: Inbox) -> None:
         if inbox.parked and inbox in self._inboxes:
@@ -192,10 +194,10 @@ class Watcher:
             attempt = 0 if self._serving is not None else attempt + 1
             self._serving = None
             await asyncio.sleep(backoff_s(attempt))
-        # Do this here, not when the task is done, so that whoever adds a watch in between sees it.
+        # Do this here, not when the task is done, so that an `add` in between starts a new task.
         self._task = None
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_end(self, task: asyncio.Task[None]) -> None:
         """If the task has failed, tell all waiting callers, so that they don't wait for ever."""
         if task is self._task and not self._closed:  # otherwise it ended as it should
             self._task = None
@@ -218,12 +220,13 @@ class Watcher:
             address = self._tracker.home
             if address is None:
                 return
-            await self._serve_by(address)
+            while await self._stream_from(address):
+                pass
         except RpcFailure as failure:
             self._note_failure(failure.address, failure.text)
             if _refuses_token(failure):
-                await self._look_at_token(failure.address)
-            elif failure.error is not None and not passes(failure.error):
+                await self._check_token(failure.address)
+            elif failure.error is not None and not is_retryable(failure.error):
                 # Watches that were never created get the error. The others continue elsewhere.
                 new = [inbox for inbox in self._inboxes if not inbox.created]
                 self._end(new, as_error(failure.error))
@@ -232,7 +235,7 @@ class Watcher:
         if address is not None:
             self._tracker.forget(address)
 
-    async def _look_at_token(self, address: str) -> None:
+    async def _check_token(self, address: str) -> None:
         """End all watches if a node refuses the client's token. The stream that it has refused may have begun
         with one that was replaced since.
         """
@@ -241,11 +244,6 @@ class Watcher:
         except RpcFailure as failure:
             if _refuses_token(failure):
                 self._end_all(failure.as_error(write=False))
-
-    async def _serve_by(self, address: str) -> None:
-        """Serve all watches from a node until it is useless. Raises the errors of `_stream_from`."""
-        while await self._stream_from(address):
-            pass
 
     async def _stream_from(self, address: str) -> bool:
         """Serve all watches over one stream. Return whether to open another one to the same node.
@@ -262,7 +260,7 @@ class Watcher:
         tasks = (
             asyncio.create_task(self._send(stream)),
             asyncio.create_task(self._receive(stream, address)),
-            asyncio.create_task(self._look_after(address)),
+            asyncio.create_task(self._monitor_node(address)),
         )
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -271,7 +269,7 @@ class Watcher:
                 task.cancel()
             stream.cancel()
             self._streaming = False
-            self._left_at = self._loop.time()
+            self._stream_closed_at = self._loop.time()
             self._live.clear()
             self._to_send.clear()
             outcomes = await asyncio.gather(*tasks, return_exceptions=True)
@@ -281,18 +279,18 @@ class Watcher:
             if outcome is not None and not isinstance(outcome, asyncio.CancelledError)
         ]
         # An error of the node or the client is more important than a broken stream.
-        for failure in sorted(failures, key=lambda failure: isinstance(failure, RpcFailure)):
-            raise failure
-        return outcomes[0] is None  # raised by `_send`
+        if failures:
+            raise min(failures, key=lambda failure: isinstance(failure, RpcFailure))
+        return outcomes[0] is None  # `_send` has returned, so it wants a new stream
 
-    async def _look_after(self, address: str) -> None:
-        """Return when the node has become useless. Raises `RpcFailure` if it does not answer."""
-        deaf = 0
+    async def _monitor_node(self, address: str) -> None:
+        """Return when the client should leave the node. Raises `RpcFailure` if it does not answer."""
+        leaderless_checks = 0
         while True:
             events = self._events
             await asyncio.sleep(QUIET_S if self._serving else FIRST_S)
             if self._events != events:
-                deaf = 0
+                leaderless_checks = 0
                 continue
             # Do this even if all watches are parked. Otherwise gRPC's keepalive pings would be the only
             # traffic, and servers with gRPC's default limits disconnect clients that send nothing else.
@@ -303,10 +301,10 @@ class Watcher:
                     continue  # busy sending them
                 raise
             if not self._live:
-                self._heard_at, deaf = self._loop.time(), 0
+                self._heard_at, leaderless_checks = self._loop.time(), 0
                 continue
-            deaf = deaf + 1 if _hears_no_leader(status) else 0
-            if deaf >= CUT_OFF_ASKS and len(self._tracker.endpoints) > 1:
+            leaderless_checks = leaderless_checks + 1 if _hears_no_leader(status) else 0
+            if leaderless_checks >= LEADERLESS_CHECKS_MAX and len(self._tracker.endpoints) > 1:
                 self._note_failure(address, "hears no leader")
                 return
             if self._loop.time() - self._heard_at > SILENT_S:
@@ -362,7 +360,7 @@ class Watcher:
                 if inbox is not None:
                     inbox.advance(response.header.revision)
             for canceled in response.canceled:
-                self._canceled(canceled, address)
+                self._on_canceled(canceled, address)
         self._note_failure(address, "ended the stream of watches")
 
     async def _deliver(self, group: watch_pb2.WatchEvents) -> None:
@@ -385,7 +383,7 @@ class Watcher:
                 else:
                     inbox.receive(batch)
 
-    def _canceled(self, canceled: watch_pb2.WatchCanceled, address: str) -> None:
+    def _on_canceled(self, canceled: watch_pb2.WatchCanceled, address: str) -> None:
         """React to a watch ended by the node: end it here, or create it again if that may succeed later.
 
         Raises `RpcFailure` if the node refuses the token of the stream.
@@ -402,8 +400,8 @@ class Watcher:
             raise RpcFailure(address, StatusCode.UNAUTHENTICATED, error.message, error)
         # If a limit is reached, a new watch gets the error. An existing one continues when there is room.
         is_limit = error.code == common_pb2.ERROR_CODE_RESOURCE_EXHAUSTED
-        may_pass = inbox.created or self._loop.time() < self._left_at + STREAM_ENDS_S
-        if passes(error) or (is_limit and may_pass):
+        may_retry = inbox.created or self._loop.time() < self._stream_closed_at + STREAM_ENDS_S
+        if is_retryable(error) or (is_limit and may_retry):
             self._note_failure(address, error.message or "ended the watch")
             inbox.attempts += 1
             self._loop.call_later(backoff_s(inbox.attempts), self._create_unless_live, inbox)

@@ -38,8 +38,11 @@ class Watch(UntilClosed[AsyncWatch]):
         return self
 
     def __next__(self) -> WatchEvent:
+        def next_before(end: float | None) -> WatchEvent:
+            return self._next(None if end is None else max(0.001, end - monotonic()), confirms=False)
+
         try:
-            return until_cancelled(lambda end: self._next(end and max(0.001, end - monotonic()), False))
+            return until_cancelled(next_before)
         except ClosedError:
             if self._async.closed:
                 raise StopIteration from None
@@ -47,7 +50,7 @@ class Watch(UntilClosed[AsyncWatch]):
 
     def next(self, timeout: float | timedelta | None = None) -> WatchEvent:
         """Return the next event; see `AsyncWatch.next`."""
-        return self._next(timeout, True)
+        return self._next(timeout, confirms=True)
 
     def _next(self, timeout: float | timedelta | None, confirms: bool) -> WatchEvent:
         begun_s: float | None = None

@@ -76,7 +76,7 @@ class AsyncWatch:
     collected. If its node fails, the watch continues on another one, and no change is missed or repeated. The
     client buffers up to 4 MiB of events that nobody has taken, and fetches the rest later.
 
-    The iteration ends when the watch is closed. It raises:
+    The iteration ends when the watch is closed.
 
     Raises:
         OutOfRangeError: the revision to continue from is compacted. `detail["compacted_revision"]` is the
@@ -144,7 +144,7 @@ class AsyncWatch:
         """Wait until a node has created the watch. If one ever has, this returns at once.
 
         Args:
-            timeout: how long to wait for an event, in seconds; None: for ever.
+            timeout: how long to wait for that, in seconds; None: for ever.
 
         Raises:
             NoLeaderError: no node was reached in time; the message lists the nodes that were tried.
@@ -152,17 +152,17 @@ class AsyncWatch:
             RaftstateError: otherwise as the iteration.
         """
         timeout_s = None if timeout is None else limits.check_timeout(timeout)
-        watcher = self._begun()
+        watcher = self._ensure_started()
         inbox = self._inbox
         try:
             async with asyncio.timeout(timeout_s):
                 while not inbox.created:
                     if inbox.error is not None:
-                        raise _copy(inbox.error)
-                    await self._news()
+                        raise _copy_error(inbox.error)
+                    await self._wait_for_news()
         except TimeoutError:
             await self.close()
-            raise watcher.late(timeout_s or 0) from None
+            raise watcher.timeout_error(timeout_s or 0) from None
         except BaseException:
             await self.close()
             raise
@@ -204,13 +204,13 @@ class AsyncWatch:
         """Wait until there are events or `revision` is above `known`, then return the events. Raises as the
         iteration.
         """
-        self._begun()
+        self._ensure_started()
         self._refill()
         inbox = self._inbox
         while not inbox.events and self.revision <= known:
             if inbox.error is not None:
-                raise _copy(inbox.error)
-            await self._news()
+                raise _copy_error(inbox.error)
+            await self._wait_for_news()
         events = []
         while inbox.events and (event := self.take()) is not None:
             events.append(event)
@@ -231,7 +231,7 @@ class AsyncWatch:
         error = self._inbox.error  # check first: by then the last events are in the inbox
         event = self._inbox.take()
         if event is None and error is not None:
-            raise _copy(error)
+            raise _copy_error(error)
         self._refill()
         if event is not None and not self._is_raw:
             refuse_sealed((event.kv, event.prev_kv))
@@ -243,27 +243,28 @@ class AsyncWatch:
         """Wait until an event has arrived or the watch has ended. Arguments and errors are those of `next`.
 
         `waited_s`: how much of the timeout has already passed, if other consumers took the events that came.
-        `confirms`: False: a timeout raises a plain `DeadlineError`, and costs no request.
+        `confirms`: after a timeout, ask the store whether there really is no event. Without it, a timeout
+        raises a plain `DeadlineError`.
         """
         timeout_s = None if timeout is None else limits.check_timeout(timeout)
         inbox = self._inbox
         if inbox.events or inbox.error is not None:
             return
-        watcher = self._begun()
+        watcher = self._ensure_started()
         self._refill()  # the consumer may have taken everything while this was being set up
         left_s = None if timeout_s is None else max(0.0, timeout_s - waited_s)
         try:
             async with asyncio.timeout(left_s):
                 while not inbox.events and inbox.error is None:
-                    await self._news()
+                    await self._wait_for_news()
         except TimeoutError:
-            late = f"no event came within {timeout_s:g} s; {watcher.standing}"
+            message = f"no event came within {timeout_s:g} s; {watcher.status_text}"
             if not confirms:
-                raise DeadlineError(late) from None
-            async with confirming(late):
+                raise DeadlineError(message) from None
+            async with confirming(message):
                 await self._catch_up()
             if not inbox.events and inbox.error is None:
-                raise WaitTimeoutError(late) from None
+                raise WaitTimeoutError(message) from None
 
     async def _catch_up(self) -> None:
         """Wait until an event has arrived, or the watch has reached the store's latest revision."""
@@ -273,12 +274,12 @@ class AsyncWatch:
             self.ask_for_progress()
             await asyncio.sleep(BEHIND_S)
 
-    async def _news(self) -> None:
+    async def _wait_for_news(self) -> None:
         news = self._inbox.news
         news.clear()
         await news.wait()
 
-    def _begun(self) -> Watcher:
+    def _ensure_started(self) -> Watcher:
         """Return the watcher that this watch belongs to. The first call begins the watch."""
         if self._closed:
             raise ClosedError("the watch was closed; begin another")
@@ -297,6 +298,6 @@ class AsyncWatch:
             self._watcher.refill_soon(self._inbox)
 
 
-def _copy(error: RaftstateError) -> RaftstateError:
+def _copy_error(error: RaftstateError) -> RaftstateError:
     """Return a copy of the error, because each raised error has its own traceback."""
     return type(error)(error.message, field=error.field, detail=error.detail)

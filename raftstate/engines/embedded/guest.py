@@ -46,12 +46,12 @@ class Guest:
         end = loop.time() + timeout_s
         try:
             async with asyncio.timeout_at(end):
-                frames = await self._reach(method.name)
+                frames = await self._connect_to_host(method.name)
                 if frames is not None:
                     return await _call(frames, address, method, request, end - loop.time())
         except TimeoutError:
             node.try_to_host()
-            raise local.late(address, timeout_s) from None
+            raise local.timeout_failure(address, timeout_s) from None
         return await local.unary(node, address, method, request, end - loop.time())
 
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
@@ -63,12 +63,12 @@ class Guest:
 
     async def _stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
         node = await self._node()
-        frames = await self._reach(method.name)
+        frames = await self._connect_to_host(method.name)
         if frames is None:
             return local.LocalStream(node, address, method.name)
         return FramedStream(frames, address, method)
 
-    async def _reach(self, method: str) -> Frames | None:
+    async def _connect_to_host(self, method: str) -> Frames | None:
         """Wait until a host has accepted a call of a method. None: this process is the host."""
         while not (node := await self._node()).methods:
             try:

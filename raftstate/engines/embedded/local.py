@@ -33,21 +33,21 @@ async def unary(
     node: EmbeddedNode, address: str, method: Method[Request, Response], request: Request, timeout_s: float
 ) -> Response:
     """See `connection.transport.Transport.unary`."""
-    known = node.methods.get(method.name)
-    if not isinstance(known, UnaryMethod):
+    handler = node.methods.get(method.name)
+    if not isinstance(handler, UnaryMethod):
         raise RpcFailure(address, StatusCode.UNAVAILABLE, "the node has stopped", None)
-    answer = call(known, cast(Message, request), timeout_s * ANSWER_PART)
+    answer = call(handler, cast(Message, request), timeout_s * ANSWER_PART)
     try:
         async with asyncio.timeout(timeout_s):
             if asyncio.get_running_loop() is node.loop:
                 return cast(Response, await answer)
-            crossing = Call(answer)
-            node.begin(crossing)
-            return cast(Response, await crossing)
+            on_node_loop = Call(answer)
+            node.begin(on_node_loop)
+            return cast(Response, await on_node_loop)
     except RefusedError as error:
         raise _failure(address, error) from error
     except TimeoutError as error:
-        raise late(address, timeout_s) from error
+        raise timeout_failure(address, timeout_s) from error
     except asyncio.CancelledError:
         task = asyncio.current_task()
         if task is not None and task.cancelling():
@@ -55,7 +55,7 @@ async def unary(
         raise RpcFailure(address, StatusCode.CANCELLED, "the node stopped during the call", None) from None
 
 
-def late(address: str, timeout_s: float) -> RpcFailure:
+def timeout_failure(address: str, timeout_s: float) -> RpcFailure:
     """Return the failure of a call that was not answered in time."""
     text = f"no answer within {round(timeout_s, 3):g} s"
     return RpcFailure(address, StatusCode.DEADLINE_EXCEEDED, text, None)

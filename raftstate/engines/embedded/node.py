@@ -77,18 +77,16 @@ class _Nodes:
 
     def __init__(self) -> None:
         self.open: dict[Path, EmbeddedNode] = {}
-        self.of_parent: set[Path] = set()
+        self.hosted_by_parent: set[Path] = set()
         """The folders that a parent process hosted when it forked this one."""
 
-    def of(self, folder: Path, listen: str | None) -> EmbeddedNode:
+    def get_or_start(self, folder: Path, listen: str | None) -> EmbeddedNode:
         """Return the node of a folder. It may be closing."""
         node = self.open.get(folder)
         if node is None:
             made = EmbeddedNode(folder, listen)
-            node = self.open.setdefault(
-                folder, made
-            )  # another thread or a signal handler may have been faster
-            if node is not made:
+            node = self.open.setdefault(folder, made)
+            if node is not made:  # another thread or a signal handler was faster
                 made.end()
         return node
 
@@ -98,7 +96,7 @@ _nodes = _Nodes()
 
 def _share(folder: Path, listen: str | None) -> EmbeddedNode:
     while True:
-        node = _nodes.of(folder, listen)
+        node = _nodes.get_or_start(folder, listen)
         sharing = Call(node.share_unless_gone(listen))
         try:
             node.begin(sharing)
@@ -151,7 +149,7 @@ class EmbeddedNode:
         self.unreachable: OSError | None = None
         """Why a client could not reach the host at its last attempt."""
         self.loop = uvloop.new_event_loop()
-        self._call_queue = CallQueue(self.loop, self._why_closed)
+        self._call_queue = CallQueue(self.loop, self._closed_error)
         # These belong to the loop.
         self._users = 0
         self._shared = asyncio.Event()
@@ -159,7 +157,7 @@ class EmbeddedNode:
         self._released = asyncio.Event()
         self._streams: set[asyncio.Task[None]] = set()
         self._host_is_gone = asyncio.Event()
-        self._is_wanted = asyncio.Event()
+        self._handover_requested = asyncio.Event()
         """Set when another process has asked for the folder."""
         self._problem = ""
         """Why the last attempt to take the folder over has failed."""
@@ -177,7 +175,7 @@ class EmbeddedNode:
         if self.started.is_known and not self.ending:
             is_lost = self._directory is not None and self._directory.is_lost()
             if is_lost or not self._exists():
-                self.failure, self.ending = self._deleted(), True
+                self.failure, self.ending = self._deleted_error(), True
                 self._stop.set()
         return await self.share(listen)
 
@@ -229,7 +227,7 @@ class EmbeddedNode:
             if await sharing:
                 await self.remove_user()
 
-    def _why_closed(self) -> RaftstateError:
+    def _closed_error(self) -> RaftstateError:
         return ClosedError(f"the node of {self.folder} was stopped")
 
     def begin(self, call: Call[Any]) -> None:
@@ -241,7 +239,7 @@ class EmbeddedNode:
         self.check()
         method = self.methods.get(name)
         if not isinstance(method, StreamMethod):
-            raise self._why_closed()
+            raise self._closed_error()
         task = asyncio.create_task(serve(method, stream))
         self._streams.add(task)
         task.add_done_callback(self._streams.discard)
@@ -304,13 +302,13 @@ class EmbeddedNode:
         if self._stop.is_set():
             return
         restarts = Restarts(self._read_settings())
-        if restarts.settings.auto_recover and self.folder not in _nodes.of_parent:
+        if restarts.settings.auto_recover and self.folder not in _nodes.hosted_by_parent:
             recover_if_damaged(restarts.settings)
             restarts.settings = self._read_settings()
         try:
             while not self._stop.is_set() and not self.ending:
                 self._host_is_gone.clear()
-                await self._take_turn(restarts)
+                await self._host_if_free(restarts)
                 self._set_started()
                 if not self.ending:
                     await either(self._stop, self._host_is_gone)
@@ -320,11 +318,11 @@ class EmbeddedNode:
     def _read_settings(self) -> NodeSettings:
         settings = embedded_settings(self.folder, self.listen)
         if len(settings.cluster.members) > 1:
-            raise _of_several(self.folder, len(settings.cluster.members))
+            raise _not_single_node_error(self.folder, len(settings.cluster.members))
         self.socket = settings.data_path / SOCKET
         return settings
 
-    async def _take_turn(self, restarts: Restarts) -> None:
+    async def _host_if_free(self, restarts: Restarts) -> None:
         """Host the folder for as long as possible, if no other process does."""
         self._problem = ""
         try:
@@ -345,7 +343,7 @@ class EmbeddedNode:
     async def _host_until_restart(self, restarts: Restarts) -> bool:
         """Return False if the disk has stopped the node, and it is time to start it again."""
         try:
-            if self.folder not in _nodes.of_parent and not job_process.is_child:
+            if self.folder not in _nodes.hosted_by_parent and not job_process.is_child:
                 await self._host(restarts)
             elif not unix_socket.is_listening(self.socket):
                 self._check_exists()
@@ -375,7 +373,7 @@ class EmbeddedNode:
                     await self._run_node(restarts, stores)
         finally:
             self.has_files, self._directory = False, None
-        if self._is_wanted.is_set():
+        if self._handover_requested.is_set():
             await self._pause(HAND_OVER_S)
 
     async def _lock(self, restarts: Restarts) -> DataDirectory | None:
@@ -389,7 +387,7 @@ class EmbeddedNode:
     def _check_exists(self) -> None:
         """Keep a guest from beginning an empty store in place of one that was deleted or unmounted."""
         if self.started.is_known and not self._exists():
-            raise self._deleted()
+            raise self._deleted_error()
 
     def _exists(self) -> bool:
         try:
@@ -400,7 +398,7 @@ class EmbeddedNode:
             return False
         return True
 
-    def _deleted(self) -> FailedPreconditionError:
+    def _deleted_error(self) -> FailedPreconditionError:
         return FailedPreconditionError(
             f"{self.folder} was deleted or moved while it was open; connect again to start afresh"
         )
@@ -408,14 +406,14 @@ class EmbeddedNode:
     async def _run_node(self, restarts: Restarts, stores: Stores) -> None:
         voters = len(stores.machine.conf_state().voters)
         if voters > 1:
-            raise _of_several(self.folder, voters)
+            raise _not_single_node_error(self.folder, voters)
         if self.listen is not None and not fork.may_use_grpc():
             raise FailedPreconditionError(
                 f"a forked child of a process that has used gRPC can't listen on {self.listen}; leave out"
                 " ?listen=, or run `raftstate serve`"
             )
         halted = asyncio.Event()
-        self._is_wanted.clear()
+        self._handover_requested.clear()
         node = Node(
             restarts.settings,
             stores,
@@ -430,10 +428,10 @@ class EmbeddedNode:
             self.methods, self._problem = node.methods, ""
             restarts.started()
             self._set_started()
-            await either(self._stop, halted, self._is_wanted)
+            await either(self._stop, halted, self._handover_requested)
         finally:
-            may_pass = isinstance(node.failure, StorageError | None) or shortage_behind(node.failure)
-            if self._stop.is_set() or not may_pass:
+            is_transient = isinstance(node.failure, StorageError | None) or shortage_behind(node.failure)
+            if self._stop.is_set() or not is_transient:
                 self.ending = True
                 self.failure = self.failure or node.failure
             self.methods = {}
@@ -447,7 +445,7 @@ class EmbeddedNode:
         """See `folder_socket.HandOver`."""
         if self.listen is not None:
             return f"it listens on {self.listen}"
-        self._is_wanted.set()
+        self._handover_requested.set()
         return ""
 
     def _set_started(self) -> None:
@@ -470,7 +468,7 @@ class EmbeddedNode:
             await asyncio.wait(calls)
 
 
-def _of_several(folder: Path, voters: int) -> FailedPreconditionError:
+def _not_single_node_error(folder: Path, voters: int) -> FailedPreconditionError:
     return FailedPreconditionError(
         f"{folder} holds a node of a cluster with {voters} voters, which can't run within a program alone;"
         " start it with `raftstate serve`, and connect to the cluster by its addresses"
@@ -487,7 +485,7 @@ def _stop_all() -> None:
 
 
 def _in_child() -> None:
-    _nodes.of_parent |= {folder for folder, node in _nodes.open.items() if node.has_files}
+    _nodes.hosted_by_parent |= {folder for folder, node in _nodes.open.items() if node.has_files}
     fork.kept += _nodes.open.values()
     _nodes.open.clear()
 

@@ -29,8 +29,8 @@ class EmbeddedTransport:
         self._url = url
         self._node: EmbeddedNode | None = None
         self._opening: Outcome[None] | None = None
-        """It belongs to no event loop, because the loop may end first, and another one closes this."""
-        self._leaving: tuple[EmbeddedNode, Call[bool]] | None = None
+        """Not a future, because the loop that opens the node may end, and another one may close this."""
+        self._releasing: tuple[EmbeddedNode, Call[bool]] | None = None
         self._closed = False
         self._guest = SharedReads(Guest(self.opened))
 
@@ -122,10 +122,11 @@ class EmbeddedTransport:
         if node is not None and asyncio.get_running_loop() is node.loop:
             await node.remove_user()
         elif node is not None:
-            self._leaving = node, Call(node.remove_user())
-            node.begin(self._leaving[1])
-        if self._leaving is not None:
-            node, leaving = self._leaving
+            release = Call(node.remove_user())
+            self._releasing = node, release
+            node.begin(release)
+        if self._releasing is not None:
+            node, release = self._releasing
             with suppress(ClosedError):  # it has stopped
-                if await leaving.shielded():
+                if await release.shielded():
                     await node.ended  # after `close`, others must be able to open the directory

@@ -2,12 +2,12 @@
 
 The client library is unchanged. This package answers its messages with etcd's own calls:
 
-    messages    values and errors, from one wire to the other
+    messages    converts values and errors between the two protocols
     marks       transactions that are done once, however often they are sent
     writes      sessions, and the stream of writes
     watches     the stream of watches
-    transport   which method is answered by whom; reads
-    calls       etcd's methods, and what reaches its members
+    transport   dispatches the client's methods; reads
+    calls       etcd's methods, and the connections to its members
 
 Every etcd member that knows a leader accepts all requests. So to the client, each of them looks like a
 leader.

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import hashlib
 
-from raftstate.client.connection.errors import RpcFailure, StatusCode
+from raftstate.client.connection.errors import RpcFailure, StatusCode, not_applied
 from raftstate.engines.etcd import marks
 from raftstate.engines.etcd.calls import GRANT, RANGE, REVOKE, TIME_TO_LIVE, TXN, Members, renew
-from raftstate.engines.etcd.messages import FULL, KEYS_END, NUMBER_MAX, number, refused
+from raftstate.engines.etcd.messages import FULL, KEYS_END, NUMBER_MAX, number
 from raftstate.engines.etcd.sessions import Session
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import common_pb2, pipeline_pb2, txn_pb2
@@ -33,7 +33,7 @@ async def answer_of(
         renewed = await renew(members, address, lease_id, timeout_s)
         if renewed.ttl_s <= 0:
             raise no_lease(address, lease_id)
-        return _leased(lease_id, renewed.ttl_s), renewed.header
+        return _lease_answer(lease_id, renewed.ttl_s), renewed.header
     if kind == "lease_revoke":
         return await _revoke(command, members, address, session, timeout_s)
     if kind == "compact":
@@ -57,7 +57,7 @@ def no_lease(address: str, lease_id: int) -> RpcFailure:
 
 
 def _failure(address: str, code: common_pb2.ErrorCode, text: str, field: str = "") -> RpcFailure:
-    return RpcFailure(address, StatusCode.UNKNOWN, text, refused(code, text, field))
+    return RpcFailure(address, StatusCode.UNKNOWN, text, not_applied(code, text, field))
 
 
 # ---- keys and values
@@ -71,7 +71,7 @@ async def _transact(
         if operation.put.key >= KEYS_END:
             text = f"keys from {KEYS_END!r} on are raftstate's own in an etcd, got {operation.put.key!r}"
             raise _failure(address, common_pb2.ERROR_CODE_INVALID, text)
-    result, revision, place = await _once(txn, mark, members, address, timeout_s)
+    result, revision, header = await _run_once(txn, mark, members, address, timeout_s)
     answer = pipeline_pb2.Answer(revision=revision)
     if command.HasField("txn"):
         answer.txn.CopyFrom(result)
@@ -83,15 +83,15 @@ async def _transact(
         answer.prev_kvs.extend(result.responses[0].delete.prev_kvs)
     if command.HasField("erase"):
         answer.revision = 0  # this forgets no history; the etcd's own compaction does that
-    return answer, place
+    return answer, header
 
 
-async def _once(
+async def _run_once(
     txn: txn_pb2.TxnCommand, mark: marks.Mark, members: Members, address: str, timeout_s: float
 ) -> tuple[txn_pb2.TxnResult, int, etcd.Header]:
     """Run a transaction, unless it was done before. Return its result, its revision, and etcd's header."""
     try:
-        reply = await members.unary(address, TXN, marks.once(txn, mark), timeout_s)
+        reply = await members.unary(address, TXN, marks.once_request(txn, mark), timeout_s)
         result = marks.result(txn, reply)
         if result is not None:
             return result, reply.header.revision, reply.header
@@ -99,15 +99,15 @@ async def _once(
     except RpcFailure as failure:
         if FULL not in failure.text:
             raise
-        refusal = failure  # which the write that fills the etcd gets, too, although it is stored
+        refusal = failure  # the write that fills the etcd also gets this error, although it is stored
     found = await members.unary(address, RANGE, etcd.RangeRequest(key=mark.key), timeout_s)
-    done = marks.done(mark, found)
+    done = marks.read_mark(mark, found)
     if done is None:
         raise refusal
     if done.lacked_key:
         text = "a put needs a key that does not exist; nothing was written"
         raise _failure(address, common_pb2.ERROR_CODE_NEEDED_KEY_MISSING, text, "needs")
-    return await _told_again(txn, done, members, address, timeout_s), done.revision, found.header
+    return await _rebuild_result(txn, done, members, address, timeout_s), done.revision, found.header
 
 
 def _as_txn(command: pipeline_pb2.Command) -> txn_pb2.TxnCommand:
@@ -119,12 +119,12 @@ def _as_txn(command: pipeline_pb2.Command) -> txn_pb2.TxnCommand:
     return txn_pb2.TxnCommand(success=[txn_pb2.RequestOp(delete=delete)])
 
 
-async def _told_again(
+async def _rebuild_result(
     txn: txn_pb2.TxnCommand, done: marks.Done, members: Members, address: str, timeout_s: float
 ) -> txn_pb2.TxnResult:
     """Return the result of a transaction that was already done, but whose answer was lost."""
     branch = txn.success if done.succeeded else txn.failure
-    asked = marks.questions(branch, done.revision)
+    asked = marks.reads_to_rebuild(branch, done.revision)
     lost = f"the write was done, at revision {done.revision}, but the results of its reads are lost"
     if asked is None:
         raise _failure(address, common_pb2.ERROR_CODE_STALE, lost)
@@ -138,7 +138,7 @@ async def _told_again(
                 raise
             raise _failure(address, common_pb2.ERROR_CODE_STALE, f"{lost}: {failure.text}") from failure
         found = [each.range for each in reply.responses]
-    return txn_pb2.TxnResult(succeeded=done.succeeded, responses=marks.answers(branch, iter(found)))
+    return txn_pb2.TxnResult(succeeded=done.succeeded, responses=marks.rebuilt_results(branch, iter(found)))
 
 
 # ---- leases
@@ -160,11 +160,11 @@ async def _grant(
     except RpcFailure as failure:
         if grant.id or failure.status is not StatusCode.FAILED_PRECONDITION:
             raise
-        return _leased(lease_id, ttl_s), None  # it exists, because the command was sent before
-    return _leased(lease_id, granted.ttl_s), granted.header
+        return _lease_answer(lease_id, ttl_s), None  # it exists, because the command was sent before
+    return _lease_answer(lease_id, granted.ttl_s), granted.header
 
 
-def _leased(lease_id: int, ttl_s: int) -> pipeline_pb2.Answer:
+def _lease_answer(lease_id: int, ttl_s: int) -> pipeline_pb2.Answer:
     return pipeline_pb2.Answer(lease=pipeline_pb2.LeaseResult(id=lease_id, ttl_ms=ttl_s * 1_000))
 
 

@@ -1,6 +1,7 @@
 """Makes transactions run only once on an etcd, however often they are sent.
 
-Each write of a session has a serial that is never used again. Its transaction is sent in this form:
+Each write of a session has a serial that is never used again, and a *mark*: a key that records that it ran.
+Its transaction is sent in this form:
 
     if the mark of its serial is there:  note that it was repeated
     else:                                the transaction; whichever branch runs also sets the mark
@@ -74,33 +75,33 @@ class Done(NamedTuple):
     lacked_key: bool
 
 
-def once(txn: txn_pb2.TxnCommand, mark: Mark) -> etcd.TxnRequest:
+def once_request(txn: txn_pb2.TxnCommand, mark: Mark) -> etcd.TxnRequest:
     """Return a transaction in the form that runs only once."""
     request, inner = _unless_marked(mark)
     needs = _needs(txn)
     if needs:
         for key in needs:
             inner.compares.add(key=key, target=etcd.Compare.VERSION, result=etcd.Compare.GREATER, version=0)
-        _set(inner.failure.add(), mark, _REFUSED)
+        _put_mark(inner.failure.add(), mark, _REFUSED)
         inner = inner.success.add().txn
     for compare in txn.compares:
         fill_compare(inner.compares.add(), compare)
-    is_write = any(map(_writes, (*txn.success, *txn.failure)))
+    is_write = any(map(_is_write, (*txn.success, *txn.failure)))
     if any(operation.HasField("put") for operation in (*txn.success, *txn.failure)):
         counted = request.success.add().put
         counted.key, counted.lease = mark.repeated_key, mark.lease_id
     for branch, operations, ran in ((inner.success, txn.success, _THEN), (inner.failure, txn.failure, _ELSE)):
         if is_write:
-            _set(branch.add(), mark, ran)
+            _put_mark(branch.add(), mark, ran)
         for operation in operations:
             fill_operation(branch.add(), operation)
     return request
 
 
-def never(mark: Mark) -> etcd.TxnRequest:
+def give_up_request(mark: Mark) -> etcd.TxnRequest:
     """Return a request that prevents a write from ever running, if it has not run yet."""
     request, inner = _unless_marked(mark)
-    _set(inner.success.add(), mark, _GIVEN_UP)
+    _put_mark(inner.success.add(), mark, _GIVEN_UP)
     return request
 
 
@@ -118,9 +119,9 @@ def result(txn: txn_pb2.TxnCommand, reply: etcd.TxnResponse) -> txn_pb2.TxnResul
     return txn_pb2.TxnResult(succeeded=found.txn.succeeded, responses=map(response, answers))
 
 
-def done(mark: Mark, found: etcd.RangeResponse) -> Done | None:
-    """Return what the mark says. None: the write was not done, was given up, or is so old that another one
-    reuses its mark.
+def read_mark(mark: Mark, found: etcd.RangeResponse) -> Done | None:
+    """Return the contents of a write's mark. None: the write was not done, was given up, or is so old that
+    another one reuses its mark.
     """
     if not found.kvs:
         return None
@@ -146,71 +147,73 @@ def _unless_marked(mark: Mark) -> tuple[etcd.TxnRequest, etcd.TxnRequest]:
     return request, inner
 
 
-def _set(target: etcd.RequestOp, mark: Mark, ran: int) -> None:
+def _put_mark(target: etcd.RequestOp, mark: Mark, ran: int) -> None:
     target.put.key, target.put.value = mark.key, _VALUE.pack(mark.serial, ran)
     target.put.lease = mark.lease_id
 
 
-def _writes(operation: txn_pb2.RequestOp) -> bool:
+def _is_write(operation: txn_pb2.RequestOp) -> bool:
     return not operation.HasField("range")
 
 
 # ---- the results of a branch that ran before
 
 
-def questions(branch: Sequence[txn_pb2.RequestOp], revision: int) -> list[etcd.RangeRequest] | None:
+def reads_to_rebuild(branch: Sequence[txn_pb2.RequestOp], revision: int) -> list[etcd.RangeRequest] | None:
     """Return the reads that reconstruct the results of a branch that ran at a revision.
 
     None: an operation saw only some writes of its own transaction, and no revision shows that state.
     """
-    asked = []
+    reads = []
     for position, operation in enumerate(branch):
-        if not _tells(operation):
+        if not _has_result(operation):
             continue
-        follows = any(_overlap(operation, other) for other in branch[:position] if _writes(other))
-        if _writes(operation):
-            if follows:
+        is_after_write = any(_overlap(operation, other) for other in branch[:position] if _is_write(other))
+        if _is_write(operation):
+            if is_after_write:
                 return None
             write = operation.put if operation.WhichOneof("op") == "put" else operation.delete
             before = etcd.RangeRequest(key=write.key, revision=revision - 1, count_only=not write.prev_kv)
             if isinstance(write, txn_pb2.DeleteCommand):
                 before.range_end = end_of(write.range_end)
-            asked.append(before)
+            reads.append(before)
             continue
-        precedes = any(_overlap(operation, other) for other in branch[position + 1 :] if _writes(other))
-        if follows and precedes:
+        is_before_write = any(
+            _overlap(operation, other) for other in branch[position + 1 :] if _is_write(other)
+        )
+        if is_after_write and is_before_write:
             return None
         query = range_request(operation.range)
-        query.revision = query.revision or (revision - 1 if precedes else revision)
-        asked.append(query)
-    return asked
+        query.revision = query.revision or (revision - 1 if is_before_write else revision)
+        reads.append(query)
+    return reads
 
 
-def answers(
+def rebuilt_results(
     branch: Sequence[txn_pb2.RequestOp], found: Iterator[etcd.RangeResponse]
 ) -> Iterator[txn_pb2.ResponseOp]:
-    """Yield the results of a branch's operations, from the answers to `questions`."""
+    """Yield the results of a branch's operations, from the answers to `reads_to_rebuild`."""
     for operation in branch:
-        told = txn_pb2.ResponseOp()
-        if not _tells(operation):
-            told.put.SetInParent()
-            yield told
+        result_op = txn_pb2.ResponseOp()
+        if not _has_result(operation):
+            result_op.put.SetInParent()
+            yield result_op
             continue
         seen = next(found)
         kind = operation.WhichOneof("op")
         if kind == "put":
-            told.put.SetInParent()
+            result_op.put.SetInParent()
             for kv in seen.kvs:
-                told.put.prev_kv.CopyFrom(pair(kv))
+                result_op.put.prev_kv.CopyFrom(pair(kv))
         elif kind == "delete":
-            told.delete.deleted = seen.count
-            told.delete.prev_kvs.extend(map(pair, seen.kvs))
+            result_op.delete.deleted = seen.count
+            result_op.delete.prev_kvs.extend(map(pair, seen.kvs))
         else:
-            told = response(etcd.ResponseOp(range=seen))
-        yield told
+            result_op = response(etcd.ResponseOp(range=seen))
+        yield result_op
 
 
-def _tells(operation: txn_pb2.RequestOp) -> bool:
+def _has_result(operation: txn_pb2.RequestOp) -> bool:
     """Return whether an operation has a result other than being done."""
     return operation.WhichOneof("op") != "put" or operation.put.prev_kv
 
@@ -222,8 +225,7 @@ def _overlap(one: txn_pb2.RequestOp, other: txn_pb2.RequestOp) -> bool:
 
 def _interval(operation: txn_pb2.RequestOp) -> tuple[bytes, bytes]:
     kind = operation.WhichOneof("op")
-    keys = operation.range if kind == "range" else operation.delete if kind == "delete" else None
-    if keys is None or not keys.range_end:
-        key = operation.put.key if keys is None else keys.key
-        return key, key + b"\x00"
-    return keys.key, end_of(keys.range_end)
+    if kind not in ("range", "delete"):
+        return operation.put.key, operation.put.key + b"\x00"
+    keys = operation.range if kind == "range" else operation.delete
+    return keys.key, end_of(keys.range_end) if keys.range_end else keys.key + b"\x00"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftstate.client.connection.errors import RpcFailure, StatusCode
+from raftstate.client.connection.errors import RpcFailure, StatusCode, not_applied
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import common_pb2, kv_pb2, txn_pb2
 from raftstate.protocol.limits import ALL_KEYS
@@ -156,16 +156,11 @@ def response(found: etcd.ResponseOp) -> txn_pb2.ResponseOp:
 # ---- errors
 
 
-def refused(code: common_pb2.ErrorCode, message: str, field: str = "") -> common_pb2.Error:
-    """Return the error for a request that was not done and never will be."""
-    return common_pb2.Error(code=code, outcome=common_pb2.OUTCOME_NOT_APPLIED, message=message, field=field)
-
-
 def error_of(failure: RpcFailure) -> common_pb2.Error:
     """Return the error for a failed write. Without an answer from the etcd, its outcome is unknown."""
     if REPLY_TOO_LARGE in failure.text:
         text = f"the answer is too large ({failure.text}); read less in one transaction"
-        return refused(common_pb2.ERROR_CODE_STALE, text)
+        return not_applied(common_pb2.ERROR_CODE_STALE, text)
     code = _REFUSALS.get(failure.status)
     if code is None:
         return common_pb2.Error(
@@ -174,4 +169,4 @@ def error_of(failure: RpcFailure) -> common_pb2.Error:
     hint = next((hint for sign, hint in _HINTS.items() if sign in failure.text), "")
     if hint is _TOO_LARGE:
         code = common_pb2.ERROR_CODE_INVALID
-    return refused(code, f"{failure.text}: {hint}" if hint else failure.text)
+    return not_applied(code, f"{failure.text}: {hint}" if hint else failure.text)

@@ -14,7 +14,7 @@ from raftstate.pb.v1 import common_pb2, session_pb2
 SESSION_S = 600
 """How long a client's marks remain if it can't delete them."""
 RENEWALS = 3
-"""The lease of a writing session is renewed after this fraction of its time to live."""
+"""The lease of a writing session is renewed this often within its time to live."""
 
 
 class Session:
@@ -53,11 +53,11 @@ class Sessions:
         """Open a session. Raises `RpcFailure`."""
         lease_id = max(1, request.nonce & NUMBER_MAX)
         sent_s = asyncio.get_running_loop().time()
-        asked = etcd.GrantRequest(id=lease_id, ttl_s=SESSION_S)
+        etcd_request = etcd.GrantRequest(id=lease_id, ttl_s=SESSION_S)
         try:
-            granted = await self._members.unary(address, GRANT, asked, timeout_s)
+            granted = await self._members.unary(address, GRANT, etcd_request, timeout_s)
         except RpcFailure as failure:
-            failure.error = error_of(failure)  # with it, the client does not ask again if that is no use
+            failure.error = error_of(failure)  # so that the client doesn't retry a final error
             raise
         self._sessions[lease_id] = Session(lease_id, sent_s)
         return session_pb2.RegisterResponse(
@@ -71,19 +71,19 @@ class Sessions:
     ) -> session_pb2.CloseResponse:
         """End a session, and delete its marks. Raises `RpcFailure`."""
         self._sessions.pop(request.session.index, None)
-        asked = etcd.RevokeRequest(id=request.session.index)
-        revoked = await self._members.unary(address, REVOKE, asked, timeout_s)
+        etcd_request = etcd.RevokeRequest(id=request.session.index)
+        revoked = await self._members.unary(address, REVOKE, etcd_request, timeout_s)
         return session_pb2.CloseResponse(header=header(revoked.header))
 
-    async def living(self, address: str, session_id: int, timeout_s: float) -> Session | None:
+    async def find_alive(self, address: str, session_id: int, timeout_s: float) -> Session | None:
         """Return a session, after renewing it if necessary; None: it has ended. Raises `RpcFailure`."""
         session = self._sessions.get(session_id)
         now_s = asyncio.get_running_loop().time()
         if session is None or now_s < session.renewed_s + SESSION_S / RENEWALS:
             return session
-        return session if await self.is_alive(address, session, timeout_s) else None
+        return session if await self.renew_session(address, session, timeout_s) else None
 
-    async def is_alive(self, address: str, session: Session, timeout_s: float) -> bool:
+    async def renew_session(self, address: str, session: Session, timeout_s: float) -> bool:
         """Renew a session. Return False if it has ended. Raises `RpcFailure`."""
         sent_s = asyncio.get_running_loop().time()
         renewed = await renew(self._members, address, session.lease_id, timeout_s)

@@ -95,10 +95,10 @@ class EtcdTransport:
     # ---- reads
 
     async def _get(self, address: str, request: kv_pb2.GetRequest, timeout_s: float) -> kv_pb2.GetResponse:
-        asked = etcd.RangeRequest(
+        query = etcd.RangeRequest(
             key=request.key, revision=number(request.revision), serializable=_is_local(request)
         )
-        found = await self._members.unary(address, RANGE, asked, timeout_s)
+        found = await self._members.unary(address, RANGE, query, timeout_s)
         reply = kv_pb2.GetResponse(header=header(found.header))
         for kv in found.kvs:
             reply.kv.CopyFrom(pair(kv))
@@ -108,18 +108,18 @@ class EtcdTransport:
         self, address: str, request: kv_pb2.RangeRequest, timeout_s: float
     ) -> kv_pb2.RangeResponse:
         """Read a page. If the answer is too large, ask for fewer pairs."""
-        asked = range_request(request)
-        asked.serializable = _is_local(request)
-        pairs_max = PAGE_PAIRS_MAX if asked.keys_only else PAIRS_PER_PAGE
-        asked.limit = min(asked.limit or pairs_max, pairs_max)
+        query = range_request(request)
+        query.serializable = _is_local(request)
+        pairs_max = PAGE_PAIRS_MAX if query.keys_only else PAIRS_PER_PAGE
+        query.limit = min(query.limit or pairs_max, pairs_max)
         while True:
             try:
-                found = await self._members.unary(address, RANGE, asked, timeout_s)
+                found = await self._members.unary(address, RANGE, query, timeout_s)
                 break
             except RpcFailure as failure:
-                if REPLY_TOO_LARGE not in failure.text or asked.limit == 1:
+                if REPLY_TOO_LARGE not in failure.text or query.limit == 1:
                     raise
-                asked.limit //= 2
+                query.limit //= 2
         return kv_pb2.RangeResponse(
             header=header(found.header), kvs=map(pair, found.kvs), more=found.more, count=found.count
         )
@@ -160,8 +160,8 @@ class EtcdTransport:
         return reply
 
     async def _lease(self, address: str, lease_id: int, timeout_s: float) -> etcd.TimeToLiveResponse:
-        asked = etcd.TimeToLiveRequest(id=number(lease_id), keys=True)
-        return await self._members.unary(address, TIME_TO_LIVE, asked, timeout_s)
+        query = etcd.TimeToLiveRequest(id=number(lease_id), keys=True)
+        return await self._members.unary(address, TIME_TO_LIVE, query, timeout_s)
 
 
 def _is_local(request: kv_pb2.GetRequest | kv_pb2.RangeRequest) -> bool:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from raftstate.client.connection.errors import RpcFailure, StatusCode
+from raftstate.client.connection.errors import RpcFailure, StatusCode, not_applied
 from raftstate.engines.etcd.calls import RANGE, STATUS, WATCH, Members
-from raftstate.engines.etcd.messages import end_of, error_of, header, number, pair, refused
+from raftstate.engines.etcd.messages import end_of, error_of, header, number, pair
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import common_pb2, watch_pb2
 
@@ -41,8 +41,8 @@ class WatchStream:
         if kind == "create":
             await self._create(message.create)
         elif kind == "cancel":
-            asked = etcd.WatchCancel(watch_id=message.cancel.watch_id)
-            await self._stream.write(etcd.WatchRequest(cancel=asked))
+            etcd_request = etcd.WatchCancel(watch_id=message.cancel.watch_id)
+            await self._stream.write(etcd.WatchRequest(cancel=etcd_request))
 
     async def read(self) -> watch_pb2.WatchResponse | None:
         """Return the member's next message, or an empty one that shows that it is alive. Raises
@@ -52,10 +52,10 @@ class WatchStream:
             self._reading = asyncio.ensure_future(self._stream.read())
         await asyncio.wait((self._reading,), timeout=LOOK_S)
         if not self._reading.done():
-            return await self._still_there()
+            return await self._check_member()
         found = self._reading.result()
         self._reading = None
-        return None if found is None else self._told(found)
+        return None if found is None else self._convert(found)
 
     def cancel(self) -> None:
         """End all watches."""
@@ -67,21 +67,19 @@ class WatchStream:
         start = create.start_revision
         if not start:
             # Begin after the latest revision. The member may lag behind, and by itself it would begin with
-            # past changes. Any read tells that revision, but a user may be allowed to read only these keys.
-            asked = etcd.RangeRequest(key=create.key, count_only=True)
+            # past changes. Any read shows that revision, but a user may be allowed to read only these keys.
+            etcd_request = etcd.RangeRequest(key=create.key, count_only=True)
             try:
-                found = await self._members.unary(self._address, RANGE, asked, ASK_S)
+                found = await self._members.unary(self._address, RANGE, etcd_request, ASK_S)
                 start = found.header.revision + 1
             except RpcFailure as failure:
                 if failure.status is not StatusCode.PERMISSION_DENIED:
                     raise
-                # The etcd refuses the watch, too, and `_told` passes that on.
+                # The etcd refuses the watch, too, and `_convert` passes that on.
         self._starts[create.watch_id] = start
         end = end_of(create.range_end)
         if end and end <= create.key:
-            end = (
-                create.range_end
-            )  # watching raftstate's reserved keys is allowed, because an etcd refuses none
+            end = create.range_end  # the watch is on raftstate's reserved keys, which an etcd allows
         wanted = etcd.WatchCreate(
             watch_id=create.watch_id,
             key=create.key,
@@ -94,45 +92,45 @@ class WatchStream:
         )
         await self._stream.write(etcd.WatchRequest(create=wanted))
 
-    async def _still_there(self) -> watch_pb2.WatchResponse:
+    async def _check_member(self) -> watch_pb2.WatchResponse:
         found = await self._members.unary(self._address, STATUS, etcd.StatusRequest(), ASK_S)
         if not found.leader:
             raise RpcFailure(self._address, StatusCode.UNAVAILABLE, "hears no leader", None)
         return watch_pb2.WatchResponse(header=header(found.header))
 
-    def _told(self, found: etcd.WatchResponse) -> watch_pb2.WatchResponse:
+    def _convert(self, found: etcd.WatchResponse) -> watch_pb2.WatchResponse:
         watch_id = found.watch_id
-        told = watch_pb2.WatchResponse(header=header(found.header))
+        converted = watch_pb2.WatchResponse(header=header(found.header))
         if watch_id < 0 and found.created and "permission denied" in found.cancel_reason:
             # It does not say which watch this is. But it answers in the order in which they were created.
             refused_id = next(iter(self._starts))
             del self._starts[refused_id]
             status = StatusCode.PERMISSION_DENIED
             error = error_of(RpcFailure(self._address, status, found.cancel_reason, None))
-            told.canceled.add(watch_id=refused_id, error=error)
-            return told
+            converted.canceled.add(watch_id=refused_id, error=error)
+            return converted
         if watch_id < 0:
             raise RpcFailure(self._address, StatusCode.UNAVAILABLE, found.cancel_reason, None)
         if found.created:
-            told.created.add(watch_id=watch_id, start_revision=self._starts.pop(watch_id, 0))
+            converted.created.add(watch_id=watch_id, start_revision=self._starts.pop(watch_id, 0))
         if found.canceled:
-            canceled = told.canceled.add(watch_id=watch_id, compacted_revision=found.compact_revision)
+            canceled = converted.canceled.add(watch_id=watch_id, compacted_revision=found.compact_revision)
             if found.compact_revision:
                 text = f"the history before revision {found.compact_revision} is compacted"
-                canceled.error.CopyFrom(refused(common_pb2.ERROR_CODE_OUT_OF_RANGE, text))
+                canceled.error.CopyFrom(not_applied(common_pb2.ERROR_CODE_OUT_OF_RANGE, text))
                 canceled.error.compacted_revision = found.compact_revision
             elif found.cancel_reason:
-                canceled.error.CopyFrom(refused(common_pb2.ERROR_CODE_INVALID, found.cancel_reason))
+                canceled.error.CopyFrom(not_applied(common_pb2.ERROR_CODE_INVALID, found.cancel_reason))
         elif found.events:
-            told.events.add(watch_ids=[watch_id], events=map(_event, found.events))
+            converted.events.add(watch_ids=[watch_id], events=map(_event, found.events))
         elif not found.created:
-            told.progress.append(watch_id)
-        return told
+            converted.progress.append(watch_id)
+        return converted
 
 
 def _event(event: etcd.Event) -> watch_pb2.Event:
     kind = watch_pb2.Event.KIND_DELETE if event.type else watch_pb2.Event.KIND_PUT
-    told = watch_pb2.Event(kind=kind, kv=pair(event.kv))
+    converted = watch_pb2.Event(kind=kind, kv=pair(event.kv))
     if event.HasField("prev_kv"):
-        told.prev_kv.CopyFrom(pair(event.prev_kv))
-    return told
+        converted.prev_kv.CopyFrom(pair(event.prev_kv))
+    return converted

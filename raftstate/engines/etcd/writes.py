@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 
-from raftstate.client.connection.errors import RpcFailure, StatusCode, refuses
+from raftstate.client.connection.errors import RpcFailure, StatusCode, is_not_applied, not_applied
 from raftstate.engines.etcd import marks
 from raftstate.engines.etcd.calls import TXN, Members
 from raftstate.engines.etcd.commands import answer_of
-from raftstate.engines.etcd.messages import error_of, header, refused
+from raftstate.engines.etcd.messages import error_of, header
 from raftstate.engines.etcd.sessions import Session, Sessions
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import common_pb2, pipeline_pb2
@@ -47,18 +47,18 @@ class WriteStream:
 
     async def write(self, message: pipeline_pb2.CommandBatch) -> None:
         """Start the commands of a batch. Raises `RpcFailure`."""
-        session = await self._sessions.living(self._address, message.session.index, ATTEMPT_S)
+        session = await self._sessions.find_alive(self._address, message.session.index, ATTEMPT_S)
         if session is None:
             for command in message.commands:
                 self._reply(pipeline_pb2.Answer(serial=command.serial, error=_expired()))
             return
-        await self._forbid(session, message.floor, message.given_up)
+        await self._block_given_up(session, message.floor, message.given_up)
         for command in message.commands:
             attempts = session.open[command.serial] = session.open.get(command.serial, -1) + 1
             attempt_s = ATTEMPT_S * 2 ** min(attempts, _DOUBLINGS_MAX)
-            call = asyncio.create_task(self._do(session, command, attempt_s))
+            call = asyncio.create_task(self._run_command(session, command, attempt_s))
             self._calls.add(call)
-            call.add_done_callback(self._done)
+            call.add_done_callback(self._on_call_end)
 
     async def read(self) -> pipeline_pb2.BatchReply:
         """Return the next answers. Raises if a command could not be answered at all."""
@@ -72,55 +72,60 @@ class WriteStream:
         for call in self._calls:
             call.cancel()
 
-    async def _forbid(self, session: Session, floor: int, given_up: Iterable[int]) -> None:
+    async def _block_given_up(self, session: Session, floor: int, given_up: Iterable[int]) -> None:
         """Make sure that no late copy of a given-up write runs after the writes that follow now."""
-        gone = {serial for serial in session.open if serial < floor}.union(given_up) & session.open.keys()
-        for serial in sorted(gone):
+        abandoned = {serial for serial in session.open if serial < floor}.union(given_up)
+        for serial in sorted(abandoned & session.open.keys()):
             try:
-                await self._members.unary(self._address, TXN, marks.never(session.mark(serial)), ATTEMPT_S)
+                request = marks.give_up_request(session.mark(serial))
+                await self._members.unary(self._address, TXN, request, ATTEMPT_S)
             except RpcFailure as failure:
                 if failure.status is not StatusCode.NOT_FOUND:
                     raise
                 # The session has ended, so every write with its marks is refused.
             session.forget(serial)
 
-    async def _do(self, session: Session, command: pipeline_pb2.Command, timeout_s: float) -> None:
+    async def _run_command(self, session: Session, command: pipeline_pb2.Command, timeout_s: float) -> None:
         """Run a command once, and queue its answer."""
-        serial, place, error = command.serial, None, None
+        serial, etcd_header, error = command.serial, None, None
         async with self._turns:
             try:
-                answer, place = await answer_of(command, self._members, self._address, session, timeout_s)
+                answer, etcd_header = await answer_of(
+                    command, self._members, self._address, session, timeout_s
+                )
             except RpcFailure as failure:
                 error = failure.error or error_of(failure)
                 if error.code == common_pb2.ERROR_CODE_LEASE_NOT_FOUND:
-                    error = await self._whose(session, error, timeout_s)
+                    error = await self._missing_lease_error(session, error, timeout_s)
                 answer = pipeline_pb2.Answer(error=error)
-        # An earlier copy of this command may still arrive. `_forbid` takes care of that.
-        if error is None or (refuses(error) and not session.open.get(serial)):
+        # An earlier copy of this command may still arrive. `_block_given_up` takes care of that.
+        if error is None or (is_not_applied(error) and not session.open.get(serial)):
             session.forget(serial)
         answer.serial = serial
-        self._reply(answer, place)
+        self._reply(answer, etcd_header)
 
-    async def _whose(self, session: Session, error: common_pb2.Error, timeout_s: float) -> common_pb2.Error:
+    async def _missing_lease_error(
+        self, session: Session, error: common_pb2.Error, timeout_s: float
+    ) -> common_pb2.Error:
         """Return the error for a command with a missing lease. The missing one may be the lease of the ended
         session.
         """
         try:
-            is_alive = await self._sessions.is_alive(self._address, session, timeout_s)
+            is_alive = await self._sessions.renew_session(self._address, session, timeout_s)
         except RpcFailure as failure:
             return error_of(failure)
         return error if is_alive else _expired()
 
-    def _done(self, call: asyncio.Task[None]) -> None:
+    def _on_call_end(self, call: asyncio.Task[None]) -> None:
         self._calls.discard(call)
         if not call.cancelled() and (error := call.exception()) is not None:
             assert isinstance(error, Exception)
             self._replies.put_nowait(error)
 
     def _reply(self, answer: pipeline_pb2.Answer, found: etcd.Header | None = None) -> None:
-        place = None if found is None else header(found)
-        self._replies.put_nowait(pipeline_pb2.BatchReply(header=place, answers=[answer]))
+        reply_header = None if found is None else header(found)
+        self._replies.put_nowait(pipeline_pb2.BatchReply(header=reply_header, answers=[answer]))
 
 
 def _expired() -> common_pb2.Error:
-    return refused(common_pb2.ERROR_CODE_SESSION_EXPIRED, "the lease of this client's marks has ended")
+    return not_applied(common_pb2.ERROR_CODE_SESSION_EXPIRED, "the lease of this client's marks has ended")

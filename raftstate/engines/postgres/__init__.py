@@ -8,8 +8,8 @@ The client library is unchanged. This package answers its messages with calls of
     schema      makes and upgrades the tables and functions in `sql/`
     connection  one connection on an event loop; errors
     stalls      notices writes that will never be answered
-    messages    requests and replies, from one form to the other
-    transport   which method is answered by whom
+    messages    converts requests to JSON, and replies back
+    transport   dispatches the client's methods
     reads       gets and ranges, many in one call
     writes      the stream of writes
     watches     the stream of watches

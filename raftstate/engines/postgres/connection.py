@@ -96,7 +96,7 @@ class Connection:
             raise ClosedError("the client was closed")
 
     async def call(self, routine: str, request: dict[str, Any], kind: type[R]) -> tuple[R, Pairs]:
-        """Call a function or the procedure of the schema. Return its reply, and the pairs that this names.
+        """Call a function or the procedure of the schema. Return its reply, and the pairs that it refers to.
 
         Raises `RpcFailure`, `SessionEndedError`, `OverLimitError`, or a `RaftstateError`.
         """
@@ -151,7 +151,7 @@ class Connection:
     def _set_up(self, connection: Any) -> None:
         """Runs on a thread, after the login. Raises `StatementError`."""
         url, pid = self._database.url, connection.info.backend_pid
-        # A pooler invents a pid. It would give our notifications to whoever gets the connection next.
+        # A pooler invents a pid. It would give our notifications to the next user of the connection.
         is_direct = int(select(connection, _END_WITH_CLIENT.format(pid=pid))) == pid
         self.is_listening = is_direct and self._on_notify is not None and url.poll_s is None
         if self.is_listening:
@@ -191,10 +191,10 @@ class Connection:
     def _on_readable(self) -> None:
         import psycopg
 
-        link, texts = self._psycopg.pgconn, []
+        pgconn, texts = self._psycopg.pgconn, []
         try:
-            link.consume_input()
-            while notification := link.notifies():
+            pgconn.consume_input()
+            while notification := pgconn.notifies():
                 texts.append(notification.extra.decode())
         except psycopg.Error:
             self._disconnect()
@@ -222,13 +222,13 @@ class Connection:
         connection, result = self._psycopg, None
         try:
             while connection is not None and connection is self._psycopg:
-                link = connection.pgconn
-                if link.flush():
+                pgconn = connection.pgconn
+                if pgconn.flush():
                     await asyncio.sleep(_FLUSH_S)
-                elif link.is_busy():
+                elif pgconn.is_busy():
                     self._has_input.clear()
                     await self._has_input.wait()
-                elif (latest := link.get_result()) is not None:
+                elif (latest := pgconn.get_result()) is not None:
                     result = latest  # an error may follow the rows, if the commit fails
                 else:
                     self._busy_since = None
@@ -239,9 +239,9 @@ class Connection:
             raise ClosedError("the client was closed")
         raise self._database.unavailable("the connection broke")
 
-    def _error_of(self, error: StatementError, asked_with: Seen) -> Exception:
+    def _error_of(self, error: StatementError, seen_at_request: Seen) -> Exception:
         if error.sqlstate == "RS001":
-            self._database.note_loss(asked_with)
+            self._database.note_loss(seen_at_request)
             return self._database.unavailable(error.text)
         if error.sqlstate == "RS002":
             return SessionEndedError()

@@ -28,8 +28,8 @@ from raftstate.errors import (
 )
 
 ON_STANDBY = ("25006", "0A000")
-"""What a standby answers to a write, and to a read of an unlogged table."""
-_PASSING = (
+"""The SQLSTATEs with which a standby refuses a write, and a read of an unlogged table."""
+_TRANSIENT = (
     *ON_STANDBY,
     "08",  # connection exception, and all errors of PgBouncer
     "25P03",  # idle_in_transaction_session_timeout
@@ -79,11 +79,11 @@ class Database:
         self.store_id = 0
         self.may_make_store = True
         self.version = 0
-        """Of the schema; 0: not known yet."""
+        """The schema's version; 0: not known yet."""
         self.is_lost = False
         """Whether all calls fail, because the database has lost commits."""
         self.on_reconnect: Callable[[WrongClusterError], None] | None = None
-        """If set, the client goes on after lost commits. This drops what it knows of them, on any thread."""
+        """If set, the client goes on after lost commits, and this resets it. Any thread may call it."""
         self.logins = LoginLimit()
         self._is_prepared = False
         self._has_logged_in = False
@@ -103,7 +103,7 @@ class Database:
                 f"{self.url.endpoint}: {_one_line(error)}; {_OPTION_ADVICE}", field="url"
             ) from None
         except psycopg.Error as error:
-            raise self._not_connected(_one_line(error)) from None
+            raise self._connect_error(_one_line(error)) from None
         self._has_logged_in = True
         try:
             if prepares and not self._is_prepared:
@@ -139,25 +139,25 @@ class Database:
     def check(self) -> None:
         """Raise `WrongClusterError` if the database has ever lacked something that this client had seen."""
         if self.is_lost:
-            raise self._lost("connect again")
+            raise self._lost_commits_error("connect again")
 
-    def note(self, head: Head, asked_with: Seen) -> bool:
-        """Remember the revision of a reply, before anybody is shown it. False: ask again."""
+    def note(self, head: Head, seen_at_request: Seen) -> bool:
+        """Remember the revision of a reply, before the caller sees it. False: repeat the request."""
         seen = self.seen
-        if head.epoch != seen.epoch and seen != asked_with and seen.revision:
-            # Two replies from different epochs have crossed, so nobody has checked the one against the other.
+        if head.epoch != seen.epoch and seen != seen_at_request and seen.revision:
+            # Two replies from different epochs have crossed, and were not checked against each other.
             return False
         self.store_id = head.store
         if head.revision >= max(1, seen.revision):
             self.seen = Seen(head.epoch, head.revision)
         return True
 
-    def note_loss(self, asked_with: Seen) -> None:
+    def note_loss(self, seen_at_request: Seen) -> None:
         """React to lost commits. Raises `WrongClusterError`, unless the caller may ask again."""
         if self.on_reconnect is None:
             self.is_lost = True
-        elif asked_with.epoch == self.seen.epoch:  # otherwise another connection has noticed it first
-            error = self._lost("read again what you rely on; this client goes on")
+        elif seen_at_request.epoch == self.seen.epoch:  # otherwise another connection has noticed it first
+            error = self._lost_commits_error("read again what you rely on; this client goes on")
             error.detail["reconnected"] = True
             log.error("%s", error)
             self.on_reconnect(error)
@@ -167,7 +167,7 @@ class Database:
     def error_of(self, sqlstate: str, text: str) -> RpcFailure | RaftstateError:
         """Return the exception for a failed statement. An empty SQLSTATE means a broken connection."""
         where = self.url.endpoint
-        if not sqlstate or sqlstate.startswith(_PASSING):
+        if not sqlstate or sqlstate.startswith(_TRANSIENT):
             return self.unavailable(text)
         if sqlstate == "42501":
             return PermissionDeniedError(f"{where}: {text}; {rights_advice(self.url.schema)}")
@@ -180,35 +180,38 @@ class Database:
         """Return the failure after which the client tries again."""
         return RpcFailure(self.url.endpoint, grpc.StatusCode.UNAVAILABLE, text, None)
 
-    def _lost(self, advice: str) -> WrongClusterError:
+    def _lost_commits_error(self, advice: str) -> WrongClusterError:
         return WrongClusterError(
             f"{self.url.endpoint} has lost commits: this client has seen revision {self.seen.revision:,},"
             " which is not in the database's history. A standby that was behind was promoted, or an old copy"
             f" was restored. Check what is missing, and {advice}"
         )
 
-    def _not_connected(self, text: str) -> RpcFailure | RaftstateError:
-        """libpq has no SQLSTATE for these. If the server speaks another language, calls time out instead."""
-        told = f"{self.url.endpoint}: {text}"
+    def _connect_error(self, text: str) -> RpcFailure | RaftstateError:
+        """Classify a failed login by its text, because libpq gives no SQLSTATE for it.
+
+        If the server's messages are not in English, all failures count as transient, and calls time out.
+        """
+        message = f"{self.url.endpoint}: {text}"
         if self._has_logged_in and not re.search('database ".*" does not exist', text):
             return self.unavailable(text)  # the URL was right, so somebody may be rotating the password
         if "no password supplied" in text:
-            return UnauthenticatedError(f"{told}; give it in the URL, in PGPASSWORD or in ~/.pgpass")
+            return UnauthenticatedError(f"{message}; give it in the URL, in PGPASSWORD or in ~/.pgpass")
         if "authentication failed" in text and self.url.options.get("password") == "***":
             return UnauthenticatedError(
-                f"{told}; str() has hidden the password of a SQLAlchemy URL, so use its"
+                f"{message}; str() has hidden the password of a SQLAlchemy URL, so use its"
                 " render_as_string(hide_password=False)"
             )
         if "authentication failed" in text or "pg_hba.conf" in text:
-            return UnauthenticatedError(told)
+            return UnauthenticatedError(message)
         if "permission denied to set role" in text:
-            return PermissionDeniedError(f"{told}; grant that role to the one that logs in")
+            return PermissionDeniedError(f"{message}; grant that role to the one that logs in")
         if "FATAL" in text and ("does not exist" in text or "no such database" in text):
-            return ConfigError(f"{told}; correct the URL, or create it", field="url")
+            return ConfigError(f"{message}; correct the URL, or create it", field="url")
         if re.search(
             r"invalid \S+ value|service .* not found|could not match|unsupported startup parameter", text
         ):
-            return ConfigError(f"{told}; correct the URL", field="url")
+            return ConfigError(f"{message}; correct the URL", field="url")
         return self.unavailable(text)
 
 

@@ -64,7 +64,7 @@ _UNCONFIRMED_MAX = 1_000
 
 _pending: WeakKeyDictionary[object, dict[int, tuple[str, list[Written]]]] = WeakKeyDictionary()
 """For each connection and store: the id of its latest transaction, and the writes of each command in it. The
-database tells how many of them still wait, because the application may have rolled back to a savepoint.
+database reports how many of them still wait, because the application may have rolled back to a savepoint.
 """
 
 
@@ -96,14 +96,14 @@ class Joined:
         self._connection = connection
         self._loan = loan
         self._blocking = blocking
-        self._turn = asyncio.Lock()
+        self._statement_lock = asyncio.Lock()
         self._statement: asyncio.Task[Any] | None = None
-        """The latest one on a connection for asyncio."""
+        """The latest statement, on a connection for asyncio."""
         self._timeout_s = 0.0
         self._is_over = False
         """Whether the attempt has ended. Reads that outlive it must leave the connection alone."""
         self._commands: list[Written] = []
-        self._place = 0
+        self._earlier_count = 0
         """The number of earlier commands that this call has seen."""
 
     async def begin(self, client: AsyncClient, timeout_s: float) -> tuple[int, Written]:
@@ -115,12 +115,13 @@ class Joined:
         if not database.store_id and not await self._find_store():
             await read_outside(timeout_s)
         if database.version < schema.VERSION:  # this role may not upgrade it, but its owner may have since
-            database.version = max(database.version, (await self._installed_version())[1])
+            _, installed = await self._installed_version()
+            database.version = max(database.version, installed)
         if database.version == 1:  # it lacks `joined_read`
-            owner, reply = await self._call("joined")
-            self._take_state(owner, msgspec.json.decode(reply, type=_State))
+            raw_connection, reply = await self._call("joined")
+            self._apply_state(raw_connection, msgspec.json.decode(reply, type=_State))
             self._check_store(client)
-            return (await read_outside(timeout_s)).header.revision, self._earlier()
+            return (await read_outside(timeout_s)).header.revision, self._earlier_writes()
         head, found = await self._read(get_json(_ANY_GET), timeout_s, with_state=True)
         self._check_store(client)
         revision = found.shown
@@ -128,22 +129,22 @@ class Joined:
             # The upkeep goes on in the background, or with the next call.
             with suppress(DeadlineError, NoLeaderError):
                 revision = max(revision, (await read_outside(min(_UPKEEP_S, timeout_s))).header.revision)
-        self._loan.begin(self._answer)
-        return revision, self._earlier()
+        self._loan.begin(self._borrowed_read)
+        return revision, self._earlier_writes()
 
     async def add(self, command: TxnCommand, written: Written) -> None:
         """See `together.Transaction.add`."""
         message, deadline = self._message(command), time.monotonic() + self._timeout_s
-        while not await self._uncancelled(self._try_to_add(message, written)):
+        while not await self._run_shielded(self._try_to_add(message, written)):
             if time.monotonic() >= deadline:
-                raise self._locked("nothing was added", self._timeout_s)
+                raise self._locked_error("nothing was added", self._timeout_s)
 
     async def wait_idle(self) -> None:
         """See `together.Transaction.wait_idle`. A connection that stays silent gets a real cancel."""
         self._is_over = True
         timer = asyncio.get_running_loop().call_later(self._timeout_s + _SETTLE_S, self._cancel_statement)
         try:
-            async with self._turn:
+            async with self._statement_lock:
                 pass
         finally:
             timer.cancel()
@@ -157,16 +158,16 @@ class Joined:
         """Return whether the application's connection certainly leads to a new client's store."""
         _, isolation = await self._select("show transaction_isolation")
         _check_isolation(isolation)  # an old snapshot would not even find a schema that is made now
-        owner, version = await self._installed_version()
-        if version != schema.VERSION or not has_address(self._database.url, *_address_of(owner)):
+        raw_connection, version = await self._installed_version()
+        if version != schema.VERSION or not has_address(self._database.url, *_address_of(raw_connection)):
             return False
         self._database.version = version
         return True
 
     async def _installed_version(self) -> tuple[object, int]:
         """Return the real connection, and the schema's version; 0: it is the first one, or missing."""
-        owner, has_version = await self._select(schema.has_version_sql(self._database.url.schema))
-        return await self._call("store_version") if has_version else (owner, 0)
+        raw_connection, has_version = await self._select(schema.has_version_sql(self._database.url.schema))
+        return await self._call("store_version") if has_version else (raw_connection, 0)
 
     def _check_store(self, client: AsyncClient) -> None:
         database = self._database
@@ -175,7 +176,7 @@ class Joined:
                 f"{database.url.endpoint} is store {database.store_id:016x}, not {client._cluster_id:016x}"
             )
 
-    async def _answer(
+    async def _borrowed_read(
         self, request: kv_pb2.GetRequest | kv_pb2.RangeRequest, timeout_s: float
     ) -> kv_pb2.GetResponse | kv_pb2.RangeResponse:
         """Implements `borrowing.Read`."""
@@ -196,10 +197,10 @@ class Joined:
         while True:
             seen = database.seen
             request = {"seen": seen._asdict(), "reads": [operation], "with_state": with_state}
-            owner, reply = await self._call("joined_read", msgspec.json.encode(request).decode())
+            raw_connection, reply = await self._call("joined_read", msgspec.json.encode(request).decode())
             found = msgspec.json.decode(reply, type=_Read)
             if found.state is not None:  # first, because another store would seem to have lost commits
-                self._take_state(owner, found.state)
+                self._apply_state(raw_connection, found.state)
             if found.sqlstate == "RS001":
                 database.note_loss(seen)
             elif found.sqlstate == _QUERY_CANCELED:
@@ -208,11 +209,11 @@ class Joined:
                 )
             elif found.head is None:
                 if self._is_over or time.monotonic() >= deadline:
-                    raise self._locked("the read was not answered", timeout_s)
+                    raise self._locked_error("the read was not answered", timeout_s)
             elif database.note(found.head, seen):
                 return found.head, found
 
-    def _locked(self, what: str, timeout_s: float) -> DeadlineError:
+    def _locked_error(self, what: str, timeout_s: float) -> DeadlineError:
         where = self._database.url.endpoint
         return DeadlineError(f"{what} within {timeout_s:g} s: somebody has locked a table of {where}")
 
@@ -236,13 +237,13 @@ class Joined:
 
     async def _select(self, sql: str, *arguments: str) -> tuple[object, Any]:
         """Return the real connection, and the one value that a statement returns."""
-        return await self._uncancelled(self._run(sql, *arguments))
+        return await self._run_shielded(self._run(sql, *arguments))
 
     async def _run(self, sql: str, *arguments: str) -> tuple[object, Any]:
         try:
             if self._blocking is None:
                 return await _select_async(self._connection, sql, arguments)
-            owner, value = await self._blocking(partial(_select, self._connection, sql, arguments))
+            raw_connection, value = await self._blocking(partial(_select, self._connection, sql, arguments))
         except Exception as error:
             # Django and SQLAlchemy wrap the driver's error. It keeps its class, because it has aborted the
             # application's transaction.
@@ -251,9 +252,9 @@ class Joined:
                     f"this connection may lead to another database than {self._database.url.endpoint}"
                 )
             raise
-        return owner, value
+        return raw_connection, value
 
-    async def _uncancelled(self, statement: Coroutine[Any, Any, T]) -> T:
+    async def _run_shielded(self, statement: Coroutine[Any, Any, T]) -> T:
         """Let a statement end, even if its caller is cancelled.
 
         A driver would cancel it on the server, or close the connection. Both abort the transaction.
@@ -261,43 +262,45 @@ class Joined:
         if self._blocking is not None:
             return await statement
         try:
-            await self._turn.acquire()
+            await self._statement_lock.acquire()
         except BaseException:
             statement.close()
             raise
         task = self._statement = asyncio.create_task(statement, name="raftstate-joined")
-        task.add_done_callback(self._end_turn)
+        task.add_done_callback(self._on_statement_end)
         return await asyncio.shield(task)
 
-    def _end_turn(self, statement: asyncio.Task[Any]) -> None:
-        self._turn.release()
+    def _on_statement_end(self, statement: asyncio.Task[Any]) -> None:
+        self._statement_lock.release()
         if not statement.cancelled():
             statement.exception()  # its caller raises it; without one, the next statement or the commit fails
 
-    def _take_state(self, owner: object, state: _State) -> None:
-        """Check the state of the transaction, and find its earlier commands. `owner`: the real connection."""
+    def _apply_state(self, raw_connection: object, state: _State) -> None:
+        """Check the state of the transaction, and find its earlier commands."""
         if self._database.store_id not in (0, state.store):
             raise InvalidArgumentError(
                 f"this connection leads to another database than {self._database.url.endpoint}",
                 field="connection",
             )
         _check_isolation(state.isolation)
-        by_store = _pending.setdefault(owner, {})
+        by_store = _pending.setdefault(raw_connection, {})
         transaction, commands = by_store.get(state.store, ("", []))
         self._commands = commands if transaction == state.transaction else []
         by_store[state.store] = state.transaction, self._commands
         del self._commands[state.pending :]
-        self._place = len(self._commands)
+        self._earlier_count = len(self._commands)
 
-    def _earlier(self) -> Written:
-        return {key: row for written in self._commands[: self._place] for key, row in written.items()}
+    def _earlier_writes(self) -> Written:
+        return {key: row for written in self._commands[: self._earlier_count] for key, row in written.items()}
 
     def _message(self, command: TxnCommand) -> str:
         message = pipeline_pb2.Command()
         command.fill(message)
         request = {"seen": self._database.seen._asdict(), "commands": [command_json(message)]}
         timeout_ms = math.ceil(1e3 * self._timeout_s)
-        return msgspec.json.encode({"place": self._place, "timeout_ms": timeout_ms, **request}).decode()
+        return msgspec.json.encode(
+            {"place": self._earlier_count, "timeout_ms": timeout_ms, **request}
+        ).decode()
 
 
 def _check_isolation(isolation: str) -> None:
@@ -323,7 +326,7 @@ def _select(connection: Any, sql: str, arguments: tuple[str, ...]) -> tuple[obje
         connection = connection.connection()
     if hasattr(connection, "exec_driver_sql") and not hasattr(connection, "run_sync"):
         return connection, connection.scalar(*_for_sqlalchemy(sql, arguments))
-    raise _unknown(connection, "a Connection of psycopg, Django or SQLAlchemy, or a Session")
+    raise _wrong_type_error(connection, "a Connection of psycopg, Django or SQLAlchemy, or a Session")
 
 
 async def _select_async(connection: Any, sql: str, arguments: tuple[str, ...]) -> tuple[object, Any]:
@@ -336,7 +339,7 @@ async def _select_async(connection: Any, sql: str, arguments: tuple[str, ...]) -
         connection = await connection.connection()
     if hasattr(connection, "sync_connection"):
         return connection.sync_connection, await connection.scalar(*_for_sqlalchemy(sql, arguments))
-    raise _unknown(connection, "an AsyncConnection of psycopg or SQLAlchemy, or an AsyncSession")
+    raise _wrong_type_error(connection, "an AsyncConnection of psycopg or SQLAlchemy, or an AsyncSession")
 
 
 def _address_of(connection: Any) -> tuple[str, int, str]:
@@ -353,7 +356,7 @@ def _for_sqlalchemy(sql: str, arguments: tuple[str, ...]) -> tuple[Any, dict[str
     return text(sql.replace("%s", ":message")), dict(zip(["message"], arguments, strict=False))
 
 
-def _unknown(connection: object, wanted: str) -> InvalidArgumentError:
+def _wrong_type_error(connection: object, wanted: str) -> InvalidArgumentError:
     got = f"{type(connection).__module__}.{type(connection).__name__}"
     return InvalidArgumentError(
         f"for this client, connection must be {wanted}; got {got}", field="connection"

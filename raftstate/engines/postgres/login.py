@@ -24,7 +24,7 @@ FAILURES_AT_ONCE = 10
 FAILURE_PAUSE_S = 0.5
 
 _silent_at: dict[tuple[object, ...], float] = {}
-"""When each address was last slow to fail. All clients of the process try those last."""
+"""When each address was last slow to fail. All clients of the process try such addresses last."""
 
 
 class LoginLimit:

@@ -129,7 +129,7 @@ def _compare_json(compare: txn_pb2.Compare) -> Json:
 
 
 def _operation_json(message: pipeline_pb2.Command | txn_pb2.RequestOp, command: Json) -> Json:
-    """Return an operation, and note in its command what that means for encryption."""
+    """Return an operation as JSON. Also note in `command` which encryption keys it needs or deletes."""
     kind = message.WhichOneof("op") or ""
     op = getattr(message, kind)
     if kind == "range":
@@ -179,15 +179,15 @@ def command_json(command: pipeline_pb2.Command) -> Json:
 def unpack(packed: bytes) -> Pairs:
     """Return the changes that the function `pack` has packed."""
     found: Pairs = {}
-    at = 0
-    while at < len(packed):
-        id, prev, created, version, lease, key_bytes, value_bytes = _PAIR.unpack_from(packed, at)
-        start = at + _PAIR.size
-        middle = start + key_bytes
-        at = middle + max(0, value_bytes)
+    offset = 0
+    while offset < len(packed):
+        id, prev, created, version, lease, key_bytes, value_bytes = _PAIR.unpack_from(packed, offset)
+        key_start = offset + _PAIR.size
+        value_start = key_start + key_bytes
+        offset = value_start + max(0, value_bytes)  # a negative length marks an erased value
         pair = common_pb2.KeyValue(
-            key=packed[start:middle],
-            value=packed[middle:at],
+            key=packed[key_start:value_start],
+            value=packed[value_start:offset],
             create_revision=created,
             mod_revision=abs(id) >> POSITION_BITS,
             version=version,

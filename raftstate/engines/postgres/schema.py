@@ -1,4 +1,4 @@
-"""Makes a store's schema, upgrades it, and tells what a role can do with it.
+"""Makes a store's schema, upgrades it, and checks a role's rights on it.
 
 Functions that take a connection block, and raise `StatementError`.
 """

@@ -46,7 +46,7 @@ class WritingConnection(Connection):
         super().__init__(database)
         self._timer: asyncio.TimerHandle | None = None
         """Stays set while the server is asked."""
-        self._patience_s = PATIENCE_S
+        self._silence_limit_s = PATIENCE_S
 
     def close(self) -> None:
         """See `Connection.close`."""
@@ -61,20 +61,20 @@ class WritingConnection(Connection):
     def _send(self, statement: bytes, message: bytes) -> None:
         super()._send(statement, message)
         if self._timer is None:
-            self._check_in(self._patience_s)
+            self._schedule_check(self._silence_limit_s)
 
-    def _check_in(self, seconds: float) -> None:
+    def _schedule_check(self, seconds: float) -> None:
         if not self._is_closed:
             self._timer = self._loop.call_later(seconds, self._check)
 
     def _check(self) -> None:
         since = self._busy_since
         if since is None:
-            self._timer, self._patience_s = None, PATIENCE_S
-        elif (left_s := since + self._patience_s - self._loop.time()) > 0:
-            self._check_in(left_s)
+            self._timer, self._silence_limit_s = None, PATIENCE_S
+        elif (left_s := since + self._silence_limit_s - self._loop.time()) > 0:
+            self._schedule_check(left_s)
         else:
-            to_thread(self._may_still_run).add_done_callback(partial(self._decide, since))
+            to_thread(self._may_still_run).add_done_callback(partial(self._on_checked, since))
 
     def _may_still_run(self) -> bool:
         """Runs on a thread."""
@@ -86,8 +86,8 @@ class WritingConnection(Connection):
             log.debug("could not ask about a silent write", reason=str(error))
             return True  # a retry would get no connection either
 
-    def _decide(self, since: float, asked: asyncio.Future[bool]) -> None:
-        if not asked.cancelled() and not asked.result() and self._busy_since == since:
-            self._patience_s = min(2 * self._patience_s, 120)  # a large write may be on a slow line
+    def _on_checked(self, since: float, check: asyncio.Future[bool]) -> None:
+        if not check.cancelled() and not check.result() and self._busy_since == since:
+            self._silence_limit_s = min(2 * self._silence_limit_s, 120)  # a large write may be on a slow line
             self._disconnect()
-        self._check_in(PATIENCE_S)
+        self._schedule_check(PATIENCE_S)

@@ -40,21 +40,21 @@ def select(connection: Any, sql: str, timeout_s: float = ANSWER_S) -> str:
     """
     import psycopg
 
-    link, deadline, results = connection.pgconn, time.monotonic() + timeout_s, []
+    pgconn, deadline, results = connection.pgconn, time.monotonic() + timeout_s, []
     try:
-        link.send_query(f"{_SETTINGS} {sql}".encode())
+        pgconn.send_query(f"{_SETTINGS} {sql}".encode())
         with selectors.DefaultSelector() as selector:
-            socket = selector.register(link.socket, selectors.EVENT_READ).fd
+            socket = selector.register(pgconn.socket, selectors.EVENT_READ).fd
             while True:
-                is_sending = link.flush()
-                if is_sending or link.is_busy():
+                is_sending = pgconn.flush()
+                if is_sending or pgconn.is_busy():
                     selector.modify(
                         socket, selectors.EVENT_READ | (selectors.EVENT_WRITE if is_sending else 0)
                     )
                     if not selector.select(deadline - time.monotonic()):
                         raise StatementError("", f"no answer within {timeout_s:g} s after the login")
-                    link.consume_input()
-                elif (result := link.get_result()) is not None:
+                    pgconn.consume_input()
+                elif (result := pgconn.get_result()) is not None:
                     results.append(result)
                 else:
                     break

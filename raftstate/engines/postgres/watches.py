@@ -1,4 +1,4 @@
-"""The stream of watches. It reads the log for all watches of a client; a notification only says when."""
+"""The stream of watches. It polls the log for all watches of a client. A notification triggers a poll."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from raftstate.engines.sql.watches import Changes, LogWatches, bounds_of
 from raftstate.pb.v1 import watch_pb2
 
 POLL_S = 0.05
-"""How often to look if no notifications arrive, as behind PgBouncer."""
+"""How often to poll if no notifications arrive, as behind PgBouncer."""
 IDLE_POLL_S = 0.5
 """Without events, the pause grows up to this. It is a tenth of the time since the last event."""
 LOOK_S = 1.0
-"""How often to look despite notifications. A writer may die before it sends one, and none tells of a new
-lease, which lasts at least this long.
+"""How often to poll despite notifications. A writer may die before it sends one. And a new lease sends none,
+but lasts at least this long.
 """
 _NOTIFIED_BYTES = 60
 """A notification has this much of each key."""
@@ -49,7 +49,7 @@ class WatchStream(LogWatches[Head]):
         """The ranges of all watches, for keys as short as those in notifications; None: not known."""
         self._confirmed_at = self._active_at = 0.0
         self._known_keys: deque[bytes] = deque(maxlen=100)
-        """Of recent watches. An idle worker begins the same ones again and again, which is no activity."""
+        """The keys of recent watches. An idle worker repeats the same watches, which is no activity."""
 
     async def write(self, message: watch_pb2.WatchRequest) -> None:
         """See `LogWatches.write`."""
@@ -73,6 +73,7 @@ class WatchStream(LogWatches[Head]):
             spans = ((each.request.key[:_NOTIFIED_BYTES], each.end) for each in self._watches.values())
             self._notified_bounds = bounds_of(spans)
         bounds = self._notified_bounds
+        # Starts and ends alternate, so a key is in a range if an odd number of bounds precedes it.
         if not text or any(bisect_right(bounds, bytes.fromhex(key)) % 2 for key in text.split()):
             self._wake.set()
 
@@ -85,16 +86,16 @@ class WatchStream(LogWatches[Head]):
             needed = min(needed, reply.head.needed)
             if reply.head.revision >= needed:
                 if reply.ids:
-                    self._active_at = self._looked_at
+                    self._active_at = self._fetched_at
                 return Changes(reply.head, reply.next, reply.ids, pairs)
             await asyncio.shield(self._confirmer.begin())
 
-    def _plan(self, head: Head) -> None:
-        """Choose the time of the next look. Begin a write if the store needs one, because nobody else may."""
+    def _schedule_fetch(self, head: Head) -> None:
+        """Schedule the next poll. Begin a write if the store needs one, because there may be no writer."""
         if head.revision != self._revision or head.revision == head.last:
-            self._revision, self._confirmed_at = head.revision, self._looked_at
-        if head.lease_due_ms <= 0 or self._looked_at - self._confirmed_at > LOOK_S:
+            self._revision, self._confirmed_at = head.revision, self._fetched_at
+        if head.lease_due_ms <= 0 or self._fetched_at - self._confirmed_at > LOOK_S:
             self._confirmer.begin()
-        poll_s = self._poll_s or max(POLL_S, min(IDLE_POLL_S, (self._looked_at - self._active_at) / 10))
+        poll_s = self._poll_s or max(POLL_S, min(IDLE_POLL_S, (self._fetched_at - self._active_at) / 10))
         self._wait_s = LOOK_S if self.connection.is_listening else poll_s
         self._wait_s = min(self._wait_s, head.lease_due_ms / 1_000 if head.lease_due_ms > 0 else POLL_S)

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 import msgspec
 
-from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.errors import RpcFailure, not_applied
 from raftstate.engines.postgres.connection import Connection, OverLimitError, SessionEndedError
 from raftstate.engines.postgres.messages import Answer, Json, Reply, answer_of, command_json
 from raftstate.engines.sql.changes import signed
-from raftstate.engines.sql.refusals import not_applied, refusal
+from raftstate.engines.sql.refusals import refusal
 from raftstate.errors import PermissionDeniedError, WrongClusterError
 from raftstate.pb.v1 import common_pb2, pipeline_pb2
 from raftstate.protocol.limits import BATCH_COMMANDS_MAX

@@ -1,4 +1,4 @@
-"""How changes, ranges and ids of leases stand in the tables."""
+"""How the SQL engines represent changes, key ranges and lease ids in their tables."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ def unsigned(number: int) -> int:
 
 def end_of(key: bytes, range_end: bytes) -> bytes:
     """Return the first key after a range."""
-    return key + b"\x00" if not range_end else _AFTER_ALL_KEYS if range_end == ALL_KEYS else range_end
+    if not range_end:
+        return key + b"\x00"
+    return _AFTER_ALL_KEYS if range_end == ALL_KEYS else range_end
 
 
 def header_of(store: int, revision: int) -> common_pb2.ResponseHeader:

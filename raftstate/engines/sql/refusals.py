@@ -1,7 +1,8 @@
-"""The errors for the refusals that a state machine names. Codes and fields are those of the nodes."""
+"""Turns the short refusals of the SQL engines into errors. Codes and fields are the same as on a node."""
 
 from __future__ import annotations
 
+from raftstate.client.connection.errors import not_applied
 from raftstate.pb.v1 import common_pb2 as pb
 from raftstate.server.machine import limits
 
@@ -90,8 +91,3 @@ def refusal(name: str, subject: int = 0, compacted: int = 0, last: int = 0) -> p
     if code == pb.ERROR_CODE_OUT_OF_RANGE:
         error.compacted_revision = compacted
     return error
-
-
-def not_applied(code: pb.ErrorCode, message: str, field: str = "") -> pb.Error:
-    """Return an error that says that nothing was done."""
-    return pb.Error(code=code, outcome=pb.OUTCOME_NOT_APPLIED, message=message, field=field)

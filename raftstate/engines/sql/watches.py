@@ -1,4 +1,4 @@
-"""A stream of watches that reads the table of changes, for all watches of a client at once."""
+"""The base of the SQL engines' watch streams. It fetches changes for all watches of a client at once."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from raftstate.engines.sql.refusals import refusal
 from raftstate.pb.v1 import watch_pb2
 
 PAUSE_S = 0.002
-"""The least time between two looks, so that a burst of writes shares one."""
+"""The least time between two fetches, so that a burst of writes shares one."""
 PROGRESS_S = 4.0
-_BEHIND = 1_000 << POSITION_BITS
-"""Watches that are this far behind get looks of their own, so that they don't delay the others."""
+_LAG_IDS = 1_000 << POSITION_BITS
+"""Watches that are this far behind get fetches of their own, so that they don't delay the others."""
 
 
 class Head(Protocol):
@@ -33,7 +33,7 @@ H = TypeVar("H", bound=Head)
 
 
 class Changes(NamedTuple, Generic[H]):
-    """The result of a look. `next`: the first id that it has not seen. `pairs` also has previous pairs."""
+    """The result of a fetch. `next`: the first id that it has not read. `pairs` also has previous pairs."""
 
     head: H
     next: int
@@ -43,8 +43,10 @@ class Changes(NamedTuple, Generic[H]):
 
 @dataclass(slots=True)
 class _Watch:
-    """`next`: the id of the first change that it has not had; 0: it begins with the next look. `compacted`:
-    the store's compacted revision when it was created; None: it is not created yet.
+    """One watch.
+
+    `next`: the id of the first change that it has not received; 0: it begins with the next fetch.
+    `compacted`: the store's compacted revision when it was created; None: it is not created yet.
     """
 
     request: watch_pb2.WatchCreate
@@ -54,7 +56,7 @@ class _Watch:
 
 
 class LogWatches(ABC, Generic[H]):
-    """An engine says how to read changes, and sets `_wake` when there may be new ones.
+    """A subclass implements the reading of changes, and sets `_wake` when there may be new ones.
 
     `idle_s`: how long it sleeps while there are no watches.
     """
@@ -64,9 +66,9 @@ class LogWatches(ABC, Generic[H]):
         self._watches: dict[int, _Watch] = {}
         self._wake = asyncio.Event()
         self._wait_s = self._idle_s = idle_s
-        self._looked_at = self._progress_at = 0.0
+        self._fetched_at = self._progress_at = 0.0
         self._revision = 0
-        self._is_turn_of_behind = False
+        self._serves_lagging = False
 
     async def write(self, message: watch_pb2.WatchRequest) -> None:
         """Create or end a watch, or ask for progress."""
@@ -75,9 +77,9 @@ class LogWatches(ABC, Generic[H]):
             self._watches.pop(message.cancel.watch_id, None)
             return
         if kind == "create":
-            asked = message.create
-            start = min(asked.start_revision, REVISION_MAX) << POSITION_BITS
-            self._watches[asked.watch_id] = _Watch(asked, end_of(asked.key, asked.range_end), start)
+            create = message.create
+            start = min(create.start_revision, REVISION_MAX) << POSITION_BITS
+            self._watches[create.watch_id] = _Watch(create, end_of(create.key, create.range_end), start)
         else:
             self._progress_at = 0.0
         self._wake.set()
@@ -90,74 +92,75 @@ class LogWatches(ABC, Generic[H]):
                 await self._wake.wait()
             finally:
                 timer.cancel()
-            if (pause_s := self._looked_at + PAUSE_S - self._loop.time()) > 0:
+            if (pause_s := self._fetched_at + PAUSE_S - self._loop.time()) > 0:
                 await asyncio.sleep(pause_s)
             self._wake.clear()
             if self._watches:
-                told = await self._look()
-                if told.created or told.events or told.canceled or told.progress:
-                    return told
+                response = await self._fetch()
+                if response.created or response.events or response.canceled or response.progress:
+                    return response
 
     @abstractmethod
     async def _changes(self, since: int | None, bounds: list[bytes], prev_kv: bool) -> Changes[H]:
-        """Return the changes from an id on (None: none), as far as a limited amount of work gets."""
+        """Return a limited number of changes, from the id `since` on. None: only read the store's state."""
 
     @abstractmethod
-    def _plan(self, head: H) -> None:
-        """After a look, set `_revision`, and `_wait_s` for the next one."""
+    def _schedule_fetch(self, head: H) -> None:
+        """After a fetch, set `_revision`, and `_wait_s` for the next one."""
 
-    def _whose_turn(self) -> dict[int, _Watch]:
-        """Return the watches for the next look. Those that are behind take turns with the others."""
-        edge = (self._revision << POSITION_BITS) - _BEHIND
-        behind = {id: each for id, each in self._watches.items() if 0 < each.next < edge}
-        self._is_turn_of_behind = bool(behind) and not self._is_turn_of_behind
-        if self._is_turn_of_behind or len(behind) == len(self._watches):
-            return behind
-        return {id: each for id, each in self._watches.items() if id not in behind}
+    def _watches_to_serve(self) -> dict[int, _Watch]:
+        """Return the watches for the next fetch. Those that lag take turns with the others."""
+        edge = (self._revision << POSITION_BITS) - _LAG_IDS
+        lagging = {id: each for id, each in self._watches.items() if 0 < each.next < edge}
+        self._serves_lagging = bool(lagging) and not self._serves_lagging
+        if self._serves_lagging or len(lagging) == len(self._watches):
+            return lagging
+        return {id: each for id, each in self._watches.items() if id not in lagging}
 
-    async def _look(self) -> watch_pb2.WatchResponse:
-        watches = self._whose_turn()
-        is_all, self._looked_at = len(watches) == len(self._watches), self._loop.time()
-        tells_progress = self._looked_at >= self._progress_at
-        if tells_progress and not self._is_turn_of_behind:
-            self._progress_at = self._looked_at + PROGRESS_S
+    async def _fetch(self) -> watch_pb2.WatchResponse:
+        watches = self._watches_to_serve()
+        covers_all, self._fetched_at = len(watches) == len(self._watches), self._loop.time()
+        sends_progress = self._fetched_at >= self._progress_at
+        if sends_progress and not self._serves_lagging:
+            self._progress_at = self._fetched_at + PROGRESS_S
         reply = await self._changes(
             min((each.next for each in watches.values() if each.next), default=None),
             bounds_of((each.request.key, each.end) for each in watches.values()),
             any(each.request.prev_kv for each in watches.values()),
         )
         head, pairs = reply.head, reply.pairs
-        told = watch_pb2.WatchResponse(header=header_of(head.store, head.revision))
+        response = watch_pb2.WatchResponse(header=header_of(head.store, head.revision))
         by_key = sorted((pair.key, id) for id in reply.ids if (pair := pairs[id].pair) is not None)
         is_current = reply.next >> POSITION_BITS > head.revision
         for id, watch in watches.items():
-            if id in self._watches and self._admit(watch, head, told):
-                ids = by_key[bisect_left(by_key, (watch.request.key,)) : bisect_left(by_key, (watch.end,))]
-                if events := _events(watch, sorted(id for _, id in ids if id >= watch.next), pairs):
-                    told.events.add(watch_ids=[id], events=events)
+            if id in self._watches and self._admit(watch, head, response):
+                first, end = bisect_left(by_key, (watch.request.key,)), bisect_left(by_key, (watch.end,))
+                new_ids = sorted(change_id for _, change_id in by_key[first:end] if change_id >= watch.next)
+                if events := _events(watch, new_ids, pairs):
+                    response.events.add(watch_ids=[id], events=events)
                 watch.next = max(watch.next, reply.next)
-                if tells_progress and is_current:
-                    told.progress.append(id)
-        if tells_progress and not is_current:
+                if sends_progress and is_current:
+                    response.progress.append(id)
+        if sends_progress and not is_current:
             self._progress_at = 0.0
-        self._plan(head)
-        if not (is_current and is_all):
+        self._schedule_fetch(head)
+        if not (is_current and covers_all):
             self._wake.set()
-        return told
+        return response
 
-    def _admit(self, watch: _Watch, head: Head, told: watch_pb2.WatchResponse) -> bool:
+    def _admit(self, watch: _Watch, head: Head, response: watch_pb2.WatchResponse) -> bool:
         """Report a new watch as created. End one whose changes are gone, and then return False."""
         id = watch.request.watch_id
         watch.next = watch.next or (head.revision + 1) << POSITION_BITS
         revision = watch.next >> POSITION_BITS
         if revision < (head.compacted if watch.compacted is None else head.swept):
             error = refusal("no revision", revision, head.compacted, head.revision)
-            told.canceled.add(watch_id=id, compacted_revision=head.compacted, error=error)
+            response.canceled.add(watch_id=id, compacted_revision=head.compacted, error=error)
             del self._watches[id]
             return False
         if watch.compacted is None:
             watch.compacted = head.compacted
-            told.created.add(watch_id=id, start_revision=revision)
+            response.created.add(watch_id=id, start_revision=revision)
         return True
 
 

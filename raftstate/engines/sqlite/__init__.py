@@ -13,7 +13,7 @@ The client library is unchanged. This package answers its messages within the sa
     database    one client's reads and writes
     writes      the stream of writes
     watches     the stream of watches; `folder_events` wakes it
-    transport   which method is answered by whom
+    transport   dispatches the client's methods
 
 To the client, the file looks like one node that always leads.
 """

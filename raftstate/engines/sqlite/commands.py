@@ -1,4 +1,4 @@
-"""The state machine. Its rules and limits are those of the nodes."""
+"""The SQLite engine's state machine. It runs commands on the tables, with a node's rules and limits."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import time
 from collections.abc import Sequence
 from operator import eq, gt, lt, ne
 
+from raftstate.client.connection.errors import not_applied
 from raftstate.engines.sql.changes import NEVER_ENCRYPTED, POSITION_BITS, end_of, signed
-from raftstate.engines.sql.refusals import not_applied
 from raftstate.engines.sqlite.schema import PAGE_BYTES
 from raftstate.engines.sqlite.snapshot import RefusedError, Row, Snapshot, row_sum, value_sum
 from raftstate.errors import DataLossError, NoLeaderError
@@ -17,7 +17,7 @@ from raftstate.pb.v1 import common_pb2, pipeline_pb2, txn_pb2
 from raftstate.protocol import wrapped_keys
 from raftstate.server.machine import limits
 
-_HOLDS = eq, ne, gt, lt
+_COMPARISONS = eq, ne, gt, lt
 _KEY_AND_PUT = (
     "key, coalesce((select log.id from log where log.id = keys.id and log.sum = keys.sum),"
     " (select log.id from log where log.sum = keys.sum), cast(id as integer), 0)"
@@ -47,7 +47,7 @@ class Machine(Snapshot):
         self._changes_before = db.total_changes
         self._position = 0
         """The number of changes in the revision that is being made."""
-        self._found: dict[bytes, Row | None] = {}
+        self._row_cache: dict[bytes, Row | None] = {}
         """Saves a second query for a key that is compared and then written."""
         self._pairs = self._pair_bytes = self._scanned = self._range_deleted = self._key_count_before = 0
         self._deleted_wrapped_keys: list[bytes] = []
@@ -78,16 +78,16 @@ class Machine(Snapshot):
     def end_lease(self, lease: int) -> int:
         """End the lease with this signed id, and delete its keys in one revision. Return their number."""
         query = f"select {_KEY_AND_PUT} from keys where lease = ? and lease <> 0 order by key"
-        doomed = self.db.execute(query, (lease,)).fetchall()
-        for key, id in doomed:
+        to_delete = self.db.execute(query, (lease,)).fetchall()
+        for key, id in to_delete:
             self._remove(key, id)
         self.db.execute("delete from leases where id = ?", (lease,))
         self._end_revision()
-        return len(doomed)
+        return len(to_delete)
 
     def add_empty_revision(self) -> None:
         """Add a revision that changes nothing."""
-        self._log(b"", b"", 0, 0, 0, 0)
+        self._append_change(b"", b"", 0, 0, 0, 0)
         self._end_revision()
 
     def compact(self, revision: int) -> None:
@@ -109,7 +109,7 @@ class Machine(Snapshot):
         if not has_savepoint and Snapshot(self.db).revision != self.revision:
             raise NoLeaderError("another process writes without the lock; don't delete the -lock file")
         self._position, self.key_count = 0, self._key_count_before
-        self._found.clear()
+        self._row_cache.clear()
         answer.Clear()
         answer.error.CopyFrom(error)
 
@@ -148,12 +148,13 @@ class Machine(Snapshot):
     # ---- transactions
 
     def _txn(self, txn: txn_pb2.TxnCommand, result: txn_pb2.TxnResult) -> None:
-        branches = txn.failure[:], txn.success[:]
-        puts = [[each.put for each in branch if each.HasField("put")] for branch in branches]
-        self._check_needs(puts[0] + puts[1])
+        success, failure = txn.success[:], txn.failure[:]
+        success_puts = [each.put for each in success if each.HasField("put")]
+        failure_puts = [each.put for each in failure if each.HasField("put")]
+        self._check_needs(failure_puts + success_puts)
         result.succeeded = succeeded = all(map(self._holds, txn.compares[:]))
-        self._check_leases(puts[succeeded])  # before the revisions of ranges, as in etcd
-        for operation in branches[succeeded]:
+        self._check_leases(success_puts if succeeded else failure_puts)  # before ranges' revisions, like etcd
+        for operation in success if succeeded else failure:
             kind, response = operation.WhichOneof("op"), result.responses.add()
             if kind == "put":
                 previous = self._put(operation.put)
@@ -163,12 +164,12 @@ class Machine(Snapshot):
             elif kind == "delete":
                 self._delete(operation.delete, response.delete)
             else:
-                self.select(operation.range, response.range, self._admit)
+                self.select(operation.range, response.range, self._count_pair)
 
     def _holds(self, compare: txn_pb2.Compare) -> bool:
-        """A range without keys counts as one key that does not exist."""
+        """Evaluate a compare. A range without keys counts as one key that does not exist."""
         target = compare.WhichOneof("target") or ""
-        holds, wanted, is_value = _HOLDS[compare.result], getattr(compare, target), target == "value"
+        holds, wanted, is_value = _COMPARISONS[compare.result], getattr(compare, target), target == "value"
         row = None
         if compare.range_end:
             with self.between(compare.key, compare.range_end, is_value) as rows:
@@ -180,9 +181,11 @@ class Machine(Snapshot):
                         break
         else:
             row = self._current(compare.key, is_value)
-        return bool(holds(getattr(row, target), wanted) if row else not is_value and holds(0, wanted))
+        if not row:  # a missing key has no value, and all its numbers are 0
+            return not is_value and bool(holds(0, wanted))
+        return bool(holds(getattr(row, target), wanted))
 
-    def _admit(self, row: Row) -> bool:
+    def _count_pair(self, row: Row) -> bool:
         """Count a pair for the answer. Refuse the command if there are too many."""
         self._pairs += 1
         self._pair_bytes += row.size_bytes
@@ -193,9 +196,9 @@ class Machine(Snapshot):
     # ---- keys
 
     def _current(self, key: bytes, with_value: bool = False) -> Row | None:
-        if with_value or key not in self._found:
-            self._found[key] = self.find(key, with_value)
-        return self._found[key]
+        if with_value or key not in self._row_cache:
+            self._row_cache[key] = self.find(key, with_value)
+        return self._row_cache[key]
 
     def _check_needs(self, puts: Sequence[txn_pb2.PutCommand]) -> None:
         is_clear = False
@@ -209,35 +212,37 @@ class Machine(Snapshot):
 
     def _put(self, put: txn_pb2.PutCommand) -> Row | None:
         """Return the previous row, if the put asks for it."""
-        key, lease = put.key, put.lease and signed(put.lease)
+        key, lease = put.key, signed(put.lease)
         old = self._current(key, put.prev_kv)
         if old is None:
-            id, sum = self._log(key, put.value, 0, self.revision + 1, 1, lease)
+            id, checksum = self._append_change(key, put.value, 0, self.revision + 1, 1, lease)
         else:
-            id, sum = self._log(key, put.value, old.id, old.create_revision, old.version + 1, lease)
-        self.db.execute("replace into keys values (?, ?, ?, ?)", (key, id, lease, sum))
+            id, checksum = self._append_change(
+                key, put.value, old.id, old.create_revision, old.version + 1, lease
+            )
+        self.db.execute("replace into keys values (?, ?, ?, ?)", (key, id, lease, checksum))
         if lease and (old is None or old.signed_lease != lease):
             self._attach(lease)
-        return old if old and put.prev_kv and self._admit(old) else None
+        return old if old and put.prev_kv and self._count_pair(old) else None
 
     def _delete(
         self, delete: txn_pb2.DeleteCommand, result: pipeline_pb2.Answer | txn_pb2.DeleteResult
     ) -> None:
-        doomed = self._puts_between(delete.key, delete.range_end)
-        wrapped = [key for key, _ in doomed if key.startswith(wrapped_keys.PREFIX)]
+        to_delete = self._puts_between(delete.key, delete.range_end)
+        wrapped = [key for key, _ in to_delete if key.startswith(wrapped_keys.PREFIX)]
         if delete.range_end:
             if wrapped:
                 raise RefusedError("wrapped keys")
-            self._range_deleted += len(doomed)
+            self._range_deleted += len(to_delete)
             if self._range_deleted > limits.RANGE_DELETE_KEYS_MAX:
                 raise RefusedError("too many to delete")
         self._deleted_wrapped_keys += wrapped
-        for key, id in doomed:
+        for key, id in to_delete:
             previous = self.find(key, with_value=True) if delete.prev_kv else None
-            if previous and self._admit(previous):
+            if previous and self._count_pair(previous):
                 previous.fill(result.prev_kvs.add())
             self._remove(key, id)
-        result.deleted = len(doomed)
+        result.deleted = len(to_delete)
 
     def _puts_between(self, key: bytes, range_end: bytes) -> list[tuple[bytes, int]]:
         """Return keys and the ids of their puts. They are not verified, so a damaged key can be deleted."""
@@ -247,32 +252,32 @@ class Machine(Snapshot):
         ).fetchall()
 
     def _remove(self, key: bytes, put_id: int) -> None:
-        self._log(key, b"", put_id, 0, 0, 0)
+        self._append_change(key, b"", put_id, 0, 0, 0)
         self.db.execute("delete from keys where key = ?", (key,))
 
-    def _log(
+    def _append_change(
         self, key: bytes, value: bytes, prev: int, created: int, version: int, lease: int
     ) -> tuple[int, int]:
         """Add a change. Return its id and its sum."""
         id = (self.revision + 1) << POSITION_BITS | self._position
-        sum = row_sum(key, id, prev, created, version, lease, self.time_ms)
+        checksum = row_sum(key, id, prev, created, version, lease, self.time_ms)
         self.key_count += (version == 1) - (version == 0 and key != b"")
         padding = _PADDING if version and key.startswith(wrapped_keys.PREFIX) else None
-        head = id, prev, created, version, lease, key, self.time_ms, sum, self.key_count
+        head = id, prev, created, version, lease, key, self.time_ms, checksum, self.key_count
         insert = "insert into log values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
         self.db.execute(insert, (*head, value_sum(value, id), padding, value))
         self._position += 1
-        self._found.pop(key, None)
+        self._row_cache.pop(key, None)
         self.changed.append(key)
-        return id, sum
+        return id, checksum
 
     def _end_revision(self) -> None:
         if self._position:
             self.revision, self._position = self.revision + 1, 0
 
     def _erase(self, erase: pipeline_pb2.EraseCommand) -> int:
-        doomed = self._puts_between(erase.key, b"")
-        for key, id in doomed:
+        to_delete = self._puts_between(erase.key, b"")
+        for key, id in to_delete:
             self._remove(key, id)
         self._end_revision()
         self._erase_history(erase.key)
@@ -280,10 +285,10 @@ class Machine(Snapshot):
             self.compact(self.revision)
         swept = 0 if erase.keep_other_history else self.revision
         self.db.execute("update meta set rewrite_at = max(rewrite_at, ?)", (swept,))
-        return len(doomed)
+        return len(to_delete)
 
     def _erase_history(self, key: bytes) -> None:
-        """The key is deleted, so each of its puts was replaced."""
+        """Clear all old values of a deleted key. The table `replaced` lists them all."""
         self.index_history()
         self.db.execute(
             "update log set value_sum = 0, padding = null, value = null"
@@ -309,7 +314,8 @@ class Machine(Snapshot):
         found = self.leases("id = ?", signed(lease))
         if not found:
             raise RefusedError("no lease", lease)
-        return found[0][1]
+        _, ttl_ms, _ = found[0]
+        return ttl_ms
 
     def _check_leases(self, puts: Sequence[txn_pb2.PutCommand]) -> None:
         for lease in {put.lease for put in puts if put.lease}:

@@ -42,13 +42,15 @@ _WRITER_PRAGMAS = (
     f"journal_size_limit = {WAL_BYTES_MAX}",
 )
 _BUSY = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL)
-_PASSING = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN)
+_TRANSIENT = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN)
 """A lack of descriptors or of memory has these codes, too."""
 
 
 class Connection:
-    """`with` yields SQLite's connection, and rolls back what is not committed. It converts errors by
-    `error_of`. The file must exist.
+    """A connection to an existing file, opened on first use.
+
+    `with` yields SQLite's connection. At its end, it rolls back an open transaction, and converts errors with
+    `error_of`.
 
     `busy_s`: how long to wait for SQLite's own locks. `writes`: the caller holds the writers' lock.
     """
@@ -187,7 +189,7 @@ def error_of(error: sqlite3.Error | OSError, path: str) -> RaftstateError:
         return ConfigError(f"there is no folder {folder}; make it, or correct the URL", field="url")
     if code == sqlite3.SQLITE_CANTOPEN and not os.path.exists(path):
         return WrongClusterError(f"{path} was deleted while in use; connect again")
-    kind = NoLeaderError if code in _PASSING or number in SHORTAGES else FailedPreconditionError
+    kind = NoLeaderError if code in _TRANSIENT or number in SHORTAGES else FailedPreconditionError
     return kind(f"{path}: {error}")
 
 

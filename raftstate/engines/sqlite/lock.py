@@ -1,6 +1,6 @@
 """The lock that all writes and checkpoints take, on a file beside the database. It ends with its process.
 
-SQLite's own lock does not do. Its waiters sleep for up to 100 ms at a time. And most versions before 3.51.3
+SQLite's own lock is not enough. Its waiters sleep for up to 100 ms at a time. And most versions before 3.51.3
 can lose commits if one connection writes while another makes a checkpoint (the "WAL-reset bug").
 """
 

@@ -11,8 +11,8 @@ from raftstate._util.shortages import SHORTAGES
 from raftstate.errors import ConfigError
 
 _LOCAL_FUSE = ("fuseblk", "fuse.fuse-overlayfs")
-_ALSO_SHARED = ("fakeowner", "drvfs", "prl_fs", "gpfs", "beegfs", "gfs2", "ocfs2", "afpfs", "webdav")
-"""Those of Docker Desktop, WSL 1, Parallels, clusters and macOS."""
+_SHARED_KINDS = ("fakeowner", "drvfs", "prl_fs", "gpfs", "beegfs", "gfs2", "ocfs2", "afpfs", "webdav")
+"""Shared file systems of Docker Desktop, WSL 1, Parallels, clusters and macOS."""
 _STATFS_BYTES, _KIND_START = 2_168, 72
 """The size of macOS's `struct statfs`, and the offset of its `f_fstypename` (sys/mount.h)."""
 
@@ -29,8 +29,8 @@ def check_place(path: Path) -> None:
     except OSError as error:
         if error.errno in SHORTAGES:
             raise
-        mount = None  # other systems don't tell
-    is_shared = mount and (mount.is_remote or mount.kind in _ALSO_SHARED) and mount.kind not in _LOCAL_FUSE
+        mount = None  # other systems don't list their mounts
+    is_shared = mount and (mount.is_remote or mount.kind in _SHARED_KINDS) and mount.kind not in _LOCAL_FUSE
     if is_shared or path.drive.startswith("\\\\"):  # the real path of a mapped drive begins with its server
         raise ConfigError(
             f"{path} is on a network file system ({mount.kind if mount else path.drive}), where SQLite can"

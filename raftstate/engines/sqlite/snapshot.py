@@ -29,12 +29,13 @@ _HEAD = (
     f" from meta where sum = {schema.META_SUM} or version <> {schema.VERSION}"
 )
 _VALUE = "", ", log.value_sum, log.value"
+"""The extra columns without and with values. This and the lists of queries are indexed by `with_values`."""
 _PRESENT = [
     f"select keys.key, keys.id, prev, created, version, keys.lease, time_ms, keys.sum{value}"
     " from keys left join log using (id) where "
     for value in _VALUE
 ]
-"""Without and with values. The sum in `keys` also proves that a key leads to the right row of the log."""
+"""Selects current keys. The sum in `keys` also proves that a key leads to the right row of the log."""
 _LOGGED_COLUMNS = "key, id, prev, created, version, lease, time_ms, sum"
 _LOGGED = [f"select {_LOGGED_COLUMNS}{value} from log where " for value in _VALUE]
 _FIND = [f"{query} keys.key = ?" for query in _PRESENT]
@@ -147,7 +148,7 @@ class Snapshot:
     def one(self, query: str, *values: object) -> Any:
         """Return the only value of a query; None: it has no row."""
         found = self.row(query, *values)
-        return found and found[0]
+        return found[0] if found else None
 
     def find(self, key: bytes, with_value: bool = False) -> Row | None:
         """Return the last put of a key that exists."""
@@ -178,19 +179,19 @@ class Snapshot:
 
     def select(
         self,
-        asked: kv_pb2.RangeRequest | txn_pb2.RangeOp,
+        request: kv_pb2.RangeRequest | txn_pb2.RangeOp,
         result: kv_pb2.RangeResponse | txn_pb2.RangeResult,
         admit: Callable[[Row], bool],
     ) -> None:
         """Answer a range. `admit`: returns whether the answer has room for one more row."""
-        if asked.count_only:
-            result.count = self._count(asked)
+        if request.count_only:
+            result.count = self._count(request)
             return
-        limit, add, count, more = asked.limit or -1, result.kvs.add, 0, False
-        if asked.sort_target or asked.sort_order == txn_pb2.SORT_ORDER_DESCEND:
-            found = closing(self._sorted(asked))
+        limit, add, count, more = request.limit or -1, result.kvs.add, 0, False
+        if request.sort_target or request.sort_order == txn_pb2.SORT_ORDER_DESCEND:
+            found = closing(self._sorted_rows(request))
         else:
-            found = self.between(asked.key, asked.range_end, not asked.keys_only, asked.revision)
+            found = self.between(request.key, request.range_end, not request.keys_only, request.revision)
         with found as rows:
             for row in rows:
                 more = count == limit or not admit(row)
@@ -199,8 +200,8 @@ class Snapshot:
                 row.fill(add())
                 count += 1
         result.more = more
-        if not getattr(asked, "skip_count", False):
-            result.count = self._count(asked) if more else count
+        if not getattr(request, "skip_count", False):
+            result.count = self._count(request) if more else count
 
     def count_attached(self, lease: int) -> int:
         """Return the number of a lease's keys. Its id is signed."""
@@ -247,18 +248,18 @@ class Snapshot:
             values += *span, first, bound - 1
         return query, values
 
-    def _count(self, asked: kv_pb2.RangeRequest | txn_pb2.RangeOp) -> int:
-        query, values = self._range_query(asked.key, asked.range_end, False, asked.revision)
-        if not asked.revision:
+    def _count(self, request: kv_pb2.RangeRequest | txn_pb2.RangeOp) -> int:
+        query, values = self._range_query(request.key, request.range_end, False, request.revision)
+        if not request.revision:
             query = "select 1 from keys where key >= ? and key < ?"
         return int(self.one(f"select count(*) from ({query})", *values))
 
-    def _sorted(self, asked: kv_pb2.RangeRequest | txn_pb2.RangeOp) -> Generator[Row, None, None]:
-        target = _SORT_TARGETS[asked.sort_target]
-        with self.between(asked.key, asked.range_end, target == "value", asked.revision) as rows:
+    def _sorted_rows(self, request: kv_pb2.RangeRequest | txn_pb2.RangeOp) -> Generator[Row, None, None]:
+        target = _SORT_TARGETS[request.sort_target]
+        with self.between(request.key, request.range_end, target == "value", request.revision) as rows:
             ranked = list(islice(rows, SORT_KEYS_MAX + 1))
         if len(ranked) > SORT_KEYS_MAX:
             raise RefusedError("too many to sort")
-        ranked.sort(key=attrgetter(target), reverse=asked.sort_order == txn_pb2.SORT_ORDER_DESCEND)
+        ranked.sort(key=attrgetter(target), reverse=request.sort_order == txn_pb2.SORT_ORDER_DESCEND)
         for row in ranked:
-            yield from self._rows(_LOGGED[not asked.keys_only] + "id = ?", (row.id,))
+            yield from self._rows(_LOGGED[not request.keys_only] + "id = ?", (row.id,))

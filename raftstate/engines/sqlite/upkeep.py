@@ -1,4 +1,7 @@
-"""Work that no command asks for. There is no daemon, so every writer does it, under the writers' lock."""
+"""Background work on a SQLite store: ends leases, deletes old history, and cleans the file after an erase.
+
+There is no daemon, so every writer does it, under the writers' lock.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from raftstate.engines.sqlite.snapshot import Snapshot
 
 GRACE_MS = 2_000
 SWEEP_DELAY_MS = 5_000
-"""Running watches pull their events, so they get this long to read what a compaction has just ended."""
+"""Watches poll for events, so compacted changes stay this long for them to read."""
 SWEEP_ROWS = 2_000
 UNINDEXED_ROWS_MAX = 200
 _LEASES_AT_ONCE = 200
@@ -25,7 +28,7 @@ _TRUNCATE_ATTEMPTS = 4
 """SQLite may wait for a slot that newer readers keep in use. The next attempt sees that they don't matter."""
 _BOOT_ID = "/proc/sys/kernel/random/boot_id"
 _BOOT_S_APART = 5
-_STARTS_AGAIN = f"(not has_grace or due_ms > ? + ttl_ms) and {IS_WHOLE_LEASE}"
+_RESTARTS_AFTER_REBOOT = f"(not has_grace or due_ms > ? + ttl_ms) and {IS_WHOLE_LEASE}"
 """The leases that a reboot changes. The parameter is the present time."""
 
 
@@ -52,7 +55,7 @@ def are_leases_due(state: Snapshot) -> bool:
     """
     if state.due_ms is None:
         return False
-    now_ms, restarting = clock_ms(), f"select 1 from leases where {_STARTS_AGAIN} limit 1"
+    now_ms, restarting = clock_ms(), f"select 1 from leases where {_RESTARTS_AFTER_REBOOT} limit 1"
     return state.due_ms <= now_ms or (_is_rebooted(state) and bool(state.one(restarting, now_ms)))
 
 
@@ -67,7 +70,7 @@ def end_leases(machine: Machine, was_stalled: bool) -> None:
     db, now_ms = machine.db, clock_ms()
     if _is_rebooted(machine):
         db.execute("update meta set boot = ?", (_boot(),))
-        restart = f"update leases set due_ms = ? + ttl_ms, has_grace = 1 where {_STARTS_AGAIN}"
+        restart = f"update leases set due_ms = ? + ttl_ms, has_grace = 1 where {_RESTARTS_AFTER_REBOOT}"
         db.execute(restart, (now_ms, now_ms))
     if was_stalled:
         db.execute(
@@ -87,18 +90,18 @@ def sweep(machine: Machine, rows_max: int) -> bool:
     if machine.one(unindexed, UNINDEXED_ROWS_MAX):
         machine.index_history()
     kept_ms = 1_000 * machine.one("select retention_s from meta")
-    aged = machine.revision_at(machine.time_ms - kept_ms, machine.compacted + 1, machine.revision)
-    if aged > machine.compacted:
-        machine.compact(aged)
-    wanted = machine.revision_at(machine.time_ms - SWEEP_DELAY_MS, machine.swept + 1, machine.compacted)
+    expired_revision = machine.revision_at(machine.time_ms - kept_ms, machine.compacted + 1, machine.revision)
+    if expired_revision > machine.compacted:
+        machine.compact(expired_revision)
+    target = machine.revision_at(machine.time_ms - SWEEP_DELAY_MS, machine.swept + 1, machine.compacted)
     if abs(machine.time_ms - machine.time_ms_of(machine.compacted)) > SWEEP_DELAY_MS:
-        wanted = machine.compacted  # times are out of order if the clock was set back
-    if wanted == machine.swept:
+        target = machine.compacted  # times are out of order if the clock was set back
+    if target == machine.swept:
         return False
     machine.index_history()
     start = (machine.swept + 1) << POSITION_BITS
-    far = machine.one("select id from log where id >= ? order by id limit 1 offset ?", start, rows_max)
-    upto = wanted if far is None else min(wanted, far >> POSITION_BITS)
+    limit_id = machine.one("select id from log where id >= ? order by id limit 1 offset ?", start, rows_max)
+    upto = target if limit_id is None else min(target, limit_id >> POSITION_BITS)
     machine.db.execute(
         "delete from replaced where (key, id) in (select key, id from log where id >= ? and id < ?)",
         (start, (upto + 1) << POSITION_BITS),
@@ -116,7 +119,7 @@ def sweep(machine: Machine, rows_max: int) -> bool:
         (machine.swept << POSITION_BITS, upto << POSITION_BITS),
     )
     machine.db.execute("update meta set swept = ?", (upto,))
-    return upto < wanted
+    return upto < target
 
 
 def clean(db: sqlite3.Connection, path: str) -> bool:

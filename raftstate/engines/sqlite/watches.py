@@ -27,7 +27,7 @@ POLL_S_MIN = 0.002
 POLL_S_MAX = 0.02
 """The time between polls is shortest after an event, and then doubles. With inotify, it grows to `LOOK_S`."""
 LOOK_S = 1.0
-"""How often to look although no poll has found a commit. The file may have been opened anew, or deleted."""
+"""How often to fetch changes although no poll has found a commit. The file may be reopened or deleted."""
 EVENTS_AFTER_S = 1.0
 """Closing inotify takes milliseconds, so shorter streams go without it."""
 _ROWS_MAX = 2_000
@@ -101,7 +101,7 @@ class WatchStream(LogWatches[Snapshot]):
             self._poll_s = POLL_S_MIN
         return changes
 
-    def _plan(self, head: Snapshot) -> None:
+    def _schedule_fetch(self, head: Snapshot) -> None:
         self._revision, self._wait_s = head.revision, LOOK_S
         if upkeep.are_leases_due(head):
             self._database.begin_upkeep()

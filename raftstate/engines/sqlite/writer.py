@@ -59,21 +59,21 @@ class Job:
         return self.outcome
 
     def take(self) -> bool:
-        """Return True to the first caller: the thread that runs it, or whoever withdraws it."""
+        """Claim the job, to run it or to withdraw it. Only the first caller gets True."""
         return self._taken.acquire(blocking=False)
 
     def withdraw(self) -> None:
         """Fail with `NoLeaderError`, unless the work has begun. Call it on the job's loop."""
         if self.take():
             why = "an earlier write still holds the file's lock; look for a stopped process or a slow disk"
-            self._settle(NoLeaderError(why))
+            self._set_outcome(NoLeaderError(why))
 
     def finish(self, outcome: object) -> None:
         """Pass on the outcome, from any thread."""
         with suppress(RuntimeError):  # its loop has ended
-            self.outcome.get_loop().call_soon_threadsafe(self._settle, outcome)
+            self.outcome.get_loop().call_soon_threadsafe(self._set_outcome, outcome)
 
-    def _settle(self, outcome: object) -> None:
+    def _set_outcome(self, outcome: object) -> None:
         self.work = None  # it holds the values
         self.wait().set_result(outcome)
 
@@ -90,8 +90,8 @@ class Writer:
         self.submit = self._jobs.put
         self._lock_file: FileIO | None = None
         self._closing: Job | None = None
-        self._is_locked_out = False
-        self._asked_ms: int | None = None
+        self._waits_for_lock = False
+        self._first_try_ms: int | None = None
         """When this thread first tried to write since its last commit."""
         self._upkeep_at = self._clean_at = 0.0
         self._has_upkeep = False
@@ -109,7 +109,7 @@ class Writer:
                 del _writers.by_path[self._path]
         self._closing = Job()
         self.submit(self._closing)
-        await asyncio.wait([self._closing.outcome], timeout=_BUSY_S if self._is_locked_out else _CLOSE_S)
+        await asyncio.wait([self._closing.outcome], timeout=_BUSY_S if self._waits_for_lock else _CLOSE_S)
 
     def _serve(self) -> None:
         while True:
@@ -130,7 +130,7 @@ class Writer:
         """Take the lock, run all jobs that wait by then, and give each its outcome."""
         taken: list[Job] = []
         try:
-            self._asked_ms = self._asked_ms or clock_ms()
+            self._first_try_ms = self._first_try_ms or clock_ms()
             descriptor = self._lock()
             try:
                 locked_ms = clock_ms()
@@ -139,13 +139,13 @@ class Writer:
                 if self._closing is not None:
                     self.submit(self._closing)
                     return
-                machine, outcomes = self._commit(jobs, taken, locked_ms - self._asked_ms > STALL_MS)
+                machine, outcomes = self._commit(jobs, taken, locked_ms - self._first_try_ms > STALL_MS)
                 self._changes += len(machine.changed)
                 is_due = time.monotonic() >= self._upkeep_at or self._changes > upkeep.SWEEP_ROWS
                 if is_due or machine.erased > self._erased:
                     self._announce(machine, taken, outcomes)  # upkeep may take long
-                    self._keep_up()
-                if clock_ms() - locked_ms > STALL_MS:  # the next to get the lock may not have noticed that
+                    self._run_upkeep()
+                if clock_ms() - locked_ms > STALL_MS:  # the lock's next holder may not notice this stall
                     self._announce(machine, taken, outcomes)
                     self._commit([], [], was_stalled=True)
             finally:
@@ -166,9 +166,9 @@ class Writer:
                 self._lock_file = None
                 self._lock_file = lock.open_file(self._path)
                 leave_to_parent(self._lock_file)  # a child's copy would keep the lock of a killed parent
-        self._is_locked_out = True
+        self._waits_for_lock = True
         lock.acquire(self._lock_file.fileno())
-        self._is_locked_out = False
+        self._waits_for_lock = False
         return self._lock_file.fileno()
 
     def _commit(self, jobs: list[Job], taken: list[Job], was_stalled: bool) -> tuple[Machine, list[object]]:
@@ -188,7 +188,7 @@ class Writer:
                 machine.add_empty_revision()
             upkeep.end_leases(machine, was_stalled)
             taken += filter(Job.take, jobs)
-            outcomes = [job.work and job.work(machine) for job in taken]
+            outcomes = [job.work(machine) if job.work else None for job in taken]
             try:
                 db.execute("commit")
             except sqlite3.Error as error:
@@ -196,7 +196,7 @@ class Writer:
                     raise
                 # After a failed sync, the WAL may hold the whole commit, and a recovery would find it.
                 raise IndefiniteError(f"a commit to {self._path} failed: {error}; check its disk") from error
-        self._asked_ms = None
+        self._first_try_ms = None
         return machine, outcomes
 
     def _announce(self, machine: Machine, taken: list[Job], outcomes: list[object]) -> None:
@@ -207,7 +207,7 @@ class Writer:
         while taken:
             taken.pop().finish(outcomes.pop())
 
-    def _keep_up(self) -> None:
+    def _run_upkeep(self) -> None:
         self._has_upkeep = False
         try:
             with self.connection as db:

@@ -1,7 +1,7 @@
 """The stream of writes.
 
-A client sends a write again only on the same transport. So that keeps the answers, in memory, and writes are
-exactly once without a table of sessions.
+A client sends a write again only on the same transport. So the transport keeps the answers in memory, and
+writes are exactly once without a table of sessions.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ import asyncio
 from collections.abc import Sequence
 from functools import partial
 
-from raftstate.engines.sql.refusals import not_applied, refusal
+from raftstate.client.connection.errors import not_applied
+from raftstate.engines.sql.refusals import refusal
 from raftstate.engines.sqlite.commands import Machine
 from raftstate.engines.sqlite.database import Database
 from raftstate.engines.sqlite.writer import Job
@@ -59,9 +60,9 @@ class WriteStream:
         batch, deadline = await self._batches.get()
         batches = [batch]
         while self._batches.qsize() and sum(len(each.commands) for each in batches) < BATCH_COMMANDS_MAX // 2:
-            batch, its_deadline = self._batches.get_nowait()
+            batch, batch_deadline = self._batches.get_nowait()
             batches.append(batch)
-            deadline = min(deadline, its_deadline)
+            deadline = min(deadline, batch_deadline)
         nonce, floor = batch.session.nonce, batch.floor
         jobs = {serial: job for serial, job in self._sessions.get(nonce, {}).items() if serial >= floor}
         commands, answers = _split(batches, await _earlier_answers(batches, jobs) if jobs else {})
@@ -135,16 +136,11 @@ def _is_plain(command: Command) -> bool:
                 return False
             operation = getattr(each, kind)
             key = operation.key
-            is_wide = len(operation.value) > VALUE_BYTES_MAX if kind == "put" else operation.range_end
-            if is_wide or key in keys or not 0 < len(key) <= KEY_BYTES_MAX:
+            needs_check = len(operation.value) > VALUE_BYTES_MAX if kind == "put" else operation.range_end
+            if needs_check or key in keys or not 0 < len(key) <= KEY_BYTES_MAX:
                 return False
             keys.add(key)
     return True
-
-
-def _check(command: Command) -> common_pb2.Error | None:
-    fault = check(command)
-    return None if fault is None else not_applied(common_pb2.ERROR_CODE_INVALID, fault.message, fault.field)
 
 
 def _split(batches: Sequence[CommandBatch], earlier: dict[int, Answer]) -> tuple[list[Command], list[Answer]]:
@@ -153,8 +149,10 @@ def _split(batches: Sequence[CommandBatch], earlier: dict[int, Answer]) -> tuple
     floor, given_up = batches[-1].floor, set(batches[-1].given_up[:])
     for batch in batches:
         for command in batch.commands[:]:
-            serial, error = command.serial, None if _is_plain(command) else _check(command)
-            if error is not None:
+            serial = command.serial
+            fault = None if _is_plain(command) else check(command)
+            if fault is not None:
+                error = not_applied(common_pb2.ERROR_CODE_INVALID, fault.message, fault.field)
                 answers.append(Answer(serial=serial, error=error))
             elif serial in earlier:
                 answers.append(earlier[serial])

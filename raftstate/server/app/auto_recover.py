@@ -12,7 +12,7 @@ import sys
 from contextlib import closing
 
 from raftstate._util.logs import get_logger
-from raftstate.config.folder import only_maker
+from raftstate.config.folder import locked_folder
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import DataLossError, FailedPreconditionError
 from raftstate.server.app.stores import Stores, is_sole
@@ -33,7 +33,7 @@ def recover_if_damaged(settings: NodeSettings) -> None:
         return
     if settings.join or not is_sole(settings, noted_members(data, settings.cluster.cluster_id)):
         return
-    with only_maker(file.parent):  # programs that start together take turns
+    with locked_folder(file.parent):  # programs that start together take turns
         damage = _damage(settings)
         if damage is None:
             return

@@ -12,7 +12,7 @@ import os
 from contextlib import ExitStack, nullcontext, suppress
 
 from raftstate._util import unix_socket
-from raftstate.config.folder import only_maker
+from raftstate.config.folder import locked_folder
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import FailedPreconditionError
 from raftstate.protocol.framing import HAND_OVER, OPENING_BYTES_MAX, Frames, Kind, opening
@@ -97,7 +97,7 @@ def _lock(settings: NodeSettings) -> DataDirectory:
     file = settings.config_file
     is_new = not os.path.exists(settings.data_path / "identity")
     with ExitStack() as undo:
-        with only_maker(file.parent) if is_new and file is not None else nullcontext():
+        with locked_folder(file.parent) if is_new and file is not None else nullcontext():
             directory = open_directory(settings)
             undo.callback(directory.close)
             directory.share()

@@ -1,4 +1,8 @@
-"""The base class of actions, by which an operator changes something."""
+"""The base class of actions, by which an operator changes something.
+
+An action has two steps. `plan` says in one sentence what will happen, and gives a ticket. `run` makes the
+change if that sentence still holds, and stores a note about who did it.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ Ticket = Annotated[
         description="That of the GET. With it, the change is made only once, and only while `will` is true.",
     ),
 ]
-"""The id of the note, and a hash of the sentence."""
+"""The id of the note that will record the action, and a hash of the plan's sentence."""
 
 
 class Action(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -65,7 +69,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         raise NotImplementedError
 
     def owned_keys(self, _visitor: Visitor, /) -> Span | None:
-        """Return keys of the thing, whose first tells its owner; None: such things have no owners."""
+        """Return the thing's keys. The first one shows its owner. None: such things have no owners."""
         return None
 
     async def variants(self, _visitor: Visitor, /) -> Mapping[str, Mapping[str, str]]:
@@ -100,8 +104,8 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             if each.kind != "json" and not getattr(self, each.field).strip():
                 raise InvalidArgumentError(f"{each.field} is empty: {each.label.lower()}", field=each.field)
         plan = await self.plan(visitor)
-        id, _, said = (self.ticket or plan.ticket).partition("-")
-        if not plan.ticket.endswith(said):
+        id, _, plan_hash = (self.ticket or plan.ticket).partition("-")
+        if not plan.ticket.endswith(plan_hash):
             raise ConflictError("things have changed since you were asked; nothing was done. Look again")
         owner = await self._owner(visitor)
         try:

@@ -84,6 +84,7 @@ async def agents(
 
 
 async def _states(visitor: Visitor, rows: AgentRows, owner: str) -> list[str]:
+    """Return the states of an owner's agents. Read one row of each state's list, and skip to the next."""
     any_state = list_of(visitor.store, owner or None, None)
     states: list[str] = []
     for start, end in visitor.readable((rows.span(*any_state)[1], rows.span(*any_state[:-1])[1])):

@@ -20,7 +20,7 @@ _SHOWN_MAX = 5
 _SAMPLE, _HINTS_S = 20, 1.0
 """The queues share this sample of jobs; see `hints_for_queue`."""
 FAILED_SINCE = "7d"
-"""A failed workflow stays until somebody runs or deletes it, but should not stand on Home for ever."""
+"""A failed workflow stays until somebody runs or deletes it, but Home should not show it for ever."""
 
 
 class Question(msgspec.Struct, frozen=True):
@@ -72,8 +72,8 @@ async def attention(visitor: Visitor, known: list[Queue]) -> Attention:
         _hints(visitor, known),
     )
     questions = await asyncio.gather(*(_question(visitor, each) for each in asking.items))
-    goes_on = {"questions": asking.next, "dead": with_dead[_SHOWN_MAX:], "failed": failed.next}
-    more = [*filter(goes_on.get, goes_on), *["hints"] * (len(hints) > _SHOWN_MAX)]
+    rest = {"questions": asking.next, "dead": with_dead[_SHOWN_MAX:], "failed": failed.next}
+    more = [name for name, left_out in {**rest, "hints": hints[_SHOWN_MAX:]}.items() if left_out]
     return Attention([*filter(None, questions)], dead, failed.items, more, hints[:_SHOWN_MAX])
 
 
@@ -90,7 +90,7 @@ async def _dead(visitor: Visitor, queue: Queue) -> DeadJobs:
 async def _question(visitor: Visitor, line: JobLine) -> Question | None:
     try:
         job = await visitor.client.queue(line.queue).job(line.id)
-        data = job and job.data
+        data = None if job is None else job.data
     except UNREADABLE as error:
         data = f"its data can't be read: {error.message}"
     return None if line.wait is None else Question(line, line.wait, data)

@@ -86,10 +86,10 @@ async def conversations(
         last = await chat.latest(1)
         if not last or not period.has(last[0].created_at):
             return None
-        whose, details, pending = await asyncio.gather(chat.owner(), chat.details(), chat.pending())
-        if owner not in ("", whose) or (waiting and not pending):
+        its_owner, details, pending = await asyncio.gather(chat.owner(), chat.details(), chat.pending())
+        if owner not in ("", its_owner) or (waiting and not pending):
             return None
-        return ConversationLine(name, details.title, whose, details.assigned, len(pending), last[0])
+        return ConversationLine(name, details.title, its_owner, details.assigned, len(pending), last[0])
 
     return await lists.page(visitor, [span], source(store), shown, after, limit)
 
@@ -195,11 +195,11 @@ class AnswerInChat(Action, frozen=True):
         found = await conversation(visitor, name=self.name, limit=1)
         if self.question and self.question not in (each.id for each in found.waiting):
             raise ConflictError("this message has an answer by now, or somebody is writing one")
-        taken = " It answers no question: those that wait will go on waiting." if found.waiting else ""
+        effect = " It answers no question: those that wait will go on waiting." if found.waiting else ""
         if self.question:
-            taken = " The question will no longer wait, so no agent will answer it."
+            effect = " The question will no longer wait, so no agent will answer it."
         reader = f"“{found.owner}”" if found.owner else "Whoever follows it"
-        return f"Your text will be added to “{self.name}” as the assistant's. {reader} will see it.{taken}"
+        return f"Your text will be added to “{self.name}” as the assistant's. {reader} will see it.{effect}"
 
     async def do(self, visitor: Visitor) -> None:
         """See `Action`."""

@@ -16,7 +16,7 @@ from raftstate.errors import ConfigError, RaftstateError, UnimplementedError
 from raftstate.models.base.filters import time_of
 from raftstate.protocol import backup_note, wrapped_keys
 from raftstate.protocol.sealed import NO_KEYS
-from raftstate.ui.live import seldom
+from raftstate.ui.live import cached_read
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import span_of
 from raftstate.ui.status_poller import Sample
@@ -98,13 +98,14 @@ class Home(msgspec.Struct, frozen=True):
 async def home(visitor: Visitor) -> Home:
     """Show the work that needs a person, the nodes, what is wrong with them, the load, backups, and users."""
     poller, contents = visitor.poller, Contents()
-    findings, here = list(_findings(visitor)), [] if poller.error else poller.nodes
+    findings = _findings(visitor)
+    current = [] if poller.error else poller.nodes
     if visitor.database is not None:
-        findings += await seldom(visitor, _database_findings, _CONTENTS_EVERY_S)
+        findings += await cached_read(visitor, _database_findings, _CONTENTS_EVERY_S)
     if not any(each.check in ("cluster", "leader") and each.verdict is Verdict.FAILED for each in findings):
         try:
             async with asyncio.timeout(_CONTENTS_S_MAX):
-                contents = await seldom(visitor, _contents, _CONTENTS_EVERY_S)
+                contents = await cached_read(visitor, _contents, _CONTENTS_EVERY_S)
         except ConfigError as error:
             findings.append(failed("keys", error.message, "then start the server again (raftstate ui)"))
         except (RaftstateError, TimeoutError) as error:
@@ -121,8 +122,8 @@ async def home(visitor: Visitor) -> Home:
     return Home(
         verdict=worst_first[0].verdict,
         checks=worst_first,
-        nodes=_nodes(poller.nodes, here),
-        keys=max((node.keys for node in here if not node.restricted), default=None),
+        nodes=_nodes(poller.nodes, current),
+        keys=max((node.keys for node in current if not node.restricted), default=None),
         samples=list(poller.samples),
         is_open=not visitor.user if poller.nodes and visitor.database is None else None,
         rights=[str(right) for right in visitor.rights or ()],
@@ -158,13 +159,11 @@ async def _database_findings(visitor: Visitor) -> list[Finding]:
         return [warning(check, f"its health is not known: {why}", "ask it again (raftstate doctor)")]
 
 
-def _nodes(known: list[NodeStatus], here: list[NodeStatus]) -> list[Node]:
-    """Return all members. `known`: the last answers. `here`: the same, unless they are old."""
+def _nodes(known: list[NodeStatus], current: list[NodeStatus]) -> list[Node]:
+    """Return all members. `known`: the last answers. `current`: the same, unless they are old."""
     members = max(known, key=lambda node: node.applied_index).members if known else ()
-    commit, by_id = (
-        max((node.commit_index for node in here), default=0),
-        {node.node_id: node for node in here},
-    )
+    commit = max((node.commit_index for node in current), default=0)
+    by_id = {node.node_id: node for node in current}
     nodes = []
     for member in members:
         node = by_id.get(member.id)
@@ -185,12 +184,12 @@ async def _contents(visitor: Visitor) -> Contents:
     if client.encryption is None and visitor.readable(span_of(mark)) and await client.get(mark):
         raise ConfigError(f"this store is encrypted, and this server has no keys; {NO_KEYS}")
     (listed, needed), (backup, backup_at), users = await asyncio.gather(
-        _work(visitor), _backup(visitor), _users(visitor)
+        _queues_and_attention(visitor), _backup(visitor), _users(visitor)
     )
     return Contents(listed, backup, backup_at, users, needed)
 
 
-async def _work(visitor: Visitor) -> tuple[Page[Queue] | None, Attention]:
+async def _queues_and_attention(visitor: Visitor) -> tuple[Page[Queue] | None, Attention]:
     listed = await queues.queues(visitor) if visitor.readable(queues.KEYS) else None
     return listed, await attention(visitor, listed.items if listed else [])
 
@@ -201,7 +200,7 @@ async def _backup(visitor: Visitor) -> tuple[Check | None, datetime | None]:
         return None, None
     pair = await visitor.client.get(backup_note.LAST_KEY)
     failures = await visitor.client.range(prefix=backup_note.FAILED_PREFIX)
-    last = pair and backup_note.decode(pair.value, backup_note.LastBackup)
+    last = backup_note.decode(pair.value, backup_note.LastBackup) if pair else None
     ended_at = time_of(last.time_ms) if last and last.cluster_id in ids else None
     return Check(*cluster.judge_backup(pair, failures.kvs, ids)), ended_at
 

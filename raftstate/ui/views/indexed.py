@@ -38,8 +38,8 @@ async def page(
 
     Without `listed`, or if the visitor may not read the index, it is a page of the things in `by_name`.
     """
-    store, whole = visitor.store, index.rows.span()
-    may_read = visitor.readable(whole) == [whole]
+    store, index_span = visitor.store, index.rows.span()
+    may_read = visitor.readable(index_span) == [index_span]
 
     async def entry_of(name: str) -> IndexEntry | None:
         return entry_in(await store.get(index.rows.entry_key(name)))
@@ -47,18 +47,18 @@ async def page(
     if not (listed and may_read and await index.is_usable(_STALE_MS)):
         has_entries = may_read and await index.is_checked(_STALE_MS)  # an entry saves half of the reads
 
-        async def named(row: Row) -> T | None:
+        async def show_by_name(row: Row) -> T | None:
             name = await lists.name_in(store, row)
             return None if name is None else await shown(name, await entry_of(name) if has_entries else None)
 
-        return await lists.page(visitor, [by_name], lists.first_rows_of(store), named, after, limit)
+        return await lists.page(visitor, [by_name], lists.first_rows_of(store), show_by_name, after, limit)
     spans = [index.span(each, None if each == (CLAIMED,) else period) for each in listed]
 
-    async def entered(row: Row) -> T | None:
+    async def show_from_index(row: Row) -> T | None:
         name = row.value.decode(errors="replace")
         entry = await entry_of(name)
         keys = index.rows.list_keys(entry)
         first = next((key for start, end in spans for key in keys if start <= key < end), None)
         return await shown(name, entry) if row.key == first else None
 
-    return await lists.page(visitor, spans, lists.rows_of(store), entered, after, limit)
+    return await lists.page(visitor, spans, lists.rows_of(store), show_from_index, after, limit)

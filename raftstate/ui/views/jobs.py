@@ -116,7 +116,7 @@ def _lifecycle(job: AsyncJob, logged: list[Entry]) -> Iterator[Entry]:
     yield from logged
     if job.ended_at is not None:
         is_dead = job.status == "dead"
-        yield Entry(job.ended_at, "status", job.status, (is_dead and job.error) or "", is_bad=is_dead)
+        yield Entry(job.ended_at, "status", job.status, (job.error or "") if is_dead else "", is_bad=is_dead)
 
 
 def job_keys(visitor: Visitor, arguments: Any) -> list[Span]:

@@ -42,7 +42,7 @@ _CHANGES_MAX = 12
 _TICK_S = 0.25
 _BURST, _BURST_S = 20, 2.0
 """So many changes within this time are too many to show all."""
-_BEHIND_MODELS = b"\x08"
+_AFTER_MODELS = b"\x08"
 """The keys of models sort first. At the root they come last, because people look for their own."""
 _NAME_OF_MODEL = re.compile(rb"\x07[^\x00]*\x00")
 
@@ -113,7 +113,7 @@ class Key(msgspec.Struct, frozen=True):
 
 async def tree(visitor: Visitor, *, prefix: PrefixText = "", after: After = "", limit: Limit = LIMIT) -> Tree:
     """List the keys and folders directly below a prefix, as far as the visitor may read them."""
-    stem = unescaped(prefix, "prefix")
+    prefix_bytes = unescaped(prefix, "prefix")
 
     async def branches(start: bytes, end: bytes) -> AsyncGenerator[tuple[Branch, bytes]]:
         while start < end:
@@ -122,9 +122,10 @@ async def tree(visitor: Visitor, *, prefix: PrefixText = "", after: After = "", 
             )
             groups: dict[bytes, list[KeyValue]] = {}
             for pair in found:
-                groups.setdefault(_folder(pair.key, len(stem)) or pair.key + b"\x00", []).append(pair)
+                group = _folder_below(pair.key, len(prefix_bytes)) or pair.key + b"\x00"
+                groups.setdefault(group, []).append(pair)
             for number, pairs in enumerate(groups.values(), 1):
-                key, folder = pairs[0].key, _folder(pairs[0].key, len(stem))
+                key, folder = pairs[0].key, _folder_below(pairs[0].key, len(prefix_bytes))
                 is_cut = found.more and number == len(groups)
                 if folder is None:
                     start = key + b"\x00"
@@ -143,13 +144,13 @@ async def tree(visitor: Visitor, *, prefix: PrefixText = "", after: After = "", 
         listed.add((branch.key, branch.keys is None))
         return branch if is_new else None
 
-    start, end = span_of(stem)
-    spans = [(start, end)] if stem else [(_BEHIND_MODELS, end), (start, _BEHIND_MODELS)]
-    return Tree(_path(stem), await lists.page(visitor, spans, branches, shown, after, limit))
+    start, end = span_of(prefix_bytes)
+    spans = [(start, end)] if prefix_bytes else [(_AFTER_MODELS, end), (start, _AFTER_MODELS)]
+    return Tree(_path(prefix_bytes), await lists.page(visitor, spans, branches, shown, after, limit))
 
 
-def _ends(key: bytes) -> list[int]:
-    """Return the lengths of the folders that a key or prefix lies in, itself included."""
+def _folder_ends(key: bytes) -> list[int]:
+    """Return the positions in a key or prefix at which its folders end."""
     if not _NAME_OF_MODEL.match(key):
         return [found.end() for found in re.finditer(b"/", key)]
     with suppress(InvalidArgumentError):
@@ -158,18 +159,18 @@ def _ends(key: bytes) -> list[int]:
     return []
 
 
-def _folder(key: bytes, stem_bytes: int) -> bytes | None:
-    """Return the folder behind the stem in which a key lies; None: it lies in none."""
+def _folder_below(key: bytes, prefix_length: int) -> bytes | None:
+    """Return a key's first folder that is longer than the prefix; None: the key is directly below it."""
     last = len(key) - 1 if _NAME_OF_MODEL.match(key) else len(key)  # a tuple's last element is no folder
-    return next((key[:end] for end in _ends(key) if stem_bytes < end <= last), None)
+    return next((key[:end] for end in _folder_ends(key) if prefix_length < end <= last), None)
 
 
 def _path(key: bytes) -> list[Branch]:
-    return [_branch(key[:end]) for end in sorted({*_ends(key), len(key)} - {0})]
+    return [_branch(key[:end]) for end in sorted({*_folder_ends(key), len(key)} - {0})]
 
 
 def _branch(key: bytes, **fields: Any) -> Branch:
-    ends = _ends(key)
+    ends = _folder_ends(key)
     name = escaped(key[max((end for end in ends if end < len(key)), default=0) :])
     if ends and _NAME_OF_MODEL.match(key):
         last = unpack(key)[-1]
@@ -282,14 +283,16 @@ async def follow_keys(
 ) -> AsyncGenerator[Update]:
     """Follow all changes below a prefix, from now on. Kinds: "put" and "delete", each with a Change.
 
-    Without `after`, the first update is "start". Its id lets a reader go on who is cut off before any change.
+    Without `after`, the first update is "start". With its id, a reader can resume even before any change.
     """
-    stem = unescaped(prefix, "prefix")
-    # The position is a revision, and how many of its changes were told.
+    prefix_bytes = unescaped(prefix, "prefix")
+    # The position is a revision, and how many of its changes were sent.
     position = position_of(after or None, partial(numbers_in, count=2))
-    revision, told = numbers_in(position, 2)
-    start = revision + (not told) if position else None
-    watch = visitor.client.watch(prefix=stem, start_revision=start)
+    revision, sent_count = numbers_in(position, 2)
+    start = None
+    if position:
+        start = revision if sent_count else revision + 1
+    watch = visitor.client.watch(prefix=prefix_bytes, start_revision=start)
     await watch.begin(visitor.client.timeout_s)
 
     async def updates() -> AsyncGenerator[Update]:
@@ -298,8 +301,9 @@ async def follow_keys(
             if not position:
                 yield Update(f"{watch.revision}-0", "start", None)
             async for event in watch:
-                last, number = event.revision, number + 1 if event.revision == last else 1
-                if (last, number) > (revision, told):
+                number = number + 1 if event.revision == last else 1
+                last = event.revision
+                if (last, number) > (revision, sent_count):
                     yield Update(f"{last}-{number}", event.kind, _change(event, VALUE_BYTES_MAX))
 
     return updates()

@@ -1,6 +1,6 @@
-"""Pages of lists, and what their arguments mean.
+"""Pagination for the lists of the web UI, and the arguments that they share.
 
-Most filters have no index. So a page looks at a bounded part of the list, and says how far it has come.
+Most filters have no index. So a page scans a bounded part of the list, and returns a cursor for the rest.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ T = TypeVar("T")
 
 LIMIT = 50
 LOOKS_MAX = 2_000
-_POLL_S = 0.12
-"""No further batch is looked at after this time."""
+_SEARCH_S = 0.12
+"""A filtered page begins no further batch after this time."""
 _BATCH_SIZE = 50
 _ROWS_AT_ONCE = 100
 UNREADABLE = (DataLossError, InvalidArgumentError)
-"""What a damaged row raises, and a key that no model has written."""
+"""The errors for a damaged row, and for a key that no model has written."""
 
 Name = Annotated[str, Meta(min_length=1)]
 Limit = Annotated[int, Meta(ge=1, le=500, description="How many, at most.")]
@@ -52,8 +52,8 @@ Since = Annotated[str, Meta(description=f"Only those that were last active from 
 Until = Annotated[str, Meta(description="Only those that were last active before then.")]
 
 Source = Callable[[bytes, bytes], AsyncGenerator[tuple[S, bytes]]]
-"""Yields what is listed in a span, each with the key at which the list goes on behind it. It decodes
-nothing that may be damaged, because an error would end the list.
+"""Yields the entries in a span, each with the key at which the list continues. It decodes nothing that
+may be damaged, because an error would end the list.
 """
 
 
@@ -86,7 +86,7 @@ async def page(
     after: str,
     limit: int,
 ) -> Page[T]:
-    """Return a page of the list that stands in some spans. `shown` returns None for what is left out."""
+    """Return a page of the entries in some spans. `shown` converts an entry, or returns None to skip it."""
 
     async def shown_or_damage(thing: S) -> T | Damage | None:
         try:
@@ -96,43 +96,44 @@ async def page(
 
     items: list[T] = []
     damaged: list[Damage] = []
-    looked, ends_at = 0, time.monotonic() + _POLL_S
-    async with aclosing(_listed(visitor, spans, source, after)) as listed:
+    looked, ends_at = 0, time.monotonic() + _SEARCH_S
+    async with aclosing(_read_spans(visitor, spans, source, after)) as listed:
         ahead = await anext(listed, None)
         while ahead is not None:
             batch: list[tuple[S, str]] = []
             while ahead is not None and len(batch) < _BATCH_SIZE:
                 batch.append(ahead)
                 ahead = await anext(listed, None)
+            _, last_cursor = batch[-1]
             found = await asyncio.gather(*(shown_or_damage(thing) for thing, _ in batch))
-            for item, (_, place) in zip(found, batch, strict=True):
+            for item, (_, cursor) in zip(found, batch, strict=True):
                 looked += 1
                 if isinstance(item, Damage):
                     damaged.append(item)
                 elif item is not None:
                     items.append(item)
                 if len(items) == limit:
-                    is_last = ahead is None and place == batch[-1][1]
-                    return Page(items, damaged, None if is_last else place, looked, False)
+                    is_last = ahead is None and cursor == last_cursor
+                    return Page(items, damaged, None if is_last else cursor, looked, False)
             is_filtered = len(items) < looked
             if ahead is not None and is_filtered and (looked >= LOOKS_MAX or time.monotonic() > ends_at):
-                return Page(items, damaged, batch[-1][1], looked, True)
+                return Page(items, damaged, last_cursor, looked, True)
     return Page(items, damaged, None, looked, False)
 
 
-async def _listed(
+async def _read_spans(
     visitor: Visitor, spans: Sequence[Span], source: Source[S], after: str
 ) -> AsyncGenerator[tuple[S, str]]:
-    """Yield what the visitor may read, each with its place: the number of its span, and the key behind it."""
-    first, key = _place(after)
+    """Yield the entries that the visitor may read, each with a cursor: its span's number and the next key."""
+    first, key = _parse_cursor(after)
     for number, (start, end) in [*enumerate(spans)][first:]:
         for part in visitor.readable((max(start, key) if number == first else start, end)):
             async with aclosing(source(*part)) as things:
-                async for thing, behind in things:
-                    yield thing, f"{number}-{behind.hex()}"
+                async for thing, next_key in things:
+                    yield thing, f"{number}-{next_key.hex()}"
 
 
-def _place(after: str) -> tuple[int, bytes]:
+def _parse_cursor(after: str) -> tuple[int, bytes]:
     number, _, key = after.partition("-")
     try:
         return int(number or 0), bytes.fromhex(key)
@@ -192,12 +193,12 @@ def named(*place: Element, prefix: str = "") -> Span:
 
 
 def period_of(since: str, until: str) -> Period:
-    """Return what the arguments say. Raises InvalidArgumentError."""
+    """Parse the arguments `since` and `until`. Raises InvalidArgumentError."""
     return Period(moment_in(since, "since"), moment_in(until, "until"))
 
 
 def moment_in(text: str, field: str) -> datetime | None:
-    """Return what an argument says; None: it is empty. Raises InvalidArgumentError."""
+    """Parse a time; None: the argument is empty. Raises InvalidArgumentError."""
     return parse_moment(text or None, field)
 
 

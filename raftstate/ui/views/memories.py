@@ -85,9 +85,10 @@ async def memory(
         return not record.has_expired and all(word in record.searched.casefold() for word in wanted)
 
     async def shown(row: Row) -> MemoryLine | None:
-        for it in filter(fits, await rows.of([row])):
-            at = moment_of(it.updated_us)
-            return MemoryLine(it.id, it.kind, it.text, it.because, it.result, it.score, it.times, at)
+        for record in filter(fits, await rows.of([row])):
+            decision = record.because, record.result, record.score
+            updated_at = moment_of(record.updated_us)
+            return MemoryLine(record.id, record.kind, record.text, *decision, record.times, updated_at)
         return None
 
     await lists.prepare_owner(visitor, owner)

@@ -1,4 +1,4 @@
-"""Notes of who has stepped in. They are records, kept for 90 days.
+"""The audit log of the web UI: a note for each action of an operator. Notes are records, kept for 90 days.
 
     ("ui note", "record", id)                 a note
     ("ui note", "all", -time, id)             lists all
@@ -101,14 +101,7 @@ async def noted(
     rows, now = _Rows(visitor), now_ms()
     who = visitor.name
     note = _Stored(
-        id,
-        now + _KEEP_MS,
-        at_ms=now,
-        who=who,
-        what=what,
-        why=why,
-        outcome="unknown",
-        subject=subject,
+        id, now + _KEEP_MS, at_ms=now, who=who, what=what, why=why, outcome="unknown", subject=subject
     )
 
     async def write(outcome: Outcome) -> None:
@@ -121,7 +114,7 @@ async def noted(
 
         await commit(visitor.store, prepare)
 
-    async def settle(outcome: Outcome) -> Note:
+    async def record_outcome(outcome: Outcome) -> Note:
         # If this fails, the note stays "unknown". The visitor must still hear what came of the change.
         with suppress(RaftstateError):
             await write(outcome)
@@ -138,9 +131,9 @@ async def noted(
         await do()
     except RaftstateError as error:
         if error.definite:
-            await settle("refused")
+            await record_outcome("refused")
         raise
-    return await settle("done")
+    return await record_outcome("done")
 
 
 async def notes(visitor: Visitor, *, after: After = "", limit: Limit = LIMIT) -> Page[Note]:
@@ -154,7 +147,7 @@ async def notes_about(visitor: Visitor, subject: Subject) -> list[Note]:
 
 
 def span_about(visitor: Visitor, subject: Subject) -> Span:
-    """Return the keys that each new note about a thing writes one of."""
+    """Return the span of a thing's notes. Each new note writes a key in it."""
     return _Rows(visitor).span("about", subject.component)
 
 

@@ -1,4 +1,4 @@
-"""The picture of a run: its tries, steps, waits and children on one axis of time.
+"""The Gantt chart of a run: its tries, steps, waits and children on one axis of time.
 
 Jobs and workflows store these in different ways, and both become the same tracks.
 """
@@ -58,7 +58,7 @@ class Bar(msgspec.Struct, frozen=True):
 
 
 class Track(msgspec.Struct, frozen=True):
-    """A row of the picture. Its last bar says how it stands.
+    """A row of the picture. Its last bar has its current status.
 
     `result`: that of a step or a child, or the message that a wait has taken. `is_large`: the result is left
     out; /api/workflow/step has it. `is_dropped`: a retry from a step has dropped it. `items`: the children of
@@ -111,20 +111,26 @@ class Picture(msgspec.Struct, frozen=True):
 async def of_job(visitor: Visitor, queue: str, job: JobRecord, rows: int) -> Picture | None:
     """Return the picture of a job; None: it has not begun."""
     events, maps, left_out = await overview(JobRows(visitor.store, queue), job, rows)
-    children = await asyncio.gather(*(_of_child(visitor, each) for each in events if each.kind == "child"))
+    children = await asyncio.gather(*(_child_bar(visitor, each) for each in events if each.kind == "child"))
     bars = iter(children)
     calls = _without_joins(
         Track(
-            "map" if each.id in maps else "step" if each.kind == "attempt" else each.kind,
+            "map" if each.id in maps else ("step" if each.kind == "attempt" else each.kind),
             each.name,
             [next(bars) if each.kind == "child" else _bar(each)],
-            *(each.result, False, each.wait, each.child, each.is_dropped, maps.get(each.id)),
+            each.result,
+            wait=each.wait,
+            child=each.child,
+            is_dropped=each.is_dropped,
+            items=maps.get(each.id),
         )
         for each in events
         if each.kind != "try"
     )
     calls += [
-        Track("step", it.name, [Bar("running", it.since, None)]) for each in events for it in each.running
+        Track("step", item.name, [Bar("running", item.since, None)])
+        for each in events
+        for item in each.running
     ]
     tries = [replace(_bar(each), worker=each.name) for each in events if each.kind == "try"]
     error = job.failure.text if job.failure is not None and job.status in ("dead", "waiting") else None
@@ -132,7 +138,7 @@ async def of_job(visitor: Visitor, queue: str, job: JobRecord, rows: int) -> Pic
 
 
 def _without_joins(tracks: Iterable[Track]) -> list[Track]:
-    """`call` and `map` join their children under the same name. One track is enough, but for a timeout."""
+    """Drop the waits by which `call` and `map` join their children, unless they have timed out."""
     kept: list[Track] = []
     places: dict[tuple[str, bool], int] = {}
     for track in tracks:
@@ -141,8 +147,8 @@ def _without_joins(tracks: Iterable[Track]) -> list[Track]:
             places[key] = len(kept)
         if track.kind != "wait" or key not in places or bar.status == "timed out":
             kept.append(track)
-        elif (whole := kept[places[key]]).kind == "map" and bar.status == "done":
-            kept[places[key]] = replace(whole, bars=[replace(whole.bars[0], ended_at=bar.ended_at)])
+        elif (map_track := kept[places[key]]).kind == "map" and bar.status == "done":
+            kept[places[key]] = replace(map_track, bars=[replace(map_track.bars[0], ended_at=bar.ended_at)])
     return kept
 
 
@@ -161,8 +167,8 @@ def _bar(event: JobEvent) -> Bar:
     )
 
 
-async def _of_child(visitor: Visitor, event: JobEvent) -> Bar:
-    """Only a child's own record says when it has ended. That may have expired, or be in a closed queue."""
+async def _child_bar(visitor: Visitor, event: JobEvent) -> Bar:
+    """Return a child's bar. Only its own record has its end, and that may be expired or unreadable."""
     if event.child is None or event.status == "running":
         return _bar(event)
     rows = JobRows(visitor.store, event.child.queue)
@@ -187,28 +193,26 @@ async def of_workflow(
     stored += [(step.revision, (step, row)) for step, row in steps]
     stored.sort(key=lambda each: each[0])
     calls = [
-        _of_attempt(each) if isinstance(each, FailedAttempt) else await _of_step(rows, *each)
+        _attempt_track(each) if isinstance(each, FailedAttempt) else await _step_track(rows, *each)
         for _, each in stored[-limit:]
     ]
-    bars = [
-        Bar(it.outcome or "running", it.started_at, _end_of(it), it.number, it.worker, it.error, it.traceback)
-        for it in reversed(runs)
-    ]
-    error = bars[-1].error or bars[-1].status if bars and bars[-1].is_bad else None
+    bars = [_run_bar(run) for run in reversed(runs)]
+    error = (bars[-1].error or bars[-1].status) if bars and bars[-1].is_bad else None
     return _picture(Track("runs", "", bars), calls, len(stored) - len(calls), error)
 
 
-def _end_of(run: Run) -> datetime | None:
-    """A worker that has died could not store its end."""
-    return run.at if run.outcome else None
+def _run_bar(run: Run) -> Bar:
+    ended_at = run.at if run.outcome else None  # a worker that has died could not store its end
+    status = run.outcome or "running"
+    return Bar(status, run.started_at, ended_at, run.number, run.worker, run.error, run.traceback)
 
 
-def _of_attempt(it: FailedAttempt) -> Track:
-    bar = Bar("failed", it.started_at, it.ended_at, it.number, None, it.error, it.traceback or None)
-    return Track("step", it.step, [bar])
+def _attempt_track(item: FailedAttempt) -> Track:
+    bar = Bar("failed", item.started_at, item.ended_at, item.number, None, item.error, item.traceback or None)
+    return Track("step", item.step, [bar])
 
 
-async def _of_step(rows: CheckpointRows, step: Step, row: Row) -> Track:
+async def _step_track(rows: CheckpointRows, step: Step, row: Row) -> Track:
     began = step.done_at - timedelta(seconds=step.seconds or 0)
     bar, result, is_large = Bar("done", began, step.done_at), None, step.size > _RESULT_BYTES_MAX
     try:
@@ -228,7 +232,7 @@ def _picture(tries: Track, calls: Iterable[Track], left_out: int, error: str | N
     for call in calls:
         retries += call.kind == "retry"
         key = call.kind, call.name, retries if call.is_dropped or call.kind == "retry" else None
-        named[key] = _continued(named[key], call) if key in named else call
+        named[key] = _append_attempt(named[key], call) if key in named else call
     tracks = [*([tries] if tries.bars else []), *named.values()]
     bars = [bar for track in tracks for bar in track.bars]
     if not bars:
@@ -236,14 +240,16 @@ def _picture(tries: Track, calls: Iterable[Track], left_out: int, error: str | N
     now = datetime.now(UTC)
     ended_at = max(bar.ended_at or max(now, bar.started_at) for bar in bars)
     # The last track with the run's error is the most exact one. The first track stands for the whole run.
-    bad = [at for at, it in enumerate(tracks) if it.bars[-1].is_bad and not it.is_dropped]
+    bad = [at for at, item in enumerate(tracks) if item.bars[-1].is_bad and not item.is_dropped]
     same = [at for at in bad if tracks[at].bars[-1].error == error]
-    culprit = None if error is None else same[-1] if same else 0
+    culprit = None
+    if error is not None:
+        culprit = same[-1] if same else 0
     return Picture(min(bar.started_at for bar in bars), ended_at, tracks, left_out, culprit)
 
 
-def _continued(earlier: Track, call: Track) -> Track:
-    """The time of a finished step includes its failed attempts, so its bar would hide theirs."""
+def _append_attempt(earlier: Track, call: Track) -> Track:
+    """Add a bar to a step's track. Trim it: a step's time includes failed attempts, and would hide them."""
     [bar], last = call.bars, earlier.bars[-1]
     began = max(bar.started_at, last.ended_at or last.started_at)
     return replace(call, bars=[*earlier.bars, replace(bar, started_at=min(began, bar.ended_at or began))])

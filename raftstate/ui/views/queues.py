@@ -118,8 +118,8 @@ async def jobs(
         for job in await JobRows(visitor.store, name).of([row], strict=True):
             line = _line(name, job)
             fits = status in (None, job.status) and group in ("", job.group) and owner in ("", job.owner)
-            waits_so = waiting_for is None or ("parked", waiting_for, job.created_ms) in lists_of(job)
-            if fits and waits_so and not job.has_expired and period.has(line.active_at):
+            wait_fits = waiting_for is None or ("parked", waiting_for, job.created_ms) in lists_of(job)
+            if fits and wait_fits and not job.has_expired and period.has(line.active_at):
                 return line
         return None
 
@@ -140,14 +140,14 @@ async def jobs(
             return []
         return await dead_groups(visitor.client.queue(queue)._rows)
 
-    found, its, why, dead = await asyncio.gather(listed(), figures(), hints(), groups())
-    return Jobs(**msgspec.structs.asdict(found), queue=its, hints=why, dead=dead)
+    found, queue_figures, queue_hints, dead = await asyncio.gather(listed(), figures(), hints(), groups())
+    return Jobs(**msgspec.structs.asdict(found), queue=queue_figures, hints=queue_hints, dead=dead)
 
 
 async def _spans(
     visitor: Visitor, queue: str, status: Status | None, owner: str, waiting_for: WaitingFor | None
 ) -> list[Span]:
-    """Return the lists in which the wanted jobs stand."""
+    """Return the spans of the lists that hold the wanted jobs."""
 
     async def name_in(row: Row) -> str:
         return visitor.client.queue(_queue_of(row)).name
@@ -163,7 +163,8 @@ async def _spans(
         return [each.span("owner", hashed) for each in rows for hashed in hashes]
     if waiting_for:
         return [each.span("parked", waiting_for) for each in rows]
-    return [span for it in ([status] if status else STATUSES) for each in rows for span in each.spans_of(it)]
+    statuses = [status] if status else STATUSES
+    return [span for wanted in statuses for each in rows for span in each.spans_of(wanted)]
 
 
 async def newest_dead(visitor: Visitor, queue: str) -> JobLine | None:

@@ -39,7 +39,7 @@ class RetryJob(OnJob, frozen=True):
     @property
     def what(self) -> str:
         """See `Action`."""
-        return f"retried the job{_from(self.from_step)}"
+        return f"retried the job{_from_step_suffix(self.from_step)}"
 
     async def will(self, visitor: Visitor) -> str:
         """See `Action`."""
@@ -69,7 +69,7 @@ class RetryDeadGroup(OnQueue, frozen=True):
     @property
     def what(self) -> str:
         """See `Action`. The note has no owner, so it names neither the job nor its error."""
-        return f"retried the dead jobs with one error{_from(self.from_step)}"
+        return f"retried the dead jobs with one error{_from_step_suffix(self.from_step)}"
 
     async def _example(self, visitor: Visitor) -> AsyncJob:
         job = await open_job(visitor, self.queue, self.like)
@@ -107,7 +107,7 @@ class RetryDeadGroup(OnQueue, frozen=True):
         await queue._retry_jobs(jobs, "dead", None, self.from_step or None, None)
 
 
-def _from(step: str) -> str:
+def _from_step_suffix(step: str) -> str:
     return f" from “{cut(step, 200)}”" if step else ""
 
 
@@ -138,13 +138,13 @@ def _lines(plan: RetryPlan) -> list[str]:
         "Children that still run, and are cancelled": [each.name for each in plan.cancelled_children],
         "Dead children that are retried, too": [each.name for each in plan.retried_children],
     }
-    lines = [f"{title}: {_listed(names)}." for title, names in named.items() if names]
+    lines = [f"{title}: {_join_names(names)}." for title, names in named.items() if names]
     if plan.dropped_messages:
         lines.append(f"Also dropped: {counted(plan.dropped_messages, 'unread message')}.")
     return lines + [f"Take care: {each}." for each in plan.obstacles]
 
 
-def _listed(names: Iterable[str]) -> str:
+def _join_names(names: Iterable[str]) -> str:
     """Return names for a sentence. The children of a `map` count as one."""
     names = list(names)
     sizes = Counter(filter(None, map(map_of, names)))

@@ -168,13 +168,21 @@ async def _page(
         rows = CheckpointRows(store, name)
         if wanted.status == "running" and await store.get(claim_key(rows)) is None:
             return None  # most are idle, and this takes one read
-        it = await summary_of(store, name, entry, reads_owner=wanted.owner is not None)
-        if it is None or not fits(it):
+        item = await summary_of(store, name, entry, reads_owner=wanted.owner is not None)
+        if item is None or not fits(item):
             return None
         newest = await newest_of(rows)
         id, metadata = (None, None) if newest is None else (newest.id, newest.metadata)
         return WorkflowLine(
-            name, it.status, it.worker, id, metadata, it.updated_at, it.owner, it.outcome, it.error
+            name,
+            item.status,
+            item.worker,
+            id,
+            metadata,
+            item.updated_at,
+            item.owner,
+            item.outcome,
+            item.error,
         )
 
     by_name, index = lists.named("workflow", prefix=prefix), workflow_index(store)
@@ -196,7 +204,7 @@ async def workflow(
     worker, owner, has_expired = await asyncio.gather(
         opened.owner(), expiry.owner.stored(None), expiry.has_expired(None)
     )
-    with_rows, attempts, checkpoints, events, notes, runs = await asyncio.gather(
+    steps_and_rows, attempts, checkpoints, events, notes, runs = await asyncio.gather(
         steps_with_rows(stored, None),
         opened.failed_attempts(),
         opened.list(limit + 1, until=period.until),
@@ -204,8 +212,8 @@ async def workflow(
         notes_about(visitor, _subject(name)),
         opened.runs(limit),
     )
-    with_rows = [] if has_expired else with_rows
-    steps = [each for each, _ in with_rows]
+    steps_and_rows = [] if has_expired else steps_and_rows
+    steps = [each for each, _ in steps_and_rows]
     if not (worker or steps or checkpoints or events or runs or before):
         raise NotFoundError(f"there is no workflow {name!r:.80}", field="name")
     entries = [
@@ -221,7 +229,7 @@ async def workflow(
         *(name, _status(worker), worker, shown, [each for each in checkpoints if each.id in ids], older),
         owner=plain_owner(owner),
         outcome=runs[0].outcome if runs else None,
-        picture=await picture.of_workflow(stored, with_rows, attempts, runs, rows),
+        picture=await picture.of_workflow(stored, steps_and_rows, attempts, runs, rows),
     )
 
 
@@ -274,7 +282,8 @@ async def compare(visitor: Visitor, *, name: Name, old: Which = "", new: Which =
         visitor.client.workflow(name).list(_CHOICES_MAX),
     )
     found = [
-        Difference(path_text(it.path), it.kind, it.old, it.new) for it in differences(left.state, right.state)
+        Difference(path_text(item.path), item.kind, item.old, item.new)
+        for item in differences(left.state, right.state)
     ]
     return Comparison(left, right, found, choices)
 

@@ -24,7 +24,7 @@ from raftstate.admin.backup.locations import NoRoomError, open_place
 from raftstate.admin.doctor import cluster as doctor
 from raftstate.admin.doctor.finding import Verdict
 from raftstate.cli._shared.remote import ClusterOptions
-from raftstate.cli.cluster.backup import _take
+from raftstate.cli.cluster.backup import _run_backups
 from raftstate.client import Client
 from raftstate.config.folder import HOST, PEER_PORT_OFFSET
 from raftstate.config.settings import ClusterConfig
@@ -168,7 +168,7 @@ def test_old_backups_are_removed_before_the_next_one_is_stored(
         write(path, content)
 
     monkeypatch.setattr(files, "write", write_if_there_is_room)
-    _take(files, ClusterOptions(url, 30), None, follow=False, keep=1, full=False)
+    _run_backups(files, ClusterOptions(url, 30), None, follow=False, keep=1, full=False)
     assert len(Catalog(files).chains()[0].points) == 2
 
 
@@ -186,7 +186,7 @@ def test_a_backup_that_follows_changes_continues_after_a_part_was_damaged(
             os.kill(os.getpid(), signal.SIGTERM)
 
     monkeypatch.setattr(files, "write", write_damaged)
-    _take(files, ClusterOptions(new_store(tmp_path), 30), 0.2, follow=True, keep=None, full=False)
+    _run_backups(files, ClusterOptions(new_store(tmp_path), 30), 0.2, follow=True, keep=None, full=False)
     assert len(Catalog(files).chains()) == 2
 
 
@@ -194,7 +194,7 @@ def test_a_backup_that_follows_changes_removes_an_unfinished_copy_if_there_is_no
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url, files = new_store(tmp_path), open_place(str(tmp_path / "backup"))
-    _take(files, ClusterOptions(url, 30), None, follow=False, keep=None, full=False)
+    _run_backups(files, ClusterOptions(url, 30), None, follow=False, keep=None, full=False)
     (chain,) = Catalog(files).chains()
     begun = msgspec.structs.replace(chain, base_revision=chain.last + 1, base=())
     Catalog(files).save_begun(begun)
@@ -210,7 +210,7 @@ def test_a_backup_that_follows_changes_removes_an_unfinished_copy_if_there_is_no
             os.kill(os.getpid(), signal.SIGTERM)
 
     monkeypatch.setattr(files, "write", write_if_there_is_room)
-    _take(files, ClusterOptions(url, 30), 0.2, follow=True, keep=None, full=False)
+    _run_backups(files, ClusterOptions(url, 30), 0.2, follow=True, keep=None, full=False)
     assert len(parts) > 2
 
 

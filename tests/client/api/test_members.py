@@ -132,7 +132,7 @@ async def test_members_that_have_left_are_no_longer_asked(cluster: FakeCluster, 
     assert connections is not None
     tracker = connections.tracker
     assert tracker.endpoints == store.endpoints
-    tracker._given = tracker._given[:1]
+    tracker._user_addresses = tracker._user_addresses[:1]
     await tracker.ask(cluster.nodes[0].address, 5)
     await tracker.ask(cluster.nodes[1].address, 5)
     assert tracker.endpoints == (cluster.nodes[0].address, cluster.nodes[1].address)

@@ -22,15 +22,15 @@ from tests.client.fake_cluster import FakeCluster, FakeNode
 def batches(monkeypatch: pytest.MonkeyPatch) -> list[kv_pb2.ReadBatch]:
     """All batches that are sent."""
     sent: list[kv_pb2.ReadBatch] = []
-    make = shared_reads._Line._next_batch
+    make = shared_reads._NodeReads._next_batch
 
-    def note(line: shared_reads._Line) -> kv_pb2.ReadBatch | None:
+    def note(line: shared_reads._NodeReads) -> kv_pb2.ReadBatch | None:
         batch = make(line)
         if batch is not None:
             sent.append(batch)
         return batch
 
-    monkeypatch.setattr(shared_reads._Line, "_next_batch", note)
+    monkeypatch.setattr(shared_reads._NodeReads, "_next_batch", note)
     return sent
 
 
@@ -131,12 +131,12 @@ async def test_an_idle_stream_ends_and_the_next_read_has_another(
     transport = store._connected().transport
     assert isinstance(transport, SharedReads)
     reading = asyncio.create_task(store.get("k"))
-    while not transport._lines:  # noqa: ASYNC110 - on a busy machine, the stream ends before the read returns
+    while not transport._nodes:  # noqa: ASYNC110 - on a busy machine, the stream ends before the read returns
         await asyncio.sleep(0)
-    [line] = transport._lines.values()
+    [line] = transport._nodes.values()
     assert await reading is None
     await asyncio.wait([line.task])
-    assert not transport._lines
+    assert not transport._nodes
     assert await store.get("k") is None
 
 

@@ -307,7 +307,7 @@ async def test_a_cancellation_from_outside_counts_more_than_a_lost_lock(store: r
     task = asyncio.create_task(hold())
     await entered.wait()
     lock._held()._lost = "of this test"
-    lock._lost()
+    lock._on_lost()
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task

@@ -68,7 +68,7 @@ async def test_a_release_that_was_cancelled_before_it_was_sent_is_still_done(
     with pytest.raises(asyncio.CancelledError):
         await releasing
     await until(lambda: cluster.keys() == [])
-    await until(lambda: lock._turn is not None and lock._turn.is_returned)
+    await until(lambda: lock._turn is not None and lock._turn.is_released)
     with pytest.raises(FailedPreconditionError, match="not held"):
         lock.check()
     async with lock:

@@ -167,7 +167,7 @@ async def test_old_history_is_deleted_and_the_present_stays(
 async def test_a_watch_far_behind_gets_all_events_and_delays_no_other(
     postgres: PostgresServer, schema: str, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftstate.engines.sql.watches._BEHIND", 0)
+    monkeypatch.setattr("raftstate.engines.sql.watches._LAG_IDS", 0)
     await store.get("a")
     fill(postgres, schema, 12_000)
     await store.put("a", b"")

@@ -141,7 +141,7 @@ def test_the_expiry_of_a_node_that_trusts_its_own_certificate_is_known(tmp_path:
     builder = make_certificates._builder(name, name, key, days=40).add_extension(
         x509.BasicConstraints(ca=False, path_length=None), critical=True
     )
-    certificate = make_certificates._signed(builder, key, key)
+    certificate = make_certificates._sign(builder, key)
     for file in (CA_FILE, CERTIFICATE_FILE):
         make_certificates._write(tmp_path / file, certificate)
     make_certificates._write(tmp_path / KEY_FILE, make_certificates._key_pem(key))

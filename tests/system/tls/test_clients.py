@@ -78,7 +78,7 @@ def test_an_intermediate_ca_may_be_the_only_one_that_is_trusted(serve: Serve, tm
     ).add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     folder.mkdir()
     make_certificates._write(folder / certs.CA_KEY_FILE, make_certificates._key_pem(key))
-    make_certificates._write(folder / CA_FILE, make_certificates._signed(builder, key, other))
+    make_certificates._write(folder / CA_FILE, make_certificates._sign(builder, other))
     certs.issue("n1", [LOOPBACK], folder)
     certs.issue("app", None, folder)
     with serve(tls=str(folder / "n1")) as address, raftstate.connect(address, tls=folder / "app") as store:
