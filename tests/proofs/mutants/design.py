@@ -156,8 +156,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a forked child goes on using its parent's session and serials",
         Edit(
             "raftstate/client/runtime/fork.py",
-            "    for owner in list(_living):\n        owner._reset_after_fork()\n",
-            "    _living.clear()\n",
+            "    for owner in list(_resettables):\n        owner._reset_after_fork()\n",
+            "    _resettables.clear()\n",
         ),
         caught_by="test_a_child_forked_in_a_coroutine_shares_no_connections_and_does_without_grpcio",
     ),
@@ -246,7 +246,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit(
             "raftstate/client/batching/ledger.py",
             "unknown = write.lost or code == common_pb2.ERROR_CODE_STALE",
-            "unknown = not refuses(error) or code == common_pb2.ERROR_CODE_STALE",
+            "unknown = not is_not_applied(error) or code == common_pb2.ERROR_CODE_STALE",
         ),
         caught_by="test_a_final_refusal_is_definite_only_when_no_earlier_copy_was_lost",
     ),

@@ -34,7 +34,7 @@ MUTANTS = (
     Mutant(
         97,
         "together commits without comparing what its function has read",
-        Edit("raftstate/client/together.py", ".when(unmoved, *self._compares())", ".when(unmoved)"),
+        Edit("raftstate/client/together.py", ".when(unchanged, *self._compares())", ".when(unchanged)"),
         caught_by="test_functions_that_meet_run_again",
     ),
     Mutant(
