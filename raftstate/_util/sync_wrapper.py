@@ -108,6 +108,25 @@ def opening(
     return named
 
 
+def same_arguments(
+    source: Callable[Concatenate[Any, P], object],
+) -> Callable[[Callable[Concatenate[A, ...], T]], Callable[Concatenate[A, P], T]]:
+    """Return a decorator for a method that forwards `*args` and `**kwargs` to the method `source`.
+
+    Type checkers, editors and `help` then show it with the parameters of `source`, and its own return type.
+    """
+
+    def decorate(method: Any) -> Any:
+        returned = method.__annotations__["return"]
+        method.__signature__ = inspect.signature(source).replace(return_annotation=returned)
+        # Annotations are texts, and another module may not know the names in them.
+        hints = source.__annotations__ if source.__module__ == method.__module__ else get_type_hints(source)
+        method.__annotations__ = {**hints, "return": returned}
+        return method
+
+    return decorate
+
+
 def _named_like(method: Callable[..., object], call: F) -> F:
     """Return `call` with the name, arguments and documentation of a method of an async class."""
     signature = inspect.signature(method)

@@ -166,7 +166,7 @@ class SealedRestorer:
             if root is not None and root not in self._present and is_last:
                 last.setdefault(root, []).append(row.key)
             else:
-                turns.append((model.turn(row), row.key))
+                turns.append((model.order_of(row), row.key))
         await self._writer.write_each(self._saved.rows_of(key for _, key in sorted(turns)))
 
         async def finish(root: bytes) -> None:

@@ -125,7 +125,7 @@ class ThingRestorer:
         count, root, overwrite = self._saved.count(keys), then.root(path), self._writer.overwrite
         kept: set[bytes] = set()
         if not (self._is_fresh or overwrite):
-            await now.make_room(path, then)
+            await now.clear_leftover_root(path, then)
         if not (self._is_fresh or overwrite) and await now.exists(path):
             kept = set() if root else await self._written_before(thing, self._plan(thing, keys))
             if not kept:
@@ -137,7 +137,7 @@ class ThingRestorer:
         is_missing = Change((where(root).missing() if root else where(start, range_end=end).missing(),))
         first_guard = Change() if kept else is_missing
         if not self._is_fresh:
-            await now.check_return(path, then)
+            await now.check_restorable(path, then)
             if overwrite:
                 await now.delete(path)
             elif root:  # what an interrupted delete or restore has left
@@ -151,7 +151,7 @@ class ThingRestorer:
             own = [key for key in keys if key != root and not then.is_list_row(unpack(key))]
             await self._write(self._plan(thing, own), is_missing)
             job = await then.record(path)
-            await commit(self._while_missing(root), lambda: Jobs(self._store).prepare_return(path, job))
+            await commit(self._while_missing(root), lambda: Jobs(self._store).prepare_restore(path, job))
             for row in self._saved.rows_of([root]):
                 self._writer.count_if_clear(row)
         else:
@@ -168,7 +168,7 @@ class ThingRestorer:
 
         def order(row: Row) -> tuple[int, bool, bool]:
             is_listed = self._then.thing_of(row.key) is not None and model.is_list_row(unpack(row.key))
-            return model.turn(row), row.key == root, is_listed
+            return model.order_of(row), row.key == root, is_listed
 
         orders = {row.key: order(row) for row in self._saved.rows_of(keys)}
         plan: Plan = []

@@ -46,7 +46,7 @@ from raftstate.models.base.tuples import pack, unpack
 from raftstate.models.queue.queue import queues
 from raftstate.models.queue.stored import adding, cron
 from raftstate.models.queue.stored.limits import NO_LIMITS, QueueLimits
-from raftstate.models.queue.stored.parents import link_in, tell_parent
+from raftstate.models.queue.stored.parents import link_in, notify_parent
 from raftstate.models.queue.stored.record import (
     ENDED,
     Attempt,
@@ -287,7 +287,7 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
 
 
 def _not_thinned_out(change: Change, start: bytes) -> Change:
-    """Return a compare on the first row that `JobRows.thin_out` deletes, which leaves the record alone."""
+    """Return a compare on the first row that `JobRows.delete_bulk_rows` deletes; the record stays."""
     keys = [each.key for each in change.operations if isinstance(each, Put) and each.key >= start]
     return Change(tuple(where(key).exists() for key in keys[:1]))
 
@@ -307,7 +307,7 @@ async def _hear_of_children(rows: JobRows, id: str) -> None:
         its = rows.of_queue(link.queue)
         while (child := await its.get(link.id)) is not None and child.parent and child.status in ENDED:
             has_news = True
-            change = await tell_parent(its, child, child, None)
+            change = await notify_parent(its, child, child, None)
             if not change.operations or await rows.commit(change + Change((its.unmoved(child),))):
                 break
     # A child that ended while this job was staged has stored its outcome, but could not wake the job.

@@ -201,7 +201,7 @@ class WorkflowLine(Thing, frozen=True, kw_only=True, tag="workflow"):
         await expiry.clear(None)
         own = owned_workflow(store, self.name, self.owner)
         staged = Stamped(
-            WorkflowOwner(own, self.name, self.owner).naming(own, lambda _: True), prefix, self.name
+            WorkflowOwner(own, self.name, self.owner).enforcing(own, lambda _: True), prefix, self.name
         )
         writer = _Writer(CheckpointRows(staged.store, self.name), expiry)
         # A program may have a checkpoint of the same id in memory. This row makes it read that again before
@@ -276,7 +276,7 @@ def _checkpoint_line(loaded: Loaded) -> CheckpointLine:
 async def _step_line(rows: CheckpointRows, key: bytes) -> StepLine:
     record = await steps.get_step(rows, key, None)
     assert record is not None  # a snapshot does not change
-    result = data_of(codec.encode(steps.kept_in(record).value))
+    result = data_of(codec.encode(steps.result_in(record).value))
     fields = same_fields(record, "name", "error", "seconds")
     return StepLine(of=rows.workflow, at=record.done_at, result=result, **fields)
 
@@ -375,4 +375,5 @@ class _Writer:
         else:
             await self.flush()
             await self.rows.writer(line.id, None).commit(plan)
-        self._last = chain.Loaded(state, (*packed.chain, link_of(line.id, record)), measured=packed.measured)
+        links = (*packed.chain, link_of(line.id, record))
+        self._last = chain.Loaded(state, links, whole_size=packed.whole_size)

@@ -1,4 +1,7 @@
-"""What the contexts for threads and for asyncio share."""
+"""The code that `JobContext` and `AsyncJobContext` share: the state of a run, and the work behind its calls.
+
+A *shape* says how a value of an annotated type is stored and restored; see `codec.shapes`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from raftstate.client.jobs.awaiting import Unawaited
 from raftstate.client.jobs.handled import HandledErrors
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, JobCancelledError, RaftstateError
-from raftstate.models.base.arguments import check_whole, plain_name
+from raftstate.models.base.arguments import check_whole, plain_name, unwrap_partial
 from raftstate.models.base.steps.blocks import KeepingError
 from raftstate.models.base.steps.kept import is_final
 from raftstate.models.base.tuples import pack
@@ -47,7 +50,7 @@ class TypedRun:
         self.clients = clients
         self.unawaited = Unawaited()
         self.failure: Escaping | None = None
-        """What the try must end with, even if the function gets past it."""
+        """The error with which the try must end, even if the function catches it."""
         self._run = job._run
 
     @cached_property
@@ -61,7 +64,7 @@ class TypedRun:
         return StreamWriter(self._run)
 
     def fail(self, error: Exception) -> Escaping:
-        """Return an error of the program itself as it leaves the function. No handler should act on it."""
+        """Wrap a programming error so that it passes `except Exception`, and remember it as the try's end."""
         self.failure = Escaping(error)
         return self.failure
 
@@ -86,7 +89,7 @@ class TypedRun:
             raise self.fail(error) from None
 
     def _is_mistake(self, error: RaftstateError, method: str | None) -> bool:
-        """Return whether the job has refused a call or its result, and no step or child has failed."""
+        """Return whether an error comes from a wrong call or result, and not from a failed step or child."""
         if method is None:
             return error.field == "strict"
         return not self._run.calls.errors.has(error) or (method in ("step", "stream") and is_final(error))
@@ -109,13 +112,16 @@ class TypedRun:
 
 
 class StepFunction:
-    """The function of a step, whose result is stored by a shape. Spans and steps know it as `given`."""
+    """Wraps a step's function, so that its result is encoded by a shape.
+
+    It takes its name and code from `given`, the user's function, because spans and steps are identified by
+    these.
+    """
 
     def __init__(self, function: Callable[..., Any], shape: Shape, given: object) -> None:
         self._function = function
         self._shape = shape
-        while isinstance(given, partial):
-            given = given.func
+        given = unwrap_partial(given)
         self.__qualname__ = getattr(given, "__qualname__", type(given).__qualname__)
         self.__code__ = getattr(given, "__code__", None)
 
@@ -123,11 +129,9 @@ class StepFunction:
         """Return the result, or a coroutine for it."""
         with KeepingError(_cancel_as_error()):
             result = self._function(*args, **kwargs)
-        return (
-            self._awaited(result)
-            if inspect.isawaitable(result)
-            else codec.Declared(result, self._shape.encode)
-        )
+        if inspect.isawaitable(result):
+            return self._awaited(result)
+        return codec.Declared(result, self._shape.encode)
 
     async def _awaited(self, result: Awaitable[object]) -> codec.Declared:
         with KeepingError(_cancel_as_error()):
@@ -136,7 +140,7 @@ class StepFunction:
 
 @contextmanager
 def _cancel_as_error() -> Iterator[None]:
-    """A step stores the cancel of a call within it, as it does in a plain job."""
+    """Turn `JobCancelled` back into `JobCancelledError` within a step, as it is in a plain job."""
     try:
         yield
     except JobCancelled as error:
@@ -209,15 +213,17 @@ class BaseContext:
 
     def _require_function(self, name: str, function: object) -> None:
         if isinstance(function, Definition):
-            told = f"job {function.name!r} is a definition; run it as a child, with job.call({name!r}, ...)"
-        elif not callable(function):
-            told = f"step {name!r} takes a function and then its arguments, as in ({name!r}, load, path)"
-            told += f"; got {function!r:.80}"
+            advice = f"run it as a child, with job.call({name!r}, ...)"
+            raise self._misuse(f"job {function.name!r} is a definition; {advice}", "function")
+        if not callable(function):
             if inspect.iscoroutine(function):
                 function.close()
-        else:
-            return
-        raise self._shared.fail(InvalidArgumentError(told, field="function"))
+            usage = f"step {name!r} takes a function and then its arguments, as in ({name!r}, load, path)"
+            raise self._misuse(f"{usage}; got {function!r:.80}", "function")
+
+    def _misuse(self, message: str, field: str) -> Escaping:
+        """Return the error for a wrong argument, which no `except Exception` of the job catches."""
+        return self._shared.fail(InvalidArgumentError(message, field=field))
 
     def _step_result(self, name: str, function: StepFunction, plain: object) -> Any:
         return function._shape.convert(plain, f"the result of step {name!r:.80}")
@@ -233,7 +239,8 @@ class BaseContext:
         priority: int,
         key: str | None,
     ) -> list[Child]:
-        """Return the children of `map`. With `at_once`, they stand in so many groups."""
+        """Return the children of `map`. With `at_once`, they are spread over that many groups."""
+        self._require_definition(child)
         if not isinstance(data, Iterable) or isinstance(data, str | bytes | Mapping | set | frozenset):
             raise InvalidArgumentError(
                 f"map takes items in a fixed order, such as a list; got {data!r:.80}", field="data"
@@ -243,25 +250,24 @@ class BaseContext:
         check_name(name, "child")
         job, rules = self._job, self._job._rules_of(child)
         identity = pack((*job._run.calls.steps.identity, plain_name(name)))
-        lanes = f"map {blake2b(identity, digest_size=12).hexdigest()}"
-        groups = (lambda _: None) if at_once is None else (lambda index: f"{lanes} {index % at_once}")
-        return [
-            job._new_child(f"{plain_name(name)}[{index}]", rules, each, 0, priority, groups(index), key)
-            for index, each in enumerate(data)
-        ]
+        group_prefix = f"map {blake2b(identity, digest_size=12).hexdigest()}"
+        children = []
+        for index, item in enumerate(data):
+            group = None if at_once is None else f"{group_prefix} {index % at_once}"
+            child_name = f"{plain_name(name)}[{index}]"
+            children.append(job._new_child(child_name, rules, item, 0, priority, group, key))
+        return children
 
     def _child(
         self, name: str, child: Definition, data: object, priority: int, group: str | None, key: str | None
     ) -> list[Child]:
+        self._require_definition(child)
         return [self._job._new_child(name, self._job._rules_of(child), data, 0, priority, group, key)]
 
     def _require_definition(self, child: object) -> None:
         if not isinstance(child, Definition):
-            told = (
-                f"a child must be a definition of @raftstate.job, got {child!r:.80}; job.step() calls a"
-                " function"
-            )
-            raise self._shared.fail(InvalidArgumentError(told, field="child"))
+            expected = "a child must be a definition of @raftstate.job"
+            raise self._misuse(f"{expected}, got {child!r:.80}; job.step() calls a function", "child")
 
     async def _call(
         self, name: str, child: Definition, children: list[Child], timeout: Time | None
@@ -272,30 +278,23 @@ class BaseContext:
             for it, raw in zip(children, ended, strict=True)
         ]
 
-    async def _join(self, name: str, children: Iterable[AsyncJob], first: bool, timeout: Time | None) -> Any:
-        ended = await self._job._join(name, children, first, timeout)
-        results = [shape.decode(raw, f"a result of {name!r:.80}") for shape, raw in ended]
-        return results[0] if first else results
-
     # ---- messages and events
 
     async def _receive(
         self, topic: Topic, name: str | None, timeout: Time | None, default: object, question: object
     ) -> Any:
         if not isinstance(topic, Topic):
-            told = f'receive takes a topic, such as raftstate.Topic("approval", bool); got {topic!r:.80}'
-            raise self._shared.fail(InvalidArgumentError(told, field="topic"))
-        name, shared = topic.name if name is None else name, self._shared
-        shape = topic._shape
+            message = f'receive takes a topic, such as raftstate.Topic("approval", bool); got {topic!r:.80}'
+            raise self._misuse(message, "topic")
+        name = topic.name if name is None else name
+        writer, shape = self._shared.writer, topic._shape
         if question is None:
             raw = await self._job._receive(name, topic.name, timeout, None)
         else:
-            asked = {"name": plain_name(name), "topic": topic.name, "question": question}
-            ask = partial(shared.writer.write, "question", _event_data(asked))
+            fields = {"name": plain_name(name), "topic": topic.name, "question": question}
+            ask = partial(writer.write, "question", _event_data(fields))
             raw = await self._job._receive(name, topic.name, timeout, question, _schema_of(shape), ask)
-            await shared.writer.emit(
-                "answered", _event_data({"name": asked["name"], "timed_out": raw is None})
-            )
+            await writer.emit("answered", _event_data({"name": fields["name"], "timed_out": raw is None}))
         if raw is not None:
             try:
                 return shape.decode(raw, f"the message on topic {topic.name!r:.80}")

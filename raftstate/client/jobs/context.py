@@ -9,10 +9,9 @@ from datetime import timedelta
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
+from raftstate._util.sync_wrapper import same_arguments
 from raftstate.client.jobs.awaiting import Call, require_name
 from raftstate.client.jobs.calls import BaseContext, StepFunction
-from raftstate.errors import InvalidArgumentError
-from raftstate.models.base.steps.options import ErrorClasses, RetryOn, RetryWait
 from raftstate.models.codec.shapes import PLAIN
 from raftstate.models.queue.definition import Definition, Topic
 from raftstate.models.queue.job import AsyncJob
@@ -30,7 +29,7 @@ Out = TypeVar("Out")
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 WORK = frozenset({"step", "stream", "call", "map", "start"})
-"""The calls that may undo something."""
+"""The calls that have effects. An error handler may use them to undo earlier work."""
 NAMED = WORK | {"sleep", "join"}
 
 
@@ -100,30 +99,14 @@ class AsyncJobContext(BaseContext):
         """A client of the worker's store. Use it in steps, and don't close it."""
         return cast("AsyncClient", self._shared.clients.get(is_async=True))
 
-    def with_options(
-        self,
-        *,
-        retries: int = 0,
-        wait: RetryWait = 1.0,
-        timeout: float | timedelta | None = None,
-        keep_errors: ErrorClasses = (),
-        retry_on: RetryOn = Exception,
-        suspend_after: float | timedelta | None = None,
-    ) -> Self:
+    @same_arguments(AsyncJob.with_options)
+    def with_options(self, **options: Any) -> Self:
         """Return this context with other options for `step` and `stream`; see `AsyncJob.with_options`.
 
         Args:
             timeout: seconds for each attempt of a step; None: no limit.
         """
-        changed = self._job.with_options(
-            retries=retries,
-            wait=wait,
-            timeout=timeout,
-            keep_errors=keep_errors,
-            retry_on=retry_on,
-            suspend_after=suspend_after,
-        )
-        return type(self)(changed, self._shared)
+        return type(self)(self._job.with_options(**options), self._shared)
 
     # ---- steps
 
@@ -199,8 +182,8 @@ class AsyncJobContext(BaseContext):
             parts = function(*args, **kwargs)
             parts = await parts if inspect.isawaitable(parts) else parts
             if not isinstance(parts, AsyncIterable):
-                told = f"the function of stream {name!r:.80} must return an async iterator, got {parts!r:.80}"
-                raise self._shared.fail(InvalidArgumentError(told, field="function"))
+                expected = f"the function of stream {name!r:.80} must return an async iterator"
+                raise self._misuse(f"{expected}, got {parts!r:.80}", "function")
             async for part in parts:
                 await tokens.add(part)
             return await tokens.finish()
@@ -238,7 +221,6 @@ class AsyncJobContext(BaseContext):
             Exception: what the child has died of; see `AsyncJob.result`.
             WaitTimeoutError: it has not ended in time, and goes on.
         """
-        self._require_definition(child)
         children = self._child(name, child, data, priority, group, key)
         return cast(Out, (await self._call(name, child, children, timeout))[0])
 
@@ -269,7 +251,6 @@ class AsyncJobContext(BaseContext):
             Exception: once all have ended, the error of the first item that has no result.
             WaitTimeoutError: they have not ended in time, and go on.
         """
-        self._require_definition(child)
         children = self._children(name, child, data, at_once, priority, key)
         return await self._call(name, child, children, timeout)
 
@@ -327,7 +308,7 @@ class AsyncJobContext(BaseContext):
             first: return only the result of the child that ends first.
             timeout: how long to wait for them, as for `sleep`; None: for ever.
         """
-        return await self._join(name, children, first, timeout)
+        return await self._job.join(name, children, first=first, timeout=timeout)
 
     # ---- other waits
 
@@ -386,7 +367,7 @@ class AsyncJobContext(BaseContext):
         """Leave the function, and begin anew with these data and without steps. Use it for endless loops."""
         await self._job.again(data)
 
-    # ---- telling others
+    # ---- events, progress and log
 
     @_call
     async def emit(self, kind: str, data: object = None) -> None:

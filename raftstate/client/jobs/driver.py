@@ -42,7 +42,7 @@ _MINUTE_MS = 60_000
 
 
 class _Timer(NamedTuple):
-    """A wait of a job, or without `wait` its delay or the wait for its retry. `due_ms`: on a `_Clock`."""
+    """A deadline of a job: that of a wait, or else its delay or retry. `due_ms` is on the `_Clock`."""
 
     due_ms: int
     job: AsyncJob
@@ -50,13 +50,11 @@ class _Timer(NamedTuple):
 
     async def end(self) -> None:
         """Let the job go on, unless it has moved since it was read."""
-        rows, known = self.job._rows, self.job._record
-        job = await rows.get(known.id)
-        if job is not None and (job.status, job.due_ms, job.waits) == ("waiting", known.due_ms, known.waits):
-            ready = job.made_ready()
-            await rows.move(
-                job, ready, None if self.wait is None else inbox.end_of(rows, job, self.wait, None)
-            )
+        rows, old = self.job._rows, self.job._record
+        job = await rows.get(old.id)
+        if job is not None and (job.status, job.due_ms, job.waits) == ("waiting", old.due_ms, old.waits):
+            end_of_wait = None if self.wait is None else inbox.end_of(rows, job, self.wait, None)
+            await rows.move(job, job.made_ready(), end_of_wait)
 
 
 class _Clock:
@@ -67,7 +65,7 @@ class _Clock:
         self._skips: list[tuple[int, int]] = []
         """The real time of each skip, and `skipped_ms` after it."""
         self._offsets_ms: dict[object, int] = {}
-        """What to add to each deadline. The first answer stays, because a test may freeze the real clock."""
+        """The offset of each deadline. It is computed only once, because a test may freeze the real clock."""
         self._datetimes_ms: dict[int, int] = {}
         """The same for datetimes, by their milliseconds within the minute. Datetimes that are whole minutes
         apart, such as an appointment and the day before it, stay that far apart. Any other datetime may come
@@ -86,7 +84,7 @@ class _Clock:
         record = job._record
         with suppress(DataLossError):  # the job's function will get that error
             for moment_ms in _datetimes_in(codec.decode(job._data)):
-                self._datetimes_ms.setdefault(moment_ms % _MINUTE_MS, self._skipped_by(record.created_ms))
+                self._datetimes_ms.setdefault(moment_ms % _MINUTE_MS, self._skipped_until(record.created_ms))
         if not record.waits:
             failed_at = record.attempts[-1].ended_at if record.tries and record.attempts else None
             since_ms = record.created_ms if failed_at is None else ms_of(failed_at)
@@ -101,10 +99,10 @@ class _Clock:
     def _offset_ms(self, job: AsyncJob, name: str | int, since_ms: int) -> int:
         key = job.queue, job.id, job._record.generation, name, since_ms
         if key not in self._offsets_ms:
-            self._offsets_ms[key] = self._skipped_by(since_ms)
+            self._offsets_ms[key] = self._skipped_until(since_ms)
         return self._offsets_ms[key]
 
-    def _skipped_by(self, real_ms: int) -> int:
+    def _skipped_until(self, real_ms: int) -> int:
         return next((skipped_ms for at_ms, skipped_ms in reversed(self._skips) if at_ms <= real_ms), 0)
 
 
@@ -138,8 +136,8 @@ class JobDriver:
 
     def __init__(self) -> None:
         self._clock = _Clock()
-        self._aged_ms: dict[str, int] = {}
-        """How much of the skipped time the rates of each queue have got."""
+        self._applied_skip_ms: dict[str, int] = {}
+        """How much of the skipped time was applied to the rate limits of each queue."""
 
     def run(
         self,
@@ -215,7 +213,8 @@ class JobDriver:
                 if worker._task is not None and worker._task.done():
                     await worker.wait()  # raises its error
             delayed = await all_delayed(queues)
-            if delayed is None or (start_s := await _next_start_s(queues)) <= 0:
+            start_s = 0.0 if delayed is None else await _next_start_s(queues)
+            if delayed is None or start_s <= 0:
                 await asyncio.sleep(_POLL_S)
                 continue
             timers = [timer for job in delayed for timer in clock.timers(job)]
@@ -238,17 +237,16 @@ class JobDriver:
         """Pass the skipped time on to the rates. No job may begin meanwhile, or its start would age, too."""
         skipped_ms = self._clock.skipped_ms
         for queue in queues:
-            if by_ms := skipped_ms - self._aged_ms.get(queue.name, 0):
+            if by_ms := skipped_ms - self._applied_skip_ms.get(queue.name, 0):
                 await age_starts(queue._rows, by_ms)
-            self._aged_ms[queue.name] = skipped_ms
+            self._applied_skip_ms[queue.name] = skipped_ms
 
 
 def _require_queues(queues: object, kind: type, definitions: Sequence[object]) -> None:
     if definitions or not isinstance(queues, Iterable):
         raise InvalidArgumentError(
             f"the store comes before the definitions, as in run(store, research); got {queues!r:.80}. `run`"
-            " takes"
-            " a store of `connect`, and `run_async` one of `connect_async`",
+            " takes a store of `connect`, and `run_async` one of `connect_async`",
             field="functions",
         )
     for queue in queues:

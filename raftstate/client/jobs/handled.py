@@ -1,7 +1,11 @@
-"""Tells which errors of its calls a function has handled, when it begins another step.
+"""Finds out which errors of its calls a job's function has handled, at the moment when it begins another
+step.
 
-Those are stored first. Otherwise the next try could get past the failed step, and ship what was refunded. But
-a sibling that merely goes on has handled nothing, and a retry must still be able to mend that error.
+A handled error is stored before that step. Suppose that a handler refunds an order because its shipment has
+failed. If the error were not stored, the next try could ship the refunded order.
+
+An error is not handled just because a sibling task goes on. It stays unstored, so that a retry can still fix
+it.
 """
 
 from __future__ import annotations
@@ -22,50 +26,53 @@ Task = asyncio.Task[Any]
 
 
 class _Witnesses:
-    """Who can have seen an error. `caller`: the task that has made the call, perhaps for `gather`."""
+    """The tasks that can have seen an error. `caller`: the task that made the call, perhaps for `gather`."""
 
     def __init__(self, error: Exception, caller: Task | None) -> None:
         self._error = error
         self._task = task = asyncio.current_task()
-        self._older = asyncio.all_tasks()
+        self._old_tasks = asyncio.all_tasks()
         assert task is not None
-        self._above = {caller, *_waiting_for(task)}
+        self._waiters = {caller, *_waiting_for(task)}
         # One callback is the job's own. Another means that `gather`, a group or an `await` gets the error.
         self._is_awaited = len(getattr(task, "_callbacks", None) or ()) > 1
-        self._last_frame: TracebackType | None = None
+        self._end_traceback: TracebackType | None = None
         task.add_done_callback(self._note_end)
 
     def _note_end(self, _: Task) -> None:
-        self._last_frame = self._error.__traceback__
+        self._end_traceback = self._error.__traceback__
 
     def include(self, task: Task | None, main: Task | None) -> bool:
+        """Return whether `task` can have seen the error. `main`: the task of the job's function."""
         assert self._task is not None
         if task is self._task:
             return True
-        # A new task works for the older ones that wait for it.
-        line = set() if task is None or task in self._older else _waiting_for(task, self._older)
-        older = self._older & {task, *line}
-        if older and older.isdisjoint({self._task, main, *self._above}):
-            return _was_raised_in(self._error, line)  # a sibling, unless it has awaited the task later
+        # A task that was created after the error counts as a part of the older tasks that wait for it.
+        waiters = set() if task is None or task in self._old_tasks else _waiting_for(task, self._old_tasks)
+        old_tasks = self._old_tasks & {task, *waiters}
+        if old_tasks and old_tasks.isdisjoint({self._task, main, *self._waiters}):
+            return _was_raised_in(self._error, waiters)  # a sibling, unless it has awaited the task later
         if not self._task.done():
-            return task not in self._older
+            return task not in self._old_tasks
         is_raised = not self._task.cancelled() and self._task.exception() is self._error
-        was_raised_again = self._last_frame is not None and self._error.__traceback__ is not self._last_frame
+        was_raised_again = self._end_traceback not in (None, self._error.__traceback__)
         return not is_raised or self._is_awaited or was_raised_again
 
 
-def _waiting_for(task: Task, last: Container[object] = ()) -> set[asyncio.Future[Any]]:
-    """Return all that waits for a task, also through `gather`, groups and tasks that are not in `last`."""
+def _waiting_for(task: Task, stop_at: Container[object] = ()) -> set[asyncio.Future[Any]]:
+    """Return the futures that wait for a task, also through `gather`, groups and tasks that are not in
+    `stop_at`.
+    """
     found: set[asyncio.Future[Any]] = set()
-    rest: list[asyncio.Future[Any]] = [task]
-    while rest:
-        waiting = {each for each in _told_by(rest.pop()) if asyncio.isfuture(each)} - found
+    pending: list[asyncio.Future[Any]] = [task]
+    while pending:
+        waiting = {each for each in _callback_targets(pending.pop()) if asyncio.isfuture(each)} - found
         found |= waiting
-        rest += (each for each in waiting if each not in last)
+        pending += (each for each in waiting if each not in stop_at)
     return found
 
 
-def _told_by(future: asyncio.Future[Any]) -> Iterator[object]:
+def _callback_targets(future: asyncio.Future[Any]) -> Iterator[object]:
     """Yield what the callbacks of a future refer to. Before Python 3.14, asyncio has no call for this."""
     for callback, _ in getattr(future, "_callbacks", None) or ():
         owner = getattr(callback, "__self__", None)
@@ -91,7 +98,7 @@ class HandledErrors:
         self._witnesses: dict[int, _Witnesses] = {}
 
     def note(self, error: Exception, caller: Task | None) -> None:
-        """Take note of an error that a call raises in the current task."""
+        """Record an error that a call raises in the current task."""
         if self._run.has_calls and any(each.error is error for each in self._run.caught):
             self._witnesses[id(error)] = _Witnesses(error, caller)
 
@@ -105,7 +112,6 @@ class HandledErrors:
         """Return the errors that are not stored yet, and that the current task has seen."""
         if not self._witnesses:
             return []
-        task, main, known = asyncio.current_task(), self._run.task, self._witnesses
-        return [
-            it for it in self._run.caught if id(it.error) in known and known[id(it.error)].include(task, main)
-        ]
+        task, main, witnesses = asyncio.current_task(), self._run.task, self._witnesses
+        recorded = (raised for raised in self._run.caught if id(raised.error) in witnesses)
+        return [raised for raised in recorded if witnesses[id(raised.error)].include(task, main)]

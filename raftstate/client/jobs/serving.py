@@ -1,4 +1,4 @@
-"""The worker of some definitions; see `AsyncClient.work`."""
+"""Builds the worker that runs typed jobs, with one queue for each definition; see `AsyncClient.work`."""
 
 from __future__ import annotations
 
@@ -128,14 +128,14 @@ async def _store_schedule(queue: AsyncQueue, definition: Definition) -> None:
 
 def _run(definition: Definition, clients: Clients, job: Job) -> codec.Declared:
     shared = TypedRun(job._async, clients)
-    with KeepingError(_ending(shared)):
+    with KeepingError(_unwrapping_errors(shared)):
         result = definition.function(JobContext(job, shared), *_arguments(definition, job._async))
     return codec.Declared(result, definition._result_shape.encode)
 
 
 async def _run_async(definition: Definition, clients: Clients, job: AsyncJob) -> codec.Declared:
     shared = TypedRun(job, clients)
-    with KeepingError(_ending(shared)):
+    with KeepingError(_unwrapping_errors(shared)):
         result = await definition.function(AsyncJobContext(job, shared), *_arguments(definition, job))
     return codec.Declared(result, definition._result_shape.encode)
 
@@ -145,8 +145,8 @@ def _arguments(definition: Definition, job: AsyncJob) -> tuple[object, ...]:
 
 
 @contextmanager
-def _ending(shared: TypedRun) -> Iterator[None]:
-    """Return the block around a function, which raises the errors that have escaped from it as they are."""
+def _unwrapping_errors(shared: TypedRun) -> Iterator[None]:
+    """Return the block around a job's function. It raises the original errors in place of `Escaping` ones."""
     try:
         yield
         shared.unawaited.check(has_returned=True)

@@ -9,15 +9,14 @@ from datetime import timedelta
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
+from raftstate._util.sync_wrapper import same_arguments
 from raftstate.client.jobs.awaiting import require_name
 from raftstate.client.jobs.calls import BaseContext, StepFunction, TypedRun
 from raftstate.client.jobs.context import NAMED, WORK
-from raftstate.errors import InvalidArgumentError
-from raftstate.models.base.steps.options import ErrorClasses, RetryOn, RetryWait
 from raftstate.models.codec.shapes import PLAIN
 from raftstate.models.queue.definition import Definition, Topic
 from raftstate.models.queue.stream.tokens import Tokens
-from raftstate.models.queue.sync import Job, async_jobs
+from raftstate.models.queue.sync import Job
 from raftstate.models.queue.waits.calls import NO_DEFAULT, Time
 
 if TYPE_CHECKING:
@@ -41,8 +40,8 @@ def _call(method: F) -> F:
         if kind in NAMED:
             require_name(kind, args[0] if args else kwargs.get("name"))
         with shared.calling(kind):
-            # A pool's thread that goes on with its next item has not handled the error of the last; see
-            # `handled`.
+            # Only the function's own thread counts. A thread of a pool that goes on with its next item has
+            # not handled the error of the previous one; see `handled`.
             if kind in WORK and run.thread == threading.get_ident() and (handled := run.caught):
                 self._run(shared.store_handled(handled))
             return method(self, *args, **kwargs)
@@ -63,26 +62,10 @@ class JobContext(BaseContext):
         """A client of the worker's store. Use it in steps, and don't close it."""
         return cast("Client", self._shared.clients.get(is_async=False))
 
-    def with_options(
-        self,
-        *,
-        retries: int = 0,
-        wait: RetryWait = 1.0,
-        timeout: float | timedelta | None = None,
-        keep_errors: ErrorClasses = (),
-        retry_on: RetryOn = Exception,
-        suspend_after: float | timedelta | None = None,
-    ) -> Self:
+    @same_arguments(Job.with_options)
+    def with_options(self, **options: Any) -> Self:
         """See `AsyncJobContext.with_options`."""
-        changed = self._sync.with_options(
-            retries=retries,
-            wait=wait,
-            timeout=timeout,
-            keep_errors=keep_errors,
-            retry_on=retry_on,
-            suspend_after=suspend_after,
-        )
-        return type(self)(changed, self._shared)
+        return type(self)(self._sync.with_options(**options), self._shared)
 
     # ---- steps
 
@@ -105,8 +88,8 @@ class JobContext(BaseContext):
 
     def _require_plain(self, name: str, function: object) -> None:
         if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
-            told = f"step {name!r:.80} got an async function; define the job with `async def`, too"
-            raise self._shared.fail(InvalidArgumentError(told, field="function"))
+            message = f"step {name!r:.80} got an async function; define the job with `async def`, too"
+            raise self._misuse(message, "function")
 
     def _read_stream(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> str:
         tokens, parts = Tokens(self._shared.writer, name), None
@@ -114,8 +97,8 @@ class JobContext(BaseContext):
         try:
             parts = function(*args, **kwargs)
             if not isinstance(parts, Iterable):
-                told = f"the function of stream {name!r:.80} must return an iterator, got {parts!r:.80}"
-                raise self._shared.fail(InvalidArgumentError(told, field="function"))
+                message = f"the function of stream {name!r:.80} must return an iterator, got {parts!r:.80}"
+                raise self._misuse(message, "function")
             for part in parts:
                 self._run(tokens.add(part))
             return self._run(tokens.finish())
@@ -139,7 +122,6 @@ class JobContext(BaseContext):
         key: str | None = None,
     ) -> Out:
         """See `AsyncJobContext.call`."""
-        self._require_definition(child)
         children = self._child(name, child, data, priority, group, key)
         return cast(Out, self._run(self._call(name, child, children, timeout))[0])
 
@@ -156,7 +138,6 @@ class JobContext(BaseContext):
         key: str | None = None,
     ) -> list[Out]:
         """See `AsyncJobContext.map`."""
-        self._require_definition(child)
         children = self._children(name, child, data, at_once, priority, key)
         return self._run(self._call(name, child, children, timeout))
 
@@ -173,8 +154,7 @@ class JobContext(BaseContext):
         key: str | None = None,
     ) -> Job[In, Out]:
         """See `AsyncJobContext.start`."""
-        starting = self._job.start(name, child, data, delay=delay, priority=priority, group=group, key=key)
-        return Job(self._run(starting), self._run)
+        return self._sync.start(name, child, data, delay=delay, priority=priority, group=group, key=key)
 
     @overload
     def join(
@@ -199,7 +179,7 @@ class JobContext(BaseContext):
         self, name: str, children: Iterable[Job], *, first: bool = False, timeout: Time | None = None
     ) -> Any:
         """See `AsyncJobContext.join`."""
-        return self._run(self._join(name, async_jobs(children), first, timeout))
+        return self._sync.join(name, children, first=first, timeout=timeout)
 
     # ---- other waits
 
@@ -245,7 +225,7 @@ class JobContext(BaseContext):
         """See `AsyncJobContext.again`."""
         self._sync.again(data)
 
-    # ---- telling others
+    # ---- events, progress and log
 
     @_call
     def emit(self, kind: str, data: object = None) -> None:

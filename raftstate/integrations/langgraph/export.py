@@ -350,7 +350,7 @@ class _Encoder:
         link = chain.Link(
             part.id, self._thread, part.parent, packed.base, packed.position, *sums, packed.payload
         )
-        self._last = place, chain.Loaded(value, (*packed.chain, link), measured=packed.measured)
+        self._last = place, chain.Loaded(value, (*packed.chain, link), whole_size=packed.whole_size)
         # A delete of the thread has left a row that forbids to go on from its newest checkpoint.
         return [Put(key, rows.write_checkpoint(link)), Delete(place.ended_key(part.id))]
 

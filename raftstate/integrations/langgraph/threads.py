@@ -202,7 +202,8 @@ class Threads(Reader):
             # An entry in memory is mostly right if the checkpoint in memory is, and a wrong one is repaired.
             is_listed = expiry.entry is not None and place in self._recent
             look, has_expired = await asyncio.gather(
-                self.look(place, checkpoint_id, through), (expiry.clear if is_listed else expiry.look)(None)
+                self.look(place, checkpoint_id, through),
+                (expiry.clear if is_listed else expiry.prepare_write)(None),
             )
             if is_listed and look.known is None:
                 await expiry.read_entry(None)
@@ -243,7 +244,7 @@ class Threads(Reader):
         named = self._named(place, draft.owner)
         with self.unfinished.storing(place), telemetry.checkpointing("save", "thread", place.thread):
             if not draft.heads and draft.parent is None:  # no run, so nobody has called `begin`
-                await self._listings.of(place.thread).look(None)
+                await self._listings.of(place.thread).prepare_write(None)
                 if not draft.within:
                     self._things.keep(*named)
             steps = (draft.parent, draft.worker), (draft.id, draft.worker)
@@ -484,7 +485,7 @@ async def chained(
         checksum(state),
         packed.payload,
     )
-    return Loaded(state, (*packed.chain, link), measured=packed.measured)
+    return Loaded(state, (*packed.chain, link), whole_size=packed.whole_size)
 
 
 async def _secret(store: Store, place: Namespace) -> bytes:

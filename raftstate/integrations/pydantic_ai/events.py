@@ -27,7 +27,7 @@ from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.clients import for_asyncio
 from raftstate.models import AsyncJob, AsyncQueue, AsyncWorkflowRun
 from raftstate.models.base.records import now_ms
-from raftstate.models.base.steps.kept import Kept
+from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
 from raftstate.models.workflow.expiry import owned_workflow
@@ -106,7 +106,7 @@ async def _store_once(
     """Store the result of a step unless it has one."""
     store = owned_workflow(store, workflow.name, None)
     key = step_key(CheckpointRows(store, workflow.name), step)
-    row = await encode_step(workflow.name, workflow._now(), Kept(step, outcome, None))
+    row = await encode_step(workflow.name, workflow._now(), StepResult(step, outcome, None))
     txn = store.txn().when(raftstate.where(key).missing(), *compares)
     await txn.then(raftstate.Put(key, row)).commit()
 

@@ -8,7 +8,7 @@ import msgspec
 
 
 class AppendResult(msgspec.Struct, frozen=True, dict=True):
-    """The base of what users see of an entry."""
+    """The base class of messages, events and transitions, which are returned by an `append`."""
 
     @property
     def new(self) -> bool:

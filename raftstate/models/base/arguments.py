@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from datetime import datetime, timedelta
+from functools import partial
 from typing import NamedTuple, TypeVar, cast
 
 from raftstate.errors import InvalidArgumentError
@@ -40,17 +41,22 @@ def name_component(
 
 
 def plain_name(name: str) -> str:
-    """Return a name of a subclass of str as a str, which a record can hold. Others stay, for their checks."""
+    """Convert an instance of a str subclass to a plain str, which a record can hold.
+
+    Values of other types are returned unchanged, so that a later check can refuse them.
+    """
     return str.__str__(name) if isinstance(name, str) else name
 
 
 def owner_component(owner: str, what: str, store: Store | None = None) -> Element:
-    """Return an owner as it appears in the keys of a store; None: of one without encryption. All models use
-    this one function. See `Encryption.hashed` for what must come before it.
+    """Return an owner as it appears in keys: its hash if `store` is encrypted, and else its name.
+
+    All models use this one function. An encrypted store must have loaded its keys; see `Encryption.hashed`.
     """
     in_clear = name_component(owner, what, OWNER_BYTES_MAX, field="owner")
-    encryption = None if store is None else store.encryption
-    return (encryption and encryption.hashed(owner)) or in_clear
+    if store is None or store.encryption is None:
+        return in_clear
+    return store.encryption.hashed(owner) or in_clear
 
 
 def plain_owner(owner: T) -> T:
@@ -59,8 +65,15 @@ def plain_owner(owner: T) -> T:
 
 
 def text_component(text: str, owner: str, secret: bytes = b"") -> Element:
-    """Return what stands for a text of an owner in keys. All models use this one function."""
+    """Return the hash that replaces an owner's text in keys. All models use this one function."""
     return hashlib.blake2b(pack((owner, text)), digest_size=20, key=secret).digest()
+
+
+def unwrap_partial(function: object) -> object:
+    """Return the function inside any number of `functools.partial`s."""
+    while isinstance(function, partial):
+        function = function.func
+    return function
 
 
 def check_whole(number: int, field: str, least: int) -> None:

@@ -1,4 +1,4 @@
-"""Chains of differences, as which workflows and LangGraph's threads store their checkpoints.
+"""Delta chains: the form in which workflows and LangGraph's threads store their checkpoints.
 
 A checkpoint is stored whole, or as the difference to an earlier one, which may itself be a difference. If
 each were the difference to the one just before it, storage would be small, but a restore would read the whole
@@ -42,7 +42,7 @@ class Link(NamedTuple):
         size: bytes of the encoded state.
         checksum: of the encoded state, by `checksum`.
         payload: the compressed state; see `delta`.
-        bases: the ids of all checkpoints that it was stored on, if they are noted.
+        bases: the ids of all checkpoints that it was stored on, if they were recorded.
     """
 
     id: str
@@ -59,11 +59,13 @@ class Link(NamedTuple):
 Chain = tuple[Link, ...]
 """A checkpoint stored whole, followed by differences, each to the one before it."""
 Read = Callable[[tuple[str, ...]], Awaitable[dict[str, Link]]]
-"""Returns the checkpoints with these ids that exist, and others if they come along."""
+"""Reads the checkpoints with these ids. Missing ones are left out, and it may return additional ones."""
 
 
-class Measured(NamedTuple):
-    """The size of a state, and of its payload when it is stored whole. The defaults settle nothing."""
+class WholeSize(NamedTuple):
+    """The size of a state, and its size when compressed whole. The defaults mean that nothing was
+    measured.
+    """
 
     size: int = 1
     whole_bytes: int = 0
@@ -71,13 +73,11 @@ class Measured(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """An encoded state, and the chain that it is stored on. `measured`: the last state that was compressed
-    whole.
-    """
+    """An encoded state, and the chain that stores it. `whole_size`: of the last state compressed whole."""
 
     state: bytes
     chain: Chain
-    measured: Measured = field(default=Measured(), kw_only=True)
+    whole_size: WholeSize = field(default=WholeSize(), kw_only=True)
 
     @property
     def id(self) -> str:
@@ -86,21 +86,23 @@ class Loaded:
 
 
 class Packed(NamedTuple):
-    """A state as it is to be stored. `chain`: it is the difference to the end of this; (): it is whole.
-    `measured`: see `Loaded`.
+    """A compressed state, ready to be stored.
+
+    `chain`: the payload is the difference to the last link; empty: the payload is the whole state.
+    `whole_size`: see `Loaded`.
     """
 
     payload: bytes
     position: int
     chain: Chain
-    measured: Measured
+    whole_size: WholeSize
 
     @property
     def base(self) -> str | None:
         """See `Link.base`."""
         return self.chain[-1].id if self.chain else None
 
-    def pays(self, whole_bytes: float) -> bool:
+    def is_worthwhile(self, whole_bytes: float) -> bool:
         """Return whether the difference takes less room than the whole state, and restores about as fast."""
         read_bytes = stored_bytes(self.chain) + len(self.payload)
         return len(self.payload) < whole_bytes and read_bytes <= WHOLES_READ_MAX * whole_bytes
@@ -128,8 +130,9 @@ def stored_bytes(chain: Chain) -> int:
 
 
 async def pack(state: bytes, last: Loaded | None) -> Packed:
-    """Return a state as the difference to `last`, or to one that `last` is stored on. If that does not pay,
-    or there is none, return it whole.
+    """Compress a state as the difference to `last`, or to an earlier link of its chain.
+
+    It is compressed whole if there is no `last`, or if the difference is not worthwhile.
     """
     difference = None
     if last is not None:
@@ -137,16 +140,17 @@ async def pack(state: bytes, last: Loaded | None) -> Packed:
         if len(chain) < len(last.chain):
             base = await _state_of(chain)
         payload = await in_thread(len(state) // _DIFFERENCE_SPEED, compress, state, base)
-        measured = last.measured
-        difference = Packed(payload, last.chain[-1].position + 1, chain, measured)
-        # That mostly settles the question. A larger state may still take no more room than the measured one.
-        if difference.pays(measured.whole_bytes * min(1.0, len(state) / measured.size)):
+        whole_size = last.whole_size
+        difference = Packed(payload, last.chain[-1].position + 1, chain, whole_size)
+        # Estimate the whole size from the last measurement, which usually saves compressing the state whole.
+        # The estimate is never scaled up, because a larger state may still compress to the same size.
+        if difference.is_worthwhile(whole_size.whole_bytes * min(1.0, len(state) / whole_size.size)):
             return difference
     whole = await in_thread(len(state), compress, state)
-    measured = Measured(len(state), len(whole))
-    if difference is not None and difference.pays(len(whole)):
-        return difference._replace(measured=measured)
-    return Packed(whole, 0, (), measured)
+    whole_size = WholeSize(len(state), len(whole))
+    if difference is not None and difference.is_worthwhile(len(whole)):
+        return difference._replace(whole_size=whole_size)
+    return Packed(whole, 0, (), whole_size)
 
 
 async def load(id: str, read: Read, known: dict[str, Link], last: Loaded | None = None) -> Loaded | None:
@@ -184,15 +188,15 @@ async def load(id: str, read: Read, known: dict[str, Link], last: Loaded | None 
                 f"checkpoint {id} of {link.owner!r} can't be restored: it is the difference to {base}, which"
                 " was deleted; list() shows the others"
             )
-        missing, known = base, {}  # it may have been deleted just now, and this one stored again before that
+        missing, known = base, {}  # read again: a prune may just have stored this one whole
 
 
 async def _state_of(chain: Chain) -> bytes:
     """Return the encoded state at the end of a chain, verified. Raises DataLossError."""
-    return await in_thread(chain[-1].size, _decompressed, chain)
+    return await in_thread(chain[-1].size, _decompress_chain, chain)
 
 
-def _decompressed(chain: Chain) -> bytes:
+def _decompress_chain(chain: Chain) -> bytes:
     state = b""
     for link in chain:
         what = f"checkpoint {link.id} of {link.owner!r}"

@@ -1,20 +1,21 @@
-"""Contents that are too large for one row, in chunks. One row, the holder, names a content by its random id.
+"""Stores a value that is too large for one row in chunks. Files and large checkpoints use this.
+
+Such a value is called a content, and has a random id. Its holder is the row that refers to it by that id.
 
     (*place, "piece", id, end)        the bytes before the offset `end`
     (*place, "note", id)              the key of the holder; empty: the content is being deleted
-    (*place, "note", id, "writer")    there while the writer lives: it is under a lease
+    (*place, "note", id, "writer")    exists while the writer is alive: it has a lease
 
 The chunks are written first and the holder last, so nobody sees half of a content. The bytes at an offset
 never change.
 
-A content with a note is garbage if its writer is gone and its holder doesn't name it. To delete it, one first
-empties the note. The writer compares the note in every transaction. So a writer that was only paused gets an
+A content with a note is garbage if its writer is gone and its holder doesn't name it. Deleting it begins with
+emptying the note. The writer compares the note in every transaction. So a writer that was only paused gets an
 error, and never commits a content with holes.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import secrets
 from collections.abc import Awaitable
@@ -23,6 +24,7 @@ from typing import cast
 
 from raftstate.errors import ConflictError, RaftstateError
 from raftstate.models.base.change import Change, commit_all, unmoved
+from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.ownership import fits
 from raftstate.models.base.scan import delete_in_batches, scan
 from raftstate.models.base.store import Lease, Row, Store
@@ -55,7 +57,7 @@ class Chunks:
     def _span(self, *elements: Element) -> tuple[bytes, bytes]:
         return prefix_range((*self._place, *elements))
 
-    def _between(self, id: bytes, start: int, end: int) -> tuple[bytes, bytes]:
+    def _chunk_span(self, id: bytes, start: int, end: int) -> tuple[bytes, bytes]:
         """Return the interval of the chunks that end after `start`, up to `end`."""
         return self.key("piece", id, start + 1), self.key("piece", id, end + 1)
 
@@ -65,11 +67,13 @@ class Chunks:
 
     def cut(self, id: bytes, start: int, end: int) -> Change:
         """Return the change that deletes the chunks between two offsets."""
-        first, last = self._between(id, start, end)
+        first, last = self._chunk_span(id, start, end)
         return Change((), (Delete(first, range_end=last),))
 
     def release(self, id: bytes, size: int, count: int) -> Change:
-        """Return the change that gives up a content of `count` chunks. Many are left to `clear`."""
+        """Return the change that discards a content of `count` chunks. A large one is only marked, for
+        `clear`.
+        """
         if count <= _FEW_CHUNKS and not self.store.is_one_commit:
             return self.cut(id, 0, size) if size else Change()
         return Change((), (Put(self.key("note", id), b""),))
@@ -79,7 +83,7 @@ class Chunks:
     ) -> bytes:
         """Return some of the bytes of [start, end), from `start` on; empty: the chunk there is missing."""
         # The interval limits the size of the reply, whatever the sizes of the chunks are.
-        span = self._between(id, start, start + 2 * CHUNK_BYTES)
+        span = self._chunk_span(id, start, start + 2 * CHUNK_BYTES)
         page = await self.store.range(
             *span, limit=_PAGE_ROWS, revision=revision, skip_count=True, timeout=timeout
         )
@@ -109,9 +113,7 @@ class Chunks:
         rows = {row.key: row async for row in scan(self.store, *self._span("note"), timeout=timeout)}
         writer = pack(("writer",))
         notes = [row for key, row in rows.items() if unpack(key)[-1] != "writer" and key + writer not in rows]
-        for first in range(0, len(notes), _CLEARED_AT_ONCE):
-            few = notes[first : first + _CLEARED_AT_ONCE]
-            await asyncio.gather(*(self._clear_one(note, timeout) for note in few))
+        await gather_in_batches(lambda note: self._clear_one(note, timeout), notes, _CLEARED_AT_ONCE)
 
     async def _clear_one(self, note: Row, timeout: float | None) -> None:
         id = cast(bytes, unpack(note.key)[-1])
@@ -127,10 +129,12 @@ class Chunks:
         await self.store.txn().then(Delete(note.key)).commit(timeout=timeout)
 
 
-async def clean_up(clearing: Awaitable[object]) -> None:
-    """Await the deletion of garbage. Only log its error, which says nothing about the write before it."""
+async def clean_up(deletion: Awaitable[object]) -> None:
+    """Await the deletion of garbage. An error is only logged, because it doesn't affect the write
+    before it.
+    """
     try:
-        await clearing
+        await deletion
     except RaftstateError as error:
         logging.getLogger("raftstate.models.pieces").warning(
             "unused pieces stay in the store until later: %s", error
@@ -160,10 +164,10 @@ class ChunkWriter:
 
     async def add(self, data: bytes) -> None:
         """Store the next chunk. Raises ConflictError if the earlier ones were deleted."""
-        change = self._intact() if self.count else await self._begin()
+        change = self._note_is_unchanged() if self.count else await self._begin()
         change += self._chunks.put(self.id, self.size, data)
         if not await commit_all(self._chunks.store, [change], timeout=self._timeout):
-            raise self._lost()
+            raise self._lost_error()
         self.size += len(data)
         self.count += 1
 
@@ -174,7 +178,7 @@ class ChunkWriter:
             puts.append(Put(self._chunks.key("note", self.id, "writer"), b"", lease=self._lease.id))
         return Change((), tuple(puts))
 
-    def _intact(self) -> Change:
+    def _note_is_unchanged(self) -> Change:
         return Change((where(self.note).value == self._holder,))
 
     async def intact(self) -> Change:
@@ -185,21 +189,21 @@ class ChunkWriter:
             return Change()
         note = await self._chunks.store.get(self.note, timeout=self._timeout)
         if note is None or not note.value:
-            raise self._lost()
+            raise self._lost_error()
         if not await fits(self._chunks.store, note, self._timeout):
             raise ConflictError(
                 f"{self._what} was not stored: it has got another owner meanwhile. Write it again"
             )
-        return self._intact()
+        return self._note_is_unchanged()
 
-    def _lost(self) -> ConflictError:
+    def _lost_error(self) -> ConflictError:
         return ConflictError(
             f"{self._what} was not stored: its writer was paused or cut off for too long and taken for dead,"
             " or its workflow was deleted. Write it again"
         )
 
     async def end(self) -> None:
-        """Say that the writer is gone. Unless the holder names the content by now, it is garbage."""
+        """Release the writer's lease. From now on the content is garbage, unless the holder refers to it."""
         lease, self._lease = self._lease, None
         if lease is not None:
             with suppress(RaftstateError):  # without renewals, the lease ends by itself

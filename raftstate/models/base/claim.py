@@ -1,8 +1,8 @@
 """An exclusive claim, with one owner at a time.
 
-A claim is a row under a lease. Whoever puts the row owns the claim until the row is deleted or the lease
-ends. The owner writes everything through `FencedStore`, which compares that row in the same transaction. So
-an owner that was paused for longer than its lease can do no harm when it wakes up.
+A claim is a row under a lease. The process that puts the row owns the claim until the row is deleted or the
+lease ends. The owner writes everything through `FencedStore`, which compares that row in the same
+transaction. So an owner that was paused for longer than its lease can do no harm when it wakes up.
 """
 
 from __future__ import annotations
@@ -39,24 +39,24 @@ def this_worker() -> str:
 
 
 class _LoopMonitor:
-    """Notices when an event loop stands still, because something in it blocks."""
+    """Measures how long the event loop was blocked, to explain why a claim was lost."""
 
     def __init__(self, every_s: float) -> None:
         self._loop = asyncio.get_running_loop()
         self._every_s = every_s
         self._longest_s = 0.0
-        self._begin()
+        self._schedule_beat()
 
-    def _begin(self) -> None:
+    def _schedule_beat(self) -> None:
         self._due_s = self._loop.time() + self._every_s
         self._next = self._loop.call_at(self._due_s, self._beat)
 
     def _beat(self) -> None:
         self._longest_s = self.longest_s()
-        self._begin()
+        self._schedule_beat()
 
     def longest_s(self) -> float:
-        """Return for how long it has stood still at most."""
+        """Return the longest time for which the loop was blocked."""
         return max(self._longest_s, self._loop.time() - self._due_s)
 
     def stop(self) -> None:
@@ -80,7 +80,7 @@ class Claim:
         self._what = what
         self._ttl_s = ttl_s
         self._lease: Lease | None = None
-        self._pulse: _LoopMonitor | None = None
+        self._monitor: _LoopMonitor | None = None
         self._is_lost = False
         self.token = 0
         """The fencing token, which grows from owner to owner; 0: never taken."""
@@ -90,31 +90,31 @@ class Claim:
         if self.token:
             raise FailedPreconditionError(f"this object already claimed {self._what}; make a new claim")
         end = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
-        while (found := await self._try()) is not None:
+        while (found := await self._try_take()) is not None:
             row, revision = found
             log.debug("waiting for a claim", of=self._what, held_by=row.value.decode(errors="replace"))
-            if timeout_s != 0 and await self._changes_before(end, revision):
+            if timeout_s != 0 and await self._wait_for_change(end, revision):
                 continue
             owner = row.value.decode(errors="replace") or "another worker"
-            late = f"{self._what} is still claimed by {owner} after {timeout_s:g} s"
+            message = f"{self._what} is still claimed by {owner} after {timeout_s:g} s"
             if timeout_s == 0:
-                raise WaitTimeoutError(late)
-            async with confirming(late):
+                raise WaitTimeoutError(message)
+            async with confirming(message):
                 if await self._store.get(self._key) is not None:
-                    raise WaitTimeoutError(late)
+                    raise WaitTimeoutError(message)
 
-    async def _changes_before(self, end: float | None, revision: int) -> bool:
+    async def _wait_for_change(self, end: float | None, revision: int) -> bool:
         """Wait for a change after this revision. Return False if none is seen until `end`."""
         limit = asyncio.timeout_at(end)
         try:
             async with limit:
-                await self._until_free(revision)
+                await self._watch_for_change(revision)
         except TimeoutError:
             if not limit.expired():
-                raise  # the store's
+                raise  # a timeout of the store, not ours
         return not limit.expired()
 
-    async def _try(self) -> tuple[Row, int] | None:
+    async def _try_take(self) -> tuple[Row, int] | None:
         """Take the claim if it is free. Otherwise return the current owner's row, and the revision of the
         read.
         """
@@ -134,11 +134,11 @@ class Claim:
                 with contextlib.suppress(RaftstateError):  # without renewals, the lease ends by itself
                     await lease.__aexit__(None, None, None)
         self._lease, self._is_lost, self.token = lease, False, done.revision
-        self._pulse = _LoopMonitor(self._ttl_s / 10)
+        self._monitor = _LoopMonitor(self._ttl_s / 10)
         log.debug("claimed", what=self._what, token=self.token)
         return None
 
-    async def _until_free(self, revision: int) -> None:
+    async def _watch_for_change(self, revision: int) -> None:
         """Wait for a change after this revision. The row's own revision may be compacted long ago."""
         try:
             async with self._store.watch(prefix=self._key, start_revision=revision + 1) as watch:
@@ -151,8 +151,8 @@ class Claim:
     async def release(self) -> None:
         """Release the claim now. If the store can't be reached, it is released when the lease ends."""
         lease, self._lease = self._lease, None
-        if self._pulse is not None:
-            self._pulse.stop()
+        if self._monitor is not None:
+            self._monitor.stop()
         if lease is not None:
             with contextlib.suppress(RaftstateError):  # all results are already stored
                 await lease.__aexit__(None, None, None)
@@ -164,24 +164,24 @@ class Claim:
         if self._lease is None:
             raise ConflictError(f"{self._what} is not claimed; work on it within `with ...claim() as run`")
         if self._is_lost:
-            raise ConflictError(self._lost())
+            raise ConflictError(self._loss_message())
         try:
             self._lease.check()
         except LeaseNotFoundError as error:
-            raise ConflictError(f"{self._lost()}: {error.message}") from error
+            raise ConflictError(f"{self._loss_message()}: {error.message}") from error
         return where(self._key).create_revision == self.token
 
     def lost(self) -> ConflictError:
         """Record that a write was refused, and return the error for it."""
         self._is_lost = True
-        return ConflictError(f"{self._lost()}: nothing was written")
+        return ConflictError(f"{self._loss_message()}: nothing was written")
 
-    def _lost(self) -> str:
+    def _loss_message(self) -> str:
         why = ""
-        still_s = 0.0 if self._pulse is None else self._pulse.longest_s()
-        if still_s > self._ttl_s / 2:
+        blocked_s = 0.0 if self._monitor is None else self._monitor.longest_s()
+        if blocked_s > self._ttl_s / 2:
             why = (
-                f", because the event loop stood still for {still_s:.1f} s, and a claim must be renewed"
+                f", because the event loop stood still for {blocked_s:.1f} s, and a claim must be renewed"
                 f" within {self._ttl_s:g} s. Call what blocks by asyncio.to_thread(), or claim it for longer"
             )
         return f"this worker has lost {self._what}: its claim has ended, and another worker may have it{why}"

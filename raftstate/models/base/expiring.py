@@ -17,7 +17,7 @@ _AT_ONCE = 100
 
 
 class Expiring(Records[R]):
-    """Records that stand in the list ("until", deadline) if they have a deadline.
+    """Records that expire. Each one that has a deadline is indexed under ("until", deadline).
 
     Args:
         store: the store that holds them.
@@ -36,7 +36,8 @@ class Expiring(Records[R]):
         lists: Callable[[R], Collection[ListRow]] = lambda _: (),
     ) -> None:
         def all_lists(record: R) -> list[ListRow]:
-            return [*lists(record), *([("until", record.until_ms)] if record.until_ms else [])]
+            by_deadline = [("until", record.until_ms)] if record.until_ms else []
+            return [*lists(record), *by_deadline]
 
         super().__init__(store, (what,), kind, all_lists, what=what)
         self.store = store
@@ -47,8 +48,9 @@ class Expiring(Records[R]):
         return self.change(record, None)
 
     async def clear_some(self) -> None:
-        """Delete a few expired records. Call this for each new one. They are drawn at random, so that callers
-        rarely meet.
+        """Delete a few expired records. Call this for each new record.
+
+        They are chosen at random, so that concurrent callers rarely choose the same ones.
         """
         due = await self.store.range(*self._due(), limit=_AT_ONCE, skip_count=True, timeout=self.timeout)
         await self._remove(random.sample(due.kvs, min(len(due.kvs), _CLEARED_PER_NEW)))

@@ -1,4 +1,4 @@
-"""Stores an exception, and makes it again in another process."""
+"""Converts an exception to a form that can be stored, and rebuilds it in another process."""
 
 from __future__ import annotations
 
@@ -40,10 +40,11 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
 def failure_of(error: BaseException) -> Failure:
     """Return what is stored of an exception."""
     kind = type(error)
-    told = traceback.TracebackException(kind, error, from_the_function(error.__traceback__), compact=True)
-    _drop_own_frames(told)
-    text = _storable(f"{kind.__name__}: {told}".removesuffix(": "))[:_TEXT_MAX]
-    trace = _storable("".join(told.format()))[-_TRACEBACK_MAX:]
+    frames = skip_worker_frames(error.__traceback__)
+    formatted = traceback.TracebackException(kind, error, frames, compact=True)
+    _drop_own_frames(formatted)
+    text = escape_surrogates(f"{kind.__name__}: {formatted}".removesuffix(": "))[:_TEXT_MAX]
+    trace = escape_surrogates("".join(formatted.format()))[-_TRACEBACK_MAX:]
     try:
         arguments = codec.encode(error.args)
     except InvalidArgumentError:
@@ -53,25 +54,26 @@ def failure_of(error: BaseException) -> Failure:
     return Failure(text, trace, module, kind.__qualname__, arguments if is_small else b"")
 
 
-def from_the_function(trace: TracebackType | None) -> TracebackType | None:
+def skip_worker_frames(trace: TracebackType | None) -> TracebackType | None:
     """Leave out the worker's own frames before the user's function."""
-    rest = trace
-    while rest is not None and rest.tb_frame.f_globals.get("__name__", "").startswith("raftstate."):
-        rest = rest.tb_next
-    return rest or trace
+    frame = trace
+    while frame is not None and frame.tb_frame.f_globals.get("__name__", "").startswith("raftstate."):
+        frame = frame.tb_next
+    return frame or trace
 
 
-def _drop_own_frames(told: traceback.TracebackException) -> None:
+def _drop_own_frames(formatted: traceback.TracebackException) -> None:
     """Leave out raftstate's frames between the user's, which would bury them. The frame that raised stays."""
-    rest = [told]
-    while rest:
-        each = rest.pop()
-        if theirs := [frame for frame in each.stack[:-1] if not frame.filename.startswith(_PACKAGE)]:
-            each.stack[:-1] = theirs
-        rest += filter(None, (each.__cause__, each.__context__, *(each.exceptions or ())))
+    pending = [formatted]
+    while pending:
+        each = pending.pop()
+        if user_frames := [frame for frame in each.stack[:-1] if not frame.filename.startswith(_PACKAGE)]:
+            each.stack[:-1] = user_frames
+        pending += filter(None, (each.__cause__, each.__context__, *(each.exceptions or ())))
 
 
-def _storable(text: str) -> str:
+def escape_surrogates(text: str) -> str:
+    """Return a text that UTF-8 can encode."""
     return text.encode(errors="backslashreplace").decode()
 
 
@@ -82,15 +84,15 @@ def add_note(error: Exception, note: str) -> None:
 
 def loaded_class(module: str, name: str) -> type[Any] | None:
     """Return a class by its qualified name; None: this process has not imported it."""
-    # Nothing is imported, so whoever can write to a queue can't make its readers run other code.
+    # Nothing is imported, so a writer to the queue can't make its readers run arbitrary code.
     kind: object = sys.modules.get(module)
     for part in name.split("."):
         kind = getattr(kind, "__dict__", {}).get(part)
     return kind if isinstance(kind, type) else None
 
 
-def made_again(failure: Failure) -> Exception | None:
-    """Return a stored exception; None: this process can't make it again."""
+def rebuild_exception(failure: Failure) -> Exception | None:
+    """Rebuild a stored exception; None: this process lacks its class, or can't construct it."""
     kind = loaded_class(failure.module, failure.name)
     # A coroutine can't raise StopIteration.
     if kind is not None and issubclass(kind, Exception) and not issubclass(kind, StopIteration):

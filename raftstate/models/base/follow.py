@@ -1,10 +1,10 @@
-"""Follows a model: tells its changes in order, from any position on.
+"""The base of every `follow` method: it yields a model's changes in order, from any position on.
 
-A reader never takes changes from a watch. It reads what lies behind its position in the model's own rows, and
-a watch only tells it when to read again. So a position stays valid after the store has forgotten its history,
-and a reader that is slow or was away needs no buffer.
+A reader never takes changes from a watch. It reads the model's own rows after its position, and a watch only
+signals when to read again. So a position stays valid after the store has compacted its history, and a reader
+that is slow or was away needs no buffer.
 
-All readers of one thing in a process share one watch. Those at the same position share each read, too.
+All readers of one object in a process share one watch. Those at the same position share each read, too.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Sequence
 from datetime import timedelta
 from functools import partial
-from types import TracebackType
 from typing import Any, Generic, NamedTuple, Self, cast
 from weakref import WeakValueDictionary
 
@@ -40,11 +39,12 @@ from raftstate.errors import (
     WaitTimeoutError,
 )
 from raftstate.models.base.arguments import duration_s
+from raftstate.models.base.scan import read_keys
 from raftstate.models.base.store import Store, Watch
 from raftstate.protocol.waiting import confirming
 
-PASSING = (NoLeaderError, DeadlineError, ResourceExhaustedError)
-"""The errors that end by themselves, when the cluster is back."""
+TRANSIENT_ERRORS = (NoLeaderError, DeadlineError, ResourceExhaustedError)
+"""The errors that go away when the cluster is back."""
 _PAUSE_S = 0.1
 _WARNINGS_EVERY_S = 60.0
 KEEP_ALIVE_S = 15.0
@@ -58,7 +58,7 @@ log = logging.getLogger("raftstate.models.following")
 
 
 class Update(msgspec.Struct, frozen=True):
-    """A change that `follow` tells.
+    """A change that `follow` yields.
 
     Attributes:
         id: the position behind this change. Pass it as `after=` to go on from there, also in another process.
@@ -89,7 +89,7 @@ class FoundUpdate(NamedTuple):
 
 
 class News(NamedTuple):
-    """What lies behind a position.
+    """The result of reading the updates after a position.
 
     Attributes:
         found: the next updates.
@@ -104,9 +104,9 @@ class News(NamedTuple):
     again_s: float | None = None
 
 
-Look = Callable[[str, int], Awaitable[News]]
-"""Reads the news behind a position; "": the beginning. It also gets a current revision of the store, at which
-it may read. It raises `ConflictError` or `OutOfRangeError` to be called again.
+ReadNews = Callable[[str, int], Awaitable[News]]
+"""Reads the updates after a position; "": the beginning. It also gets a current revision of the store, at
+which it may read. It raises `ConflictError` or `OutOfRangeError` to be called again.
 """
 
 
@@ -154,15 +154,13 @@ class _SharedWatch:
         """Return the store's revision."""
         if self._store.is_one_commit:
             raise FailedPreconditionError("a function of together() can't read updates; do that after it")
-        end = self._prefix + b"\x00"
-        page = await self._store.range(self._prefix, end, limit=1, keys_only=True, skip_count=True)
-        return page.revision
+        return (await read_keys(self._store, self._prefix, self._prefix + b"\x00", 1)).revision
 
     def listen(self, revision: int) -> asyncio.Task[None]:
         """Return a task that ends with the next change. Call `leave` after waiting for it."""
         self.revision = self.revision or revision
         if self._listening is None or self._listening.done():
-            self._listening = _task(self._next())
+            self._listening = _start_task(self._next())
         self._listeners += 1
         return self._listening
 
@@ -195,8 +193,8 @@ class _SharedWatch:
 _shared_watches: WeakValueDictionary[Hashable, _SharedWatch] = WeakValueDictionary()
 
 
-def _task(work: Any) -> asyncio.Task[Any]:
-    """Start a task whose readers may all leave before it fails."""
+def _start_task(work: Any) -> asyncio.Task[Any]:
+    """Start a task, and retrieve its exception: all its readers may have left by the time it fails."""
     task = asyncio.create_task(work)
     task.add_done_callback(lambda done: done.cancelled() or done.exception())
     return task
@@ -241,26 +239,31 @@ class AsyncFollower(Generic[U]):
     Args:
         store: the store that holds the model.
         prefixes: each change writes a key with one of these.
-        look: reads the model.
+        read_news: reads the model.
         position: where to begin.
         kind: readers of the same prefixes share reads only if this is equal.
     """
 
     def __init__(
-        self, store: Store, prefixes: Sequence[bytes], look: Look, position: str, kind: Hashable = None
+        self,
+        store: Store,
+        prefixes: Sequence[bytes],
+        read_news: ReadNews,
+        position: str,
+        kind: Hashable = None,
     ) -> None:
         self._store = store
         self._prefixes = prefixes
         self._loop: asyncio.AbstractEventLoop | None = None
         self._shared_watches: list[_SharedWatch] = []
-        self._look = look
+        self._read_news = read_news
         self._position = position
         self._kind = kind
         self._found: deque[FoundUpdate] = deque()
         self._news = News(more=True)
         self._revision = 0
         """The revision of the last read."""
-        self._again_at: float | None = None
+        self._reread_at: float | None = None
         self._reading: asyncio.Task[tuple[News, int]] | None = None
         self._is_failing = False
         self._is_closed = False
@@ -278,9 +281,7 @@ class AsyncFollower(Generic[U]):
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def next(self, timeout: float | timedelta | None = None) -> U:
@@ -339,22 +340,19 @@ class AsyncFollower(Generic[U]):
             return _COMMENT
         return None if update is None else update.sse()
 
-    def _move_to(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _bind_to_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Go on from the same position on this event loop. The shared tasks belong to a loop."""
-        self._loop, self._reading, self._closing, self._news = (
-            loop,
-            None,
-            None,
-            self._news._replace(more=True),
-        )
+        self._loop, self._reading, self._closing = loop, None, None
+        self._news = self._news._replace(more=True)
         self._shared_watches = [
             _shared_watches.setdefault((loop, self._store.outside, prefix), _SharedWatch(self._store, prefix))
             for prefix in self._prefixes
         ]
 
     async def _next(self, end: float | None) -> U | None:
-        if self._loop is not (loop := asyncio.get_running_loop()) and not self._is_closed:
-            self._move_to(loop)
+        loop = asyncio.get_running_loop()
+        if self._loop is not loop and not self._is_closed:
+            self._bind_to_loop(loop)
         while not self._is_closed:
             if self._found:
                 id, kind, load, make = self._found[0]
@@ -364,24 +362,27 @@ class AsyncFollower(Generic[U]):
             if self._news.is_over:
                 break
             try:
-                await (self._read(end) if self._is_due() else self._listen(end))
-            except PASSING as error:
-                self._note(error)
+                if self._is_due():
+                    await self._read(end)
+                else:
+                    await self._listen(end)
+            except TRANSIENT_ERRORS as error:
+                self._pause_after(error)
             if not self._found and not self._news.is_over and end is not None and time.monotonic() >= end:
                 raise DeadlineError(_LATE)
         return None
 
     def _is_due(self) -> bool:
-        if self._again_at is not None and time.monotonic() >= self._again_at:
+        if self._reread_at is not None and time.monotonic() >= self._reread_at:
             return True
         return not self._is_failing and (
             self._news.more or any(shared.revision > self._revision for shared in self._shared_watches)
         )
 
-    def _note(self, error: RaftstateError) -> None:
+    def _pause_after(self, error: RaftstateError) -> None:
         for shared in self._shared_watches[:1]:  # there is none after `close`
             shared.warn(error)
-        self._is_failing, self._again_at = True, time.monotonic() + _PAUSE_S
+        self._is_failing, self._reread_at = True, time.monotonic() + _PAUSE_S
 
     async def _read(self, end: float | None) -> None:
         if self._reading is None:
@@ -397,29 +398,30 @@ class AsyncFollower(Generic[U]):
             self._news = News(more=True)  # it was deleted or compacted while it was read
         self._found.extend(self._news.found)
         self._position = self._found[-1].id if self._found else self._position
-        self._again_at = None if self._news.again_s is None else time.monotonic() + self._news.again_s
+        self._reread_at = None if self._news.again_s is None else time.monotonic() + self._news.again_s
         self._is_failing = False
 
     def _shared_read(self) -> asyncio.Task[tuple[News, int]]:
-        shared, look, position = self._shared_watches[0], self._look, self._position
+        shared, read_news, position = self._shared_watches[0], self._read_news, self._position
 
         async def read() -> tuple[News, int]:
             revision = await shared.now()
-            return await look(position, revision), revision
+            return await read_news(position, revision), revision
 
         if not self._revision:
-            return _task(read())  # the first read must show what the caller has just written
+            return _start_task(read())  # the first read must show what the caller has just written
         key = self._kind, position
         if key not in shared.reads:
-            shared.reads[key] = _task(read())
+            shared.reads[key] = _start_task(read())
             shared.reads[key].add_done_callback(lambda _: shared.reads.pop(key))
         return shared.reads[key]
 
     async def _listen(self, end: float | None) -> None:
         watches = [] if self._is_failing else self._shared_watches
+        deadlines = [at for at in (end, self._reread_at) if at is not None]
         tasks = [shared.listen(self._revision) for shared in watches]
         try:
-            await self._wait(tasks, min((at for at in (end, self._again_at) if at is not None), default=None))
+            await self._wait(tasks, min(deadlines, default=None))
         finally:
             for shared in watches:
                 shared.leave()

@@ -1,8 +1,9 @@
 """Commits the changes that are ready at the same time in one transaction.
 
 Each transaction costs every node some work, whatever it changes. Changes that touch no common key can share
-one, and the result is that of one after the other, except that they get the same revision. If the store
-refuses the shared transaction, each change is tried alone. So no change fails because of another.
+one, and the result is the same as committing them one after the other, except that they get the same
+revision. If the store refuses the shared transaction, each change is tried alone. So no change fails because
+of another.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class _Group:
         return True
 
     def merged(self) -> Change:
-        """Return all changes as one. A compare that several have stands there once."""
+        """Return all changes as one. A compare that several of them have is included once."""
         changes = self.changes.values()
         compares: dict[Compare, None] = {each: None for change in changes for each in change.compares}
         return Change(tuple(compares), tuple(each for change in changes for each in change.operations))
@@ -88,8 +89,8 @@ class Merger:
     async def commit(self, change: Change, *, may_wait: bool = False) -> int:
         """Apply a change, and return its revision; 0: it was refused. Raises the store's errors.
 
-        It leaves with the changes of this turn of the loop. With `may_wait`, it waits for the next change
-        without that, for `flush`, or for `WAIT_S`.
+        It is sent with the other changes of this iteration of the event loop. With `may_wait`, it is held
+        until a change without `may_wait` comes, `flush` is called, or `WAIT_S` has passed.
         """
         if not _writes_single_keys(change):
             self.flush()
@@ -119,7 +120,7 @@ class Merger:
         if group.changes:
             group.sending = task = self._loop.create_task(self._send(group), context=self._context.copy())
             self._sending.add(task)
-            task.add_done_callback(partial(self._ended, group))
+            task.add_done_callback(partial(self._finish_group, group))
 
     async def settle(self) -> None:
         """Wait for the transactions that were sent. One goes on if only some of its callers are cancelled."""
@@ -148,7 +149,7 @@ class Merger:
             if not outcome.done():
                 outcome.set_result(_ALONE if is_shared and not revision else revision)
 
-    def _ended(self, group: _Group, task: asyncio.Task[None]) -> None:
+    def _finish_group(self, group: _Group, task: asyncio.Task[None]) -> None:
         self._sending.discard(task)
         error = None if task.cancelled() else task.exception()
         for outcome in group.changes:

@@ -1,14 +1,15 @@
-"""Lists models by their names."""
+"""Lists the names of all workflows, conversations and so on, and runs calls concurrently in batches."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
 import msgspec
 
+from raftstate.models.base.scan import read_keys
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack, prefix_range, unpack
 
@@ -35,9 +36,7 @@ async def names_in(
 ) -> AsyncGenerator[tuple[str, bytes]]:
     """Yield the names of the models in [start, end), each with the first key after its rows."""
     while True:
-        rows = await store.range(
-            start, end, limit=_PAGE_KEYS, keys_only=True, skip_count=True, timeout=timeout
-        )
+        rows = await read_keys(store, start, end, _PAGE_KEYS, timeout)
         for row in rows.kvs:
             if row.key < start:  # another row of the last model
                 continue
@@ -79,6 +78,16 @@ async def map_in_batches(
             batch = []
         if item is None:
             return
+
+
+async def gather_in_batches(
+    call: Callable[[N], Awaitable[T]], items: Sequence[N], size: int = _BATCH_ITEMS
+) -> list[T]:
+    """Return the result of `call` for each item, in order. The calls of each batch run concurrently."""
+    results: list[T] = []
+    for start in range(0, len(items), size):
+        results += await asyncio.gather(*map(call, items[start : start + size]))
+    return results
 
 
 async def as_async(items: Iterable[N]) -> AsyncIterator[N]:

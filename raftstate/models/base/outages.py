@@ -1,4 +1,4 @@
-"""Tells the store's passing errors from its final ones, and waits the passing ones out."""
+"""Retries requests during an outage of the store. Errors that are not transient are raised at once."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftstate.protocol.types import RangeResult
 T = TypeVar("T")
 
 OUTAGES = NoLeaderError, DeadlineError, IndefiniteError, ResourceExhaustedError, SessionExpiredError
-"""Errors of a request that may pass. All others are final."""
+"""The transient errors of a request. All others are final."""
 AGAIN_S = 0.2
 
 OnOutage = Callable[[RaftstateError], None]

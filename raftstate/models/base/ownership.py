@@ -1,11 +1,12 @@
-"""Says whose the rows of a thing are, so that a client with keys seals them under that owner's key.
+"""Assigns an owner to a model's rows, so that a client with keys encrypts them under that owner's key.
 
-All rows of a thing have one owner, so a forget takes the whole thing or none of it. Any of its rows therefore
-tells the owner to a program that has not named one. Each write compares that row, or that the thing has none
-yet. So nobody adds a row to another owner's thing, even in a race.
+A *thing* is one object of a model, such as a workflow or a conversation. All its rows have the same owner, so
+a forget removes all of it or none of it. A program that names no owner can therefore learn it from any row.
+Each write compares that row, or checks that the thing has no rows yet. So nobody adds a row to another
+owner's thing, even in a race.
 
-An object keeps to the key that it has met. After a forget its writes are refused. Otherwise a worker that is
-still running would store again what it has in memory.
+An `OwnedStore` stays bound to the first owner's key that it sees, and its writes are refused after a forget.
+Otherwise a worker that is still running would store the forgotten data again from its memory.
 
 On a store without keys, nothing here has any effect.
 """
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.change import Change
@@ -53,7 +54,7 @@ def owned(
         what: the thing's name in messages.
         named: for a model that has owners also without keys, and stores their names.
         has_expired: for a model whose writes replace the row of an expired thing. That row names no owner.
-        follows: don't keep to an owner. This is for those who only clean up.
+        follows: don't stay bound to an owner's key. This is for callers that only clean up.
         keeps_owner: with `named`: a thing that is made again gets the owner that it had. Without `named`, it
             always does.
     """
@@ -62,24 +63,25 @@ def owned(
         if owner is not None and named is None:
             raise owner_needs_keys(checked_owner(owner))
         return store
-    span = (span, b"") if isinstance(span, bytes) else span
+    start, end = (span, b"") if isinstance(span, bytes) else span
     given = None if owner is None else checked_owner(owner)
-    return OwnedStore(unowned(store), encryption, span, given, what, named, has_expired, follows, keeps_owner)
+    rules = _Rules(what, named, has_expired, follows, keeps_owner or named is None)
+    return OwnedStore(unowned(store), encryption, start, end, given, rules)
 
 
 def check_owner(what: str, owner: str | None, given: str | None) -> None:
     """Raise InvalidArgumentError if a program has named an owner, and a thing has another, or none."""
     if given not in (None, owner):
-        whose = "nobody" if owner is None else f"{owner!r:.80}"
+        actual = "nobody" if owner is None else f"{owner!r:.80}"
         raise InvalidArgumentError(
-            f"{what} belongs to {whose}, not to {given!r:.80}; choose another name, or open it without"
+            f"{what} belongs to {actual}, not to {given!r:.80}; choose another name, or open it without"
             " an owner",
             field="owner",
         )
 
 
 def unowned(store: Store) -> Store:
-    """Return the store below that of a thing."""
+    """Return the store that an `OwnedStore` wraps. Other stores are returned as they are."""
     return store.inner if isinstance(store, OwnedStore) else store
 
 
@@ -102,103 +104,104 @@ async def hash_key(store: Store) -> bytes:
 
 
 async def with_owner(store: Store, change: Change, timeout: float | None) -> Change:
-    """Return the change of a thing so that it can be committed through any store, with those of others."""
+    """Add a thing's owner to a change, so that it can be committed through any store, with other changes."""
     return await store.with_owner(change, timeout) if isinstance(store, OwnedStore) else change
+
+
+class _Rules(NamedTuple):
+    """The arguments of `owned` that depend on the model."""
+
+    what: str
+    named: Named | None
+    has_expired: Callable[[Row], bool] | None
+    follows: bool
+    keeps_owner: bool
 
 
 class OwnedStore(MiddlewareStore):
     """The store of one thing; see `owned`. It leaves alone the puts that have an owner."""
 
     def __init__(
-        self,
-        store: Store,
-        encryption: Encryption,
-        span: tuple[bytes, bytes],
-        given: str | None,
-        what: str,
-        named: Named | None,
-        has_expired: Callable[[Row], bool] | None,
-        follows: bool,
-        keeps_owner: bool,
+        self, store: Store, encryption: Encryption, start: bytes, end: bytes, given: str | None, rules: _Rules
     ) -> None:
         super().__init__(store, self.commit)
         self.encryption: Encryption = encryption
-        self._start, self._end = span
+        self._start, self._end = start, end
+        """The thing's range of keys. Without `_end`, it is the single key `_start`."""
         self.given = given
-        self._what = what
-        self._named = named
-        self._has_expired = has_expired
-        self._follows = follows
-        self._keeps_owner = keeps_owner or named is None
-        self.met: str | None = None
+        self._rules = rules
+        self._bound_owner: str | None = None
         """The `Owner` whose rows this has read or written; empty: the store; None: there were none."""
-        self._has_looked = False
-        self._row: tuple[bytes, int] | None = None
+        self._is_loaded = False
+        self._anchor: tuple[bytes, int] | None = None
         """The key and the create revision of the row that writes compare; None: the thing has no row."""
         self._exists = False
-        self._found: str | None = None
-        """Whose the thing is."""
+        self._stored_owner: str | None = None
+        """The owner of the thing, as last read."""
 
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
         """See `Store.get`."""
         row = await self.inner.get(key, **named)
         if named.get("revision") is None and self._covers(key):
             if row is not None or not self._end:
-                await self._saw(row)
-            elif self._row is not None and self._row[0] == key:
-                self._has_looked = False
+                await self._note_read(row)
+            elif self._anchor is not None and self._anchor[0] == key:
+                self._is_loaded = False
         return row
 
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
         """See `Store.range`."""
         page = await self.inner.range(start, end, **named)
         if page.kvs and not named.get("keys_only") and self._covers(page.kvs[0].key):
-            await self._saw(page.kvs[0])
+            await self._note_read(page.kvs[0])
         return page
 
     def _covers(self, key: bytes) -> bool:
         return self._start <= key < self._end if self._end else key == self._start
 
-    async def _saw(self, row: Row | None) -> None:
-        is_silent = self._end and self._named and row is not None and not row.owner
-        if is_silent and await self.encryption.phase(None) != "encrypted":
-            return  # of the rows in clear, only the first names the owner
-        if self._end and self._has_looked and self._exists and row is not None and row.owner == self._found:
-            return  # one row is as good as another
-        self._take(row)
+    async def _note_read(self, row: Row | None) -> None:
+        """Learn the owner from a row that was read anyway."""
+        if self._end and row is not None:
+            if self._rules.named and not row.owner and await self.encryption.phase(None) != "encrypted":
+                return  # of the rows in clear, only the first names the owner
+            if self._is_loaded and self._exists and row.owner == self._stored_owner:
+                return  # one row is as good as another
+        self._remember(row)
 
-    def _take(self, row: Row | None) -> None:
-        self._has_looked = True
-        self._row = None if row is None else (row.key, row.create_revision)
-        if row is not None and self._has_expired is not None and self._has_expired(row):
-            row = None
-        self._exists = row is not None
+    def _remember(self, row: Row | None) -> None:
+        """Make this the row that writes compare, and take the owner from it. None: the thing has no row."""
+        rules, self._is_loaded = self._rules, True
+        self._anchor = None if row is None else (row.key, row.create_revision)
+        if row is None or (rules.has_expired is not None and rules.has_expired(row)):
+            self._exists, self._stored_owner = False, None
+            return
         # While a store moves to encryption, a row can name an owner under whose key it is not yet.
-        self._found = None if row is None else row.owner or (self._named(row) if self._named else None)
-        if row is not None and row.owner and not self.met and self.given in (None, row.owner):
-            self.met = None if self._follows else row.owner
+        self._exists, self._stored_owner = True, row.owner or (rules.named(row) if rules.named else None)
+        if row.owner and not self._bound_owner and self.given in (None, row.owner):
+            self._bound_owner = None if rules.follows else row.owner
 
     async def owner(self, timeout: float | None) -> str | None:
         """Return the `Owner` for a write. None: the store still writes in clear."""
-        if await self.encryption.phase(timeout) == "announced" and (self._named or not self.given):
+        if await self.encryption.phase(timeout) == "announced" and (self._rules.named or not self.given):
             return None
-        if not self._has_looked or (self._exists and self.given not in (None, self._found)):
-            await self._look(timeout)
-        of_new = self.met or self.given if self._keeps_owner else self.given
-        row, name = self._row, self._found if self._exists else of_new
-        if self.met and (not self._exists or name is not self.met):
-            await self.encryption.owner(self.met, timeout)  # raises after a forget
-        check_owner(self._what, name, self.given)
+        if not self._is_loaded or (self._exists and self.given not in (None, self._stored_owner)):
+            await self._load_owner(timeout)
+        owner_if_new = (self._bound_owner or self.given) if self._rules.keeps_owner else self.given
+        name = self._stored_owner if self._exists else owner_if_new
+        anchor = self._anchor
+        if self._bound_owner and (not self._exists or name is not self._bound_owner):
+            await self.encryption.owner(self._bound_owner, timeout)  # raises after a forget
+        check_owner(self._rules.what, name, self.given)
         owner = await self.encryption.owner(name, timeout)
-        if self._row != row:  # another task has seen the thing meanwhile, and the write will compare that row
+        if self._anchor != anchor:  # another task has read the thing meanwhile, so the owner may differ
             return await self.owner(timeout)
-        self.met = None if self._follows else owner
+        self._bound_owner = None if self._rules.follows else owner
         return owner
 
-    async def _look(self, timeout: float | None) -> None:
+    async def _load_owner(self, timeout: float | None) -> None:
         end = self._end or self._start + b"\x00"
         page = await self.inner.range(self._start, end, limit=1, skip_count=True, timeout=timeout)
-        self._take(page.kvs[0] if page.kvs else None)
+        self._remember(page.kvs[0] if page.kvs else None)
 
     async def with_owner(self, change: Change, timeout: float | None) -> Change:
         """Return a change whose puts have the thing's owner. It is refused if the owner changes."""
@@ -207,10 +210,11 @@ class OwnedStore(MiddlewareStore):
         owner = await self.owner(timeout)
         if owner is None:
             return change
-        if self._row is None:
+        if self._anchor is None:
             same = where(self._start, range_end=self._end or None).missing()
         else:
-            same = where(self._row[0]).create_revision == self._row[1]
+            key, create_revision = self._anchor
+            same = where(key).create_revision == create_revision
         return Change((same,)) + change.owned_by(owner)
 
     async def commit(self, change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
@@ -219,31 +223,34 @@ class OwnedStore(MiddlewareStore):
             sent = await self.with_owner(change, timeout)
             if sent is change:
                 return await send(self.inner, change, timeout, otherwise)
-            compared = self._row
-            key = compared[0] if compared else None if self._end else self._start
-            done = await send(self.inner, sent, timeout, (*otherwise, *([] if key is None else [Get(key)])))
+            compared = self._anchor
+            single_key = None if self._end else self._start
+            key = single_key if compared is None else compared[0]
+            reads = () if key is None else (Get(key),)  # shows whether the owner caused a refusal
+            done = await send(self.inner, sent, timeout, (*otherwise, *reads))
             if done.succeeded:
                 if compared is None:
-                    self._made(sent, done.revision)
+                    self._note_created(sent, done.revision)
                 return done
             if key is None:
-                await self._look(timeout)
+                await self._load_owner(timeout)
             else:
                 *responses, row = done.responses
                 done = TxnResult(done.revision, False, tuple(responses))
-                self._take(row)
-                self._has_looked = row is not None or not self._end
-            if self._has_looked and self._row == compared:
+                self._remember(row)
+                self._is_loaded = row is not None or not self._end
+            if self._is_loaded and self._anchor == compared:
                 return done  # the owner was not the reason
 
-    def _made(self, change: Change, revision: int) -> None:
+    def _note_created(self, change: Change, revision: int) -> None:
         for each in change.operations:
             if type(each) is Put and self._covers(each.key):
-                self._row, self._exists, self._found = (each.key, revision), True, each.owner or None
+                self._anchor, self._exists = (each.key, revision), True
+                self._stored_owner = each.owner or None
 
 
 class OwnedThings:
-    """The stores of recently used things, for an object that serves many. So each keeps to the key it met.
+    """Caches the stores of recently used things, so that each stays bound to its owner's key.
 
     Args:
         store: the store that holds them.
@@ -256,7 +263,7 @@ class OwnedThings:
         self._recent: OrderedDict[tuple[Prefix, str | None], Store] = OrderedDict()
 
     def new(self, prefix: Prefix, owner: str | None) -> Store:
-        """Return a store for the thing whose keys have this prefix. It has met no key yet."""
+        """Return a store for the thing whose keys have this prefix. It is not bound to a key yet."""
         return owned(self._store, prefix_range(prefix), owner, what=f"{self._what} {prefix[-1]!r:.80}")
 
     def of(self, prefix: Prefix, owner: str | None) -> Store:

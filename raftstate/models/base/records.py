@@ -1,4 +1,4 @@
-"""Records: named things with a state of their own, and the lists in which they stand.
+"""Records: one row for each object with an id, such as a job or a web session, and the lists that index them.
 
     (*place, "record", id)    a record
     (*place, *row, id)        one for each `row` that the model's function `lists` returns for the record
@@ -72,7 +72,7 @@ class Records(Generic[R]):
         store: the store that holds them.
         place: the prefix of all their keys.
         kind: their type.
-        lists: returns the rows of all lists in which a record stands.
+        lists: returns the rows of all lists that a record is in.
         what: the name of a record in messages.
         copied: the lists whose rows hold a copy of the record, so that one read returns both.
     """
@@ -141,11 +141,13 @@ class Records(Generic[R]):
         """
         either = old or new
         assert either is not None
-        last = pack((id_component(either.id, self._what),))
-        key = self._records + last
+        suffix = pack((id_component(either.id, self._what),))
+        key = self._records + suffix
         before = () if old is None else self._lists(old)
         after = () if new is None else self._lists(new)
-        operations: list[Put | Delete] = [Delete(self.key(*row) + last) for row in before if row not in after]
+        operations: list[Put | Delete] = [
+            Delete(self.key(*row) + suffix) for row in before if row not in after
+        ]
         if new is None:
             operations.append(Delete(key))
         else:
@@ -154,12 +156,13 @@ class Records(Generic[R]):
             for row in after:
                 is_copied = row[0] in self._copied
                 if is_copied or row not in before:
-                    operations.append(Put(self.key(*row) + last, raw if is_copied else b""))
+                    operations.append(Put(self.key(*row) + suffix, raw if is_copied else b""))
         return Change((where(key).mod_revision == (0 if old is None else old.revision),), tuple(operations))
 
     async def of(self, rows: Sequence[Row], *, timeout: float | None = None) -> list[R]:
-        """Return the records that rows of a list stand for, expired ones included. Those that have left their
-        row since it was read are left out.
+        """Return the records that some list rows refer to, expired ones included.
+
+        A record is left out if it has left the list since the row was read.
         """
         if all(row.value for row in rows):
             return [self.decode(row.value, row.mod_revision) for row in rows]

@@ -1,6 +1,6 @@
-"""Reads or deletes all rows of an interval, however many, page by page.
+"""Helpers for reading or deleting a range of keys of any size, page by page.
 
-While the store deletes, everybody else waits. So it deletes many rows in batches.
+A delete blocks all other requests to the store while it runs. So large ranges are deleted in batches.
 """
 
 from __future__ import annotations
@@ -10,9 +10,10 @@ from collections.abc import AsyncGenerator
 from raftstate.models.base.change import claim_ended
 from raftstate.models.base.store import Row, Store
 from raftstate.protocol.operations import Delete
+from raftstate.protocol.types import RangeResult
 
 _ROWS_PER_PAGE = 1_000
-PART_KEYS = 1_000
+DELETED_KEYS_MAX = 1_000
 """How many keys to delete in one step. They take up to 25 ms."""
 
 
@@ -54,10 +55,27 @@ async def scan(
         limit = None if limit is None else limit - len(rows.kvs)
 
 
+async def read_keys(
+    store: Store, start: bytes, end: bytes, limit: int, timeout: float | None = None
+) -> RangeResult:
+    """Return the first `limit` rows of [start, end), without their values."""
+    return await store.range(start, end, limit=limit, keys_only=True, skip_count=True, timeout=timeout)
+
+
+async def has_keys(store: Store, start: bytes, end: bytes, timeout: float | None = None) -> bool:
+    """Return whether [start, end) has any key."""
+    return bool((await read_keys(store, start, end, 1, timeout)).kvs)
+
+
+async def get_with_revision(store: Store, key: bytes, timeout: float | None = None) -> tuple[Row | None, int]:
+    """Return the row of a key or None, and the store's revision at which it was read."""
+    page = await store.range(key, key + b"\x00", limit=1, skip_count=True, timeout=timeout)
+    return (page.kvs[0] if page.kvs else None), page.revision
+
+
 async def has_many(store: Store, start: bytes, end: bytes, timeout: float | None) -> bool:
-    """Return whether [start, end) has too many keys for one step of a delete."""
-    rows = await store.range(start, end, limit=PART_KEYS, keys_only=True, skip_count=True, timeout=timeout)
-    return rows.more
+    """Return whether [start, end) has too many keys to delete in one transaction."""
+    return (await read_keys(store, start, end, DELETED_KEYS_MAX, timeout)).more
 
 
 async def delete_in_batches(store: Store, start: bytes, end: bytes, timeout: float | None = None) -> bool:
@@ -67,9 +85,7 @@ async def delete_in_batches(store: Store, start: bytes, end: bytes, timeout: flo
     """
     found, more = False, True
     while more:
-        rows = await store.range(
-            start, end, limit=PART_KEYS, keys_only=True, skip_count=True, timeout=timeout
-        )
+        rows = await read_keys(store, start, end, DELETED_KEYS_MAX, timeout)
         if rows.kvs:
             found, start = True, rows.kvs[-1].key + b"\x00"
             part = Delete(rows.kvs[0].key, range_end=start)

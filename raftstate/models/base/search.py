@@ -1,7 +1,7 @@
-"""The search under memories and under LangGraph's store: filters, and the nearest embeddings.
+"""Metadata filters and nearest-neighbour search, shared by memories and LangGraph's store.
 
 Embeddings are scaled to the length 1 and stored as 32-bit floats. So the cosine similarity of two embeddings
-is the sum of their products.
+is their dot product.
 
 numpy, where it is installed, only picks the candidates. A plain loop always computes their similarities, so
 the results are the same with and without it.
@@ -104,12 +104,8 @@ def _candidates(query: bytes, embeddings: Sequence[bytes], count: int) -> Sequen
     wanted = numpy.frombuffer(query, "f")
     blocks = (b"".join(embeddings[first : first + _JOINED]) for first in range(0, len(embeddings), _JOINED))
     # Unlike `@`, einsum starts no threads, which would compete with the program's own.
-    rough = numpy.concatenate(
-        [
-            numpy.einsum("ij,j", numpy.frombuffer(each, "f").reshape(-1, len(wanted)), wanted)
-            for each in blocks
-        ]
-    )
+    matrices = (numpy.frombuffer(block, "f").reshape(-1, len(wanted)) for block in blocks)
+    rough = numpy.concatenate([numpy.einsum("ij,j", matrix, wanted) for matrix in matrices])
     least = -numpy.partition(-rough, count - 1)[count - 1] - _ROUNDING * len(wanted)
     positions: list[int] = numpy.flatnonzero(~(rough < least)).tolist()
     return positions

@@ -1,9 +1,9 @@
 """Lets a program end properly at SIGTERM, by which systemd, Docker and Kubernetes stop it.
 
-By default, SIGTERM ends a process at once. What `autosave` holds would be lost, and a claim would stay until
-its lease ends. So as long as the main thread has one of them, SIGTERM raises `SystemExit` there, and the
-`with` blocks end as they do at Ctrl-C. A task of asyncio is cancelled instead, and the end of its block
-raises `SystemExit`. A program's own handler stays in place.
+By default, SIGTERM ends a process at once. The unsaved state of an `autosave` would be lost, and a claim
+would stay until its lease ends. So as long as the main thread has one of them, SIGTERM raises `SystemExit`
+there, and the `with` blocks end as they do at Ctrl-C. A task of asyncio is cancelled instead, and the end of
+its block raises `SystemExit`. A program's own handler stays in place.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from raftstate._util.sync_wrapper import Run, SyncWrapper
 from raftstate.errors import RaftstateError
 
 EXIT_CODE = 128 + signal.SIGTERM
-"""What shells report for a process that SIGTERM has ended. 0 would tell Kubernetes that a job is done."""
+"""The code that shells report after SIGTERM. 0 would tell Kubernetes that a job is done."""
 
 OTHERS_S = 1.0
-"""How long a task waits for others that have not begun to save or give back. They may be waiting for this
-one, as a task group does.
+"""How long a task waits for others that have not begun to save their state or release their claim. They may
+be waiting for this one, as a task group does.
 """
 _POLL_S = 0.01
 """How often to check whether they have ended."""
@@ -36,11 +36,11 @@ class _Worker:
     def __init__(self, task: asyncio.Task[Any] | None) -> None:
         self.task = task
         self.pid = os.getpid()
-        self.open = 0
+        self.open_blocks = 0
         """How many `with` blocks it is in."""
         self.is_closing = False
-        """Whether it is saving or giving back. That must not be interrupted."""
-        self.is_told = False
+        """Whether it is saving its state or releasing its claim. That must not be interrupted."""
+        self.must_exit = False
         """Whether the end of the block must raise `SystemExit`."""
 
     @property
@@ -52,15 +52,15 @@ class _Worker:
 
     def cancel(self) -> None:
         """Cancel the task. Some programs send the signal twice, and a task must be cancelled once."""
-        if not self.is_told:
-            self.is_told = True
+        if not self.must_exit:
+            self.must_exit = True
             if self.task is not None and not self.is_closing:
                 self.task.cancel()
 
 
 _workers: dict[asyncio.Task[Any] | None, _Worker] = {}
 listeners: set[Callable[[], None]] = set()
-"""Are called at SIGTERM, in its handler, before any block ends. They may belong to other threads."""
+"""Callbacks that the SIGTERM handler runs before any block ends. They may belong to other threads."""
 
 
 def _on_sigterm(number: int, _frame: object) -> None:
@@ -73,10 +73,10 @@ def _on_sigterm(number: int, _frame: object) -> None:
     tasks = [worker for worker in workers if worker.is_running_task]
     for worker in tasks:
         asyncio.get_running_loop().call_soon_threadsafe(worker.cancel)
-    own = _workers.get(None)
-    if own is not None and own.is_closing:
-        own.is_told = True
-    elif own is not None or not tasks:
+    main = _workers.get(None)
+    if main is not None and main.is_closing:
+        main.must_exit = True
+    elif main is not None or not tasks:
         raise SystemExit(EXIT_CODE)
 
 
@@ -86,7 +86,7 @@ def _reset() -> None:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
-def _begin_child() -> None:
+def _reset_in_child() -> None:
     """Let SIGTERM end a forked process as usual, since it has none of its parent's claims."""
     _workers.clear()
     listeners.clear()
@@ -94,7 +94,7 @@ def _begin_child() -> None:
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows
-    os.register_at_fork(after_in_child=_begin_child)
+    os.register_at_fork(after_in_child=_reset_in_child)
 
 
 class Sigterm:
@@ -115,7 +115,7 @@ class Sigterm:
             # embedded, as in a web server, it can name another one.
             return
         worker = _workers.setdefault(task, _Worker(task))
-        worker.open += 1
+        worker.open_blocks += 1
         self._entered.append(worker)
 
     @contextmanager
@@ -130,12 +130,12 @@ class Sigterm:
             yield
         finally:
             worker.is_closing = False
-            worker.open -= 1
-            if not worker.open:
+            worker.open_blocks -= 1
+            if not worker.open_blocks:
                 _workers.pop(worker.task, None)
             if not _workers:
                 _reset()
-            if worker.is_told:
+            if worker.must_exit:
                 raise SystemExit(EXIT_CODE)
 
     @asynccontextmanager
@@ -148,7 +148,7 @@ class Sigterm:
             with self.closing():
                 yield
         except SystemExit:
-            if worker is not None and not worker.open and not await _others_end():
+            if worker is not None and not worker.open_blocks and not await _wait_for_others():
                 raise asyncio.CancelledError from None
             raise
 
@@ -181,11 +181,11 @@ class SyncBlock(SyncWrapper[B_co]):
             self._run(self._async.__aexit__(kind, error, trace))
 
 
-async def _others_end() -> bool:
-    """Wait for the blocks of other tasks that were told to end. Return False if one needs too long."""
+async def _wait_for_others() -> bool:
+    """Wait for the blocks of other tasks that must exit. Return False if one needs too long."""
     now = asyncio.get_running_loop().time
     end = now() + OTHERS_S
-    while others := [worker for worker in _workers.values() if worker.is_told]:
+    while others := [worker for worker in _workers.values() if worker.must_exit]:
         if now() > end and not any(worker.is_closing for worker in others):
             return False
         await asyncio.sleep(_POLL_S)

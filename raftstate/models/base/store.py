@@ -177,7 +177,7 @@ class Store(Protocol):
 
 
 class Encryption(Protocol):
-    """What the models need from a client with keys."""
+    """The interface that the models need from a client with encryption keys."""
 
     async def phase(self, timeout: float | None) -> Literal["announced", "moving", "encrypted"]:
         """Return whether values are still written in clear, are still read in clear, or neither."""
@@ -193,8 +193,8 @@ class Encryption(Protocol):
         """Return a key for hashing an owner's texts. It is destroyed with the owner's key."""
 
     def hashed(self, owner: str) -> bytes | None:
-        """Return what stands for an owner's name in keys; None: the store still writes in clear. This needs
-        an earlier call to the store, or `load_keys`.
+        """Return the hash that replaces an owner's name in keys; None: the store still writes in clear. This
+        needs an earlier call to the store, or `load_keys`.
         """
 
     @property
@@ -203,7 +203,7 @@ class Encryption(Protocol):
 
 
 HASHED_OWNER_BYTES = 16
-"""The size of `Encryption.hashed`. The hash that stands for a long name has another."""
+"""The size of `Encryption.hashed`. The hash of a long name has a different size."""
 
 
 async def load_keys(store: Store, timeout: float | None) -> None:
@@ -219,8 +219,10 @@ async def is_moving(store: Store, timeout: float | None) -> bool:
 
 
 async def refuse_missing_keys(store: Store, timeout: float | None) -> None:
-    """Raise `ConfigError` if a store is encrypted, and its client has no keys. Call this when nothing stands
-    under an owner's name: such a store has a hash in its place, so the owner may well have something.
+    """Raise `ConfigError` if a store is encrypted, and its client has no keys.
+
+    Call this when a search by an owner's name finds nothing. An encrypted store has hashes in place of the
+    names, so the owner may well have data.
     """
     if store.encryption is None:
         with suppress(PermissionDeniedError):  # all roles of an encrypted store may read that row

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from raftstate._util.logs import get_logger
 from raftstate.errors import ConflictError
+from raftstate.models.base.arguments import unwrap_partial
 
 NAMES = "OTEL_INSTRUMENTATION_RAFTSTATE_CAPTURE_NAMES"
 _DISABLED = "OTEL_PYTHON_DISABLED_INSTRUMENTATIONS"
@@ -35,7 +36,9 @@ Block = AbstractContextManager[None]
 
 
 class _Operation(NamedTuple):
-    """What a block does. `attributes` go to its span and its metrics, `names` and `tries` to the span."""
+    """An operation that is traced and measured. `attributes` go to its span and its metrics, `names` and
+    `tries` to the span.
+    """
 
     name: str
     histogram: str
@@ -78,7 +81,7 @@ def adding(queue: str, id: str) -> Block:
         return _NOTHING
     attributes, names = _messaging("send", "send", queue), {"messaging.message.id": id}
     operation = _Operation(f"send {queue}", "messaging.client.operation.duration", attributes, names)
-    return _observed(operation._replace(counter="messaging.client.sent.messages", kind="PRODUCER"))
+    return _observe(operation._replace(counter="messaging.client.sent.messages", kind="PRODUCER"))
 
 
 def signalling(queue: str, id: str, topic: str, job_trace: str) -> Block:
@@ -89,7 +92,7 @@ def signalling(queue: str, id: str, topic: str, job_trace: str) -> Block:
     operation = _Operation(
         f"signal {queue}", "messaging.client.operation.duration", _messaging("signal", "send", queue), names
     )
-    return _observed(operation._replace(kind="CLIENT", job_trace=job_trace))
+    return _observe(operation._replace(kind="CLIENT", job_trace=job_trace))
 
 
 def processing(queue: str, id: str, tries: int, job_trace: str) -> Block:
@@ -98,7 +101,7 @@ def processing(queue: str, id: str, tries: int, job_trace: str) -> Block:
         return _NOTHING
     attributes, names = _messaging("process", "process", queue), {"messaging.message.id": id}
     operation = _Operation(f"process {queue}", "messaging.process.duration", attributes, names, tries)
-    return _observed(
+    return _observe(
         operation._replace(counter="messaging.client.consumed.messages", kind="CONSUMER", job_trace=job_trace)
     )
 
@@ -107,24 +110,19 @@ def stepping(name: str, function: object) -> Block:
     """Return the block around the attempts of a step. Its span is named after its function."""
     if not _is_on():
         return _NOTHING
-    while isinstance(function, partial):
-        function = function.func
+    function = unwrap_partial(function)
     code = getattr(function, "__qualname__", type(function).__qualname__)
     attributes, names = {"code.function.name": code}, {"raftstate.step": name}
-    return _observed(_Operation(f"step {code}", "raftstate.step.duration", attributes, names))
+    return _observe(_Operation(f"step {code}", "raftstate.step.duration", attributes, names))
 
 
 def checkpointing(operation: str, model: str, name: str) -> Block:
     """Return the block around a "save" or "restore" of a "workflow" or a "thread"."""
     if not _is_on():
         return _NOTHING
-    attributes, names = (
-        {"raftstate.operation": operation, "raftstate.model": model},
-        {f"raftstate.{model}": name},
-    )
-    return _observed(
-        _Operation(f"{operation} checkpoint", "raftstate.checkpoint.duration", attributes, names)
-    )
+    attributes = {"raftstate.operation": operation, "raftstate.model": model}
+    names = {f"raftstate.{model}": name}
+    return _observe(_Operation(f"{operation} checkpoint", "raftstate.checkpoint.duration", attributes, names))
 
 
 def waited(kind: str, name: str, since_ms: int, ended_ms: int, is_late: bool, job_trace: str) -> None:
@@ -133,7 +131,7 @@ def waited(kind: str, name: str, since_ms: int, ended_ms: int, is_late: bool, jo
     if trace := _tracing():
         attributes = {
             "raftstate.outcome": "timeout" if is_late else "done",
-            **_named({"raftstate.wait": name}),
+            **_if_names_allowed({"raftstate.wait": name}),
         }
         span = _tracer(trace.get_tracer_provider()).start_span(
             f"wait {kind}", _context_of(job_trace), attributes=attributes, start_time=since_ms * 1_000_000
@@ -145,8 +143,8 @@ def attempt_failed(name: str, number: int, error: BaseException) -> None:
     """Report a failed attempt of the step whose block this is."""
     log.debug("attempt failed", step=name, number=number, error=_type_of(error))
     if trace := _tracing():
-        told = {"raftstate.attempt": number, "error.type": _type_of(error)}
-        trace.get_current_span().add_event("attempt failed", told)
+        fields = {"raftstate.attempt": number, "error.type": _type_of(error)}
+        trace.get_current_span().add_event("attempt failed", fields)
 
 
 def run_ended(workflow: str, outcome: str) -> None:
@@ -179,27 +177,27 @@ def _messaging(operation: str, kind: str, queue: str) -> Attributes:
 
 
 @contextmanager
-def _observed(operation: _Operation) -> Iterator[None]:
-    begun_s, ended = time.perf_counter(), {"raftstate.outcome": "done"}
+def _observe(operation: _Operation) -> Iterator[None]:
+    begun_s, ending = time.perf_counter(), {"raftstate.outcome": "done"}
     with _span(operation) as span:
         try:
             yield
         except BaseException as error:
-            ended = _ended_by(error)
+            ending = _outcome_of(error)
             raise
         finally:
             seconds = time.perf_counter() - begun_s
             if span is not None:
-                span.set_attributes(ended)
-                if "error.type" in ended:
+                span.set_attributes(ending)
+                if "error.type" in ending:
                     span.set_status(sys.modules["opentelemetry.trace"].StatusCode.ERROR)
-            _measure(operation, seconds, ended)
-            told = {key.rpartition(".")[2]: value for key, value in operation.names.items()}
-            outcome = ended.get("error.type", ended["raftstate.outcome"])
-            log.debug(operation.name, **told, outcome=outcome, ms=round(seconds * 1_000, 1))
+            _measure(operation, seconds, ending)
+            fields = {key.rpartition(".")[2]: value for key, value in operation.names.items()}
+            outcome = ending.get("error.type", ending["raftstate.outcome"])
+            log.debug(operation.name, **fields, outcome=outcome, ms=round(seconds * 1_000, 1))
 
 
-def _ended_by(error: BaseException) -> dict[str, str]:
+def _outcome_of(error: BaseException) -> dict[str, str]:
     if not isinstance(error, Exception):  # a wait, a cancel, or the end of the process
         return {"raftstate.outcome": getattr(error, "outcome", "stopped")}
     outcome = "conflict" if isinstance(error, ConflictError) else "failed"
@@ -224,7 +222,7 @@ def _span(operation: _Operation) -> AbstractContextManager[Any]:
         {
             **operation.attributes,
             **({"raftstate.try": operation.tries} if operation.tries else {}),
-            **_named(operation.names),
+            **_if_names_allowed(operation.names),
         },
         links,
         record_exception=False,  # both would store the error's message
@@ -233,9 +231,9 @@ def _span(operation: _Operation) -> AbstractContextManager[Any]:
     return block
 
 
-def _measure(operation: _Operation, seconds: float, ended: Attributes) -> None:
+def _measure(operation: _Operation, seconds: float, ending: Attributes) -> None:
     if metrics := _metering():
-        provider, attributes = metrics.get_meter_provider(), {**operation.attributes, **ended}
+        provider, attributes = metrics.get_meter_provider(), {**operation.attributes, **ending}
         _instrument(provider, operation.histogram, "s").record(seconds, attributes)
         if operation.counter:
             _instrument(provider, operation.counter, "{message}").add(1, attributes)
@@ -270,7 +268,7 @@ def _context_of(job_trace: str) -> Any:
     return _propagator().extract({"traceparent": parent, "tracestate": state})
 
 
-def _named(names: Attributes) -> Attributes:
+def _if_names_allowed(names: Attributes) -> Attributes:
     return names if os.environ.get(NAMES, "").lower() == "true" else {}
 
 

@@ -1,13 +1,13 @@
-"""`keep=` for things that have all their rows under one prefix: workflows, and threads of LangGraph.
+"""Implements `keep=`, the TTL of a workflow or a LangGraph thread. Either is called a *thing* here.
 
     (kind, name, "written")    the stamp: when the thing was last written, and how long it is kept from then
 
-A writer puts the stamp in the transaction of each write. It is the only row that `keep` adds, and it stands
-among the thing's own. So it takes no other right, and a delete takes it along, also that of an older release.
+A writer puts the stamp in the transaction of each write. It is the only row that `keep` adds, and it has the
+thing's key prefix. So it needs no further permission, and any delete removes it, even by an older release.
 
-Older releases don't move the stamp. So a thing has expired only if its stamp is due *and* none of its rows is
-newer than the stamp. Each step of the delete compares that again. If a row is newer, nobody knows when it was
-written, so whoever came to delete the thing stamps it with the present time instead.
+Older releases don't update the stamp. So a thing has expired only if its stamp is due *and* none of its rows
+is newer than the stamp. Each step of the delete compares that again. If a row is newer, the time of its write
+is unknown. Then the thing is not deleted, but stamped with the current time.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ WRITTEN = "written"
 """It sorts behind a thing's other rows, so a delete in batches takes the stamp last."""
 FOR_EVER = 0
 GUARDED_KEYS_MAX = 10_000
-"""How many keys of a thing a step of its delete compares, beside those that it deletes. Everybody waits while
-the store compares. New checkpoints sort first, so they are always among these.
+"""How many keys of a thing each step of its delete compares, in addition to those that it deletes. Compares
+block the whole store. New checkpoints sort first, so they are always among these.
 """
 _KEEP_S_MAX = 1e11
 _FEW = 8
@@ -123,26 +123,26 @@ class Expiry:
         return Put(self._key, encode_row(Stamp(self._name, keep_ms, records.now_ms())))
 
     async def has_expired(self, timeout: float | None) -> bool:
-        """Return whether readers must take the thing for deleted."""
-        row = await self._due(timeout)
+        """Return whether readers must treat the thing as deleted."""
+        row = await self._read_if_due(timeout)
         intervals = None if row is None else await self._intervals(timeout)
         if row is None or intervals is None:
             return False
-        return await untouched(self._store, intervals, row.mod_revision, timeout) is not None
+        return await unchanged_ranges(self._store, intervals, row.mod_revision, timeout) is not None
 
     async def clear(self, timeout: float | None) -> bool:
         """Delete the thing if it has expired, and return whether it had."""
         attempts = 0
-        while (row := await self._due(timeout)) is not None:
+        while (row := await self._read_if_due(timeout)) is not None:
             keep_ms = decode_row(row.value, Stamp, self._what()).keep_ms
             if (intervals := await self._intervals(timeout)) is None:
                 break
-            if (guarded := await untouched(self._store, intervals, row.mod_revision, timeout)) is None:
+            if (guarded := await unchanged_ranges(self._store, intervals, row.mod_revision, timeout)) is None:
                 renewal = Change((unmoved(self._key, row),), (self.stamp(keep_ms),))
                 await send(self._store, renewal, timeout)
                 break
             try:
-                await self._delete(self._guarded(row, guarded), timeout)
+                await self._delete(self._guarded_store(row, guarded), timeout)
             except ConflictError:  # somebody has written to it, or deletes it, too
                 if (attempts := attempts + 1) == _ATTEMPTS_MAX:
                     raise
@@ -158,11 +158,11 @@ class Expiry:
         self.seen = stamp if stamp is not None and stamp.name == self._name else None
         return row
 
-    async def _due(self, timeout: float | None) -> Row | None:
+    async def _read_if_due(self, timeout: float | None) -> Row | None:
         row = await self.refresh(timeout)
         return row if self.seen is not None and self.seen.is_due else None
 
-    def _guarded(self, stamp: Row, intervals: Sequence[Interval]) -> Store:
+    def _guarded_store(self, stamp: Row, intervals: Sequence[Interval]) -> Store:
         """Return a store that writes only while nobody else has written to the thing."""
         revision, one_at_a_time = stamp.mod_revision, asyncio.Lock()
 
@@ -175,7 +175,7 @@ class Expiry:
             deleted = [(each.key, each.range_end) for each in change.operations if _is_range(each)]
             compares = (where(self._key).mod_revision == revision, *self._unused())
             change += Change((*compares, *not_after(revision, [*intervals, *deleted])))
-            # Otherwise the notes that a delete leaves on its way would look like somebody's writes.
+            # Write the stamp again. Otherwise the delete's own marker rows would look like new writes.
             is_stamped = self.takes_stamp(change)
             if is_stamped:
                 change += Change((), (Put(self._key, stamp.value),))
@@ -207,7 +207,7 @@ def _is_range(operation: object) -> bool:
     return isinstance(operation, Delete) and bool(operation.range_end)
 
 
-async def untouched(
+async def unchanged_ranges(
     store: Store, intervals: Sequence[Interval], revision: int, timeout: float | None
 ) -> list[Interval] | None:
     """Return None if a row in these intervals was written after a revision. Otherwise return the intervals,
@@ -245,16 +245,16 @@ async def clear_few(store: Store, prefix: tuple[Element, ...], clear: Clear, tim
     kind = str(prefix[0])
     first, last = prefix_range((kind,))
     cursor = _cursors.get(kind, pack(prefix))
-    few: list[str] = []
+    names_to_check: list[str] = []
     try:
         for start, end in ((cursor, last), (first, cursor)):
             async with aclosing(names_in(store, start, end, timeout)) as found:
-                while len(few) < _FEW and (each := await anext(found, None)) is not None:
-                    few.append(each[0])
-                    _cursors[kind] = each[1]
-        await asyncio.gather(*map(clear, few))
+                while len(names_to_check) < _FEW and (entry := await anext(found, None)) is not None:
+                    name, _cursors[kind] = entry
+                    names_to_check.append(name)
+        await asyncio.gather(*map(clear, names_to_check))
     except PermissionDeniedError:
-        return  # a role for one thing leaves the others to those who may see them
+        return  # this role has the rights to its own thing only
     except DataLossError as error:  # the damage of another thing is no reason to refuse this write
         logging.getLogger("raftstate.models.keeping").warning(
             "something that may have expired was not deleted: %s", error

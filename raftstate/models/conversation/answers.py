@@ -22,7 +22,7 @@ from raftstate.errors import (
     RaftstateError,
 )
 from raftstate.models.base.change import Change, commit, unmoved
-from raftstate.models.base.follow import PASSING
+from raftstate.models.base.follow import TRANSIENT_ERRORS
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX, Seen
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.store import Lease
@@ -223,7 +223,7 @@ class AsyncAnswer:
             await self._has_more.wait()
             try:
                 await self._flush()
-            except (*PASSING, IndefiniteError) as error:
+            except (*TRANSIENT_ERRORS, IndefiniteError) as error:
                 log.warning("a part of an answer waits for the store: %s", error)
 
     async def _flush(self, *, is_last: bool = False) -> None:

@@ -29,7 +29,14 @@ from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.middleware import send
 from raftstate.models.base.ownership import owned
 from raftstate.models.base.store import Row, Store
-from raftstate.models.base.ttl import FOR_EVER, GUARDED_KEYS_MAX, Stamp, clear_few, not_after, untouched
+from raftstate.models.base.ttl import (
+    FOR_EVER,
+    GUARDED_KEYS_MAX,
+    Stamp,
+    clear_few,
+    not_after,
+    unchanged_ranges,
+)
 from raftstate.models.base.tuples import Element, pack, prefix_range
 from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.conversation.messages import versions_of
@@ -213,7 +220,8 @@ class ConversationIndex:
             return None
         # Edits write to the rows of messages.
         spans = seen.head.spans(seen.head.length - GUARDED_KEYS_MAX + 1)
-        edited = await untouched(self._store, [*map(seen.head.interval, spans)], row.mod_revision, timeout)
+        ranges = [*map(seen.head.interval, spans)]
+        edited = await unchanged_ranges(self._store, ranges, row.mod_revision, timeout)
         if edited is None:
             return None
         head = prefix_range(("conversation", self.component))

@@ -1,7 +1,9 @@
-"""Says how the rows of the models are written when a store moves to encryption; see `encryption.migration`.
+"""Decides how each row of the models is rewritten when a store moves to encryption; see
+`encryption.migration`.
 
-Most rows are only written again. Those of things with an owner get that owner's key, and lists by owner get
-the owner's hash in place of the name.
+Most rows are only written again, which encrypts them. Rows of an object with an owner are encrypted under
+that owner's key. Index rows that have an owner's name in their key are replaced by rows with the owner's
+hash.
 """
 
 from __future__ import annotations
@@ -56,19 +58,21 @@ class Mover:
 
     Args:
         store: a store with keys that is moving.
-        alone: a compare that holds while nobody else moves it.
+        holds_lock: a compare that holds while nobody else moves it.
     """
 
-    def __init__(self, store: Store, alone: Any) -> None:
+    def __init__(self, store: Store, holds_lock: Any) -> None:
         self._store = store
-        self._alone = alone
+        self._holds_lock = holds_lock
         self._agents, self._sessions = AgentRows(store), SessionRows(store, None)
-        self._of_agents: dict[Element, str | None] = {}
+        self._agent_owners: dict[Element, str | None] = {}
         """The owners of the branches that hold the histories of agents."""
         self._files = Files(store, None)
-        self._of_contents: dict[Element, str | None] | None = None
-        self._of_events: dict[Element, str | None] | None = None
-        """The owners of the contents of files, and of the branches of events. None: not read yet."""
+        self._content_owners: dict[Element, str | None] | None = None
+        self._event_owners: dict[Element, str | None] | None = None
+        """The owners of files by their content ids, and of events by their log branches. None: not read
+        yet.
+        """
 
     async def prepare(self, row: Row, is_clear: bool) -> Change | None:
         """Return what is to be done for a row. None: that must wait for a later pass.
@@ -80,138 +84,133 @@ class Mover:
         except (InvalidArgumentError, IndexError):
             names = (None,)  # no key of a model
         kind = names[0]
-        if kind in (OWNED, RECENT) and _is_name(names[1]):
-            return await self._conversation_list(row)
-        if names[:2] == ("web session", "owner") and _is_name(names[2]):
-            return await self._record_list(self._sessions, row)
-        if names[:2] == ("agent", "by") and _is_name(names[2]):
-            return await self._record_list(self._agents, row)
-        if names[:2] == (WORKFLOW_INDEX, OWNER) and _is_name(names[2]):
-            return await self._workflow_list(row, names)
-        if kind == MEMORY and _is_name(names[1]):
-            return await self._memory(row, names[1])
+        if kind in (OWNED, RECENT) and _is_clear_owner(names[1]):
+            return await self._rehash_conversation_row(row)
+        if names[:2] == ("web session", "owner") and _is_clear_owner(names[2]):
+            return await self._rehash_record_row(self._sessions, row)
+        if names[:2] == ("agent", "by") and _is_clear_owner(names[2]):
+            return await self._rehash_record_row(self._agents, row)
+        if names[:2] == (WORKFLOW_INDEX, OWNER) and _is_clear_owner(names[2]):
+            return await self._rehash_workflow_row(row, names)
+        if kind == MEMORY and _is_clear_owner(names[1]):
+            return await self._move_memories(row, names[1])
         if kind == "queue" and (is_clear or row.owner is None):
             # During the move, workers seal an owner's older job under the store's key.
             jobs = JobRows(self._store, names[1])
             if names[2] in ("record", *WAITING, "restricted by key"):
                 is_due = is_clear or jobs.decode(row.value, 0).owner is not None
-                return await self._job(jobs, row) if is_due else Change()
+                return await self._rewrite_job(jobs, row) if is_due else Change()
             if is_clear and names[2] in RUNNING and await self._is_alive(jobs, names[3]):
                 return None
-            if (change := await self._of_owned_job(jobs, row)) is not None:
+            if (change := await self._rewrite_job_row(jobs, row)) is not None:
                 return change
         if kind in ("workflow", "graph") and names[2:4] == (WRITTEN, None) and is_clear:
             # The new revisions hide whether an older release has written since; see `base.ttl`.
             stamp = replace(decode_row(row.value, Stamp, "a time to keep"), written_ms=records.now_ms())
             row = replace(row, value=msgspec.msgpack.encode(stamp))
-        named = await self._owner(row, names) if row.owner is None or kind == "agent" else None
-        if is_clear or (row.owner is None and named is not None):
-            put = Put(row.key, row.value, lease=row.lease, owner=row.owner or named)
+        found_owner = await self._find_owner(row, names) if row.owner is None or kind == "agent" else None
+        if is_clear or (row.owner is None and found_owner is not None):
+            put = Put(row.key, row.value, lease=row.lease, owner=row.owner or found_owner)
             return Change((unmoved(row.key, row),), (put,))
         return Change()
 
-    async def _owner(self, row: Row, names: tuple[Element, ...]) -> str | None:
+    async def _find_owner(self, row: Row, names: tuple[Element, ...]) -> str | None:
         kind, second, third = (*names, None, None)[:3]
         if kind in ("conversation", INDEX_ROWS, PENDING, NOTES):
             head = await self._store.get(pack(("conversation", second, "head")))
             if head is None:
                 return None
             is_summary = kind == NOTES and names[3] == "summary"
-            return (await self._of_summary(head, row) if is_summary else None) or owner_named_in(head)
+            return (await self._summary_owner(head, row) if is_summary else None) or owner_named_in(head)
         if kind in ("workflow", "workflow events"):
-            return await self._of_workflow(second)
+            return await self._workflow_owner(second)
         if kind == WORKFLOW_INDEX and second != CHECKED:
-            return await self._of_listed(row, second)
+            return await self._index_row_owner(row, second)
         if kind == "file":
-            return await self._of_file(row, names)
+            return await self._file_owner(row, names)
         if kind == "log" and third in ("entry", "id", "reads"):
-            return await self._of_branch(second, names[3])
-        if (kind, second) in (("web session", "record"), ("agent", "record"), ("agent", "history")):
-            rows: Records[Any] = self._agents if kind == "agent" else self._sessions
-            return self._noted(await self._store.get(rows.key("record", third)), rows, row, names)
-        if (kind, second) in (
-            ("web session", "until"),
-            ("agent", "until"),
-            ("agent", TIMEOUT),
-            ("agent", "by"),
-        ):
-            rows = self._agents if kind == "agent" else self._sessions
-            return self._noted(
-                await self._store.get(rows.key("record", unpack(row.key)[-1])), rows, row, names
-            )
+            return await self._branch_owner(second, names[3])
+        if kind == "agent" and second in ("record", "history", "until", TIMEOUT, "by"):
+            return await self._record_owner(self._agents, row, names)
+        if kind == "web session" and second in ("record", "until"):
+            return await self._record_owner(self._sessions, row, names)
         return None
 
-    async def _of_workflow(self, name: Element) -> str | None:
+    async def _workflow_owner(self, name: Element) -> str | None:
         about = await self._store.get(pack(("workflow", name, ABOUT)))
         return None if about is None else owner_of_workflow(about)
 
-    async def _of_listed(self, row: Row, list_name: Element) -> str | None:
+    async def _index_row_owner(self, row: Row, list_name: Element) -> str | None:
         """Return the owner of the workflow that a row of the index stands for."""
         entry = entry_in(row) if list_name == ENTRY else IndexEntry(row.value.decode(errors="replace"))
-        return await self._of_workflow(name_component(entry.name)) if entry and entry.name else None
+        return await self._workflow_owner(name_component(entry.name)) if entry and entry.name else None
 
-    async def _workflow_list(self, row: Row, names: tuple[Element, ...]) -> Change:
+    async def _rehash_workflow_row(self, row: Row, names: tuple[Element, ...]) -> Change:
         """Replace a row that lists a workflow under its owner's name by one under the hash."""
         change = Change((unmoved(row.key, row),), (Delete(row.key),))
-        if (owner := await self._of_listed(row, OWNER)) is None:
+        if (owner := await self._index_row_owner(row, OWNER)) is None:
             return change
         index = IndexRows(self._store, WORKFLOW_INDEX)
-        return change + Change(
-            (), (Put(index.key(*index.of_owner(owner), *names[3:5]), row.value, owner=owner),)
-        )
+        hashed_key = index.key(*index.of_owner(owner), *names[3:5])
+        return change + Change((), (Put(hashed_key, row.value, owner=owner),))
 
-    async def _of_file(self, row: Row, names: tuple[Element, ...]) -> str | None:
+    async def _file_owner(self, row: Row, names: tuple[Element, ...]) -> str | None:
         heads = self._files.heads
         if names[1] in ("record", "name", "until"):
             head = await self._store.get(heads.key("record", unpack(row.key)[-1]))
             return None if head is None else heads.of_row(head).owner
-        if self._of_contents is None:
+        if self._content_owners is None:
             found = [heads.of_row(each) async for each in scan(self._store, *heads.span("record"))]
-            self._of_contents = {each.content: each.owner for each in found}
-        return self._of_contents.get(names[2]) if names[1] == "piece" else None
+            self._content_owners = {each.content: each.owner for each in found}
+        return self._content_owners.get(names[2]) if names[1] == "piece" else None
 
-    async def _of_log(self, reads: Row) -> str | None:
+    async def _log_owner(self, reads: Row) -> str | None:
         head = decode_row(reads.value, LogHead, "a log")
         if head.label:
             return owner_named_in(reads)
-        if self._of_events is None:
+        if self._event_owners is None:
             owners: dict[Element, str | None] = {}
             async for row in scan(self._store, *prefix_range(("workflow events",))):
                 _, name, *rest = unpack(row.key)
                 if rest == ["head"]:
-                    owners[decode_row(row.value, LogHead, "events").branch] = await self._of_workflow(name)
-            self._of_events = owners
-        return self._of_events.get(head.branch)
+                    owners[decode_row(row.value, LogHead, "events").branch] = await self._workflow_owner(name)
+            self._event_owners = owners
+        return self._event_owners.get(head.branch)
 
-    def _noted(
-        self, record: Row | None, rows: Records[Any], row: Row, names: tuple[Element, ...]
-    ) -> str | None:
+    async def _record_owner(self, rows: Records[Any], row: Row, names: tuple[Element, ...]) -> str | None:
+        """Return the owner of an agent's or a session's row. Remember it for the log of an agent's
+        history.
+        """
+        id = names[2] if names[1] in ("record", "history") else unpack(row.key)[-1]
+        record = await self._store.get(rows.key("record", id))
         owner: str | None = None if record is None else rows.decode(record.value, 0).owner
         if names[1] == "history" and names[3] == "head":
-            self._of_agents[decode_row(row.value, LogHead, "the history of an agent").branch] = owner
+            self._agent_owners[decode_row(row.value, LogHead, "the history of an agent").branch] = owner
         return owner
 
-    async def _of_branch(self, family: Element, branch: Element) -> str | None:
-        if branch in self._of_agents:
-            return self._of_agents[branch]
+    async def _branch_owner(self, family: Element, branch: Element) -> str | None:
+        if branch in self._agent_owners:
+            return self._agent_owners[branch]
         reads = await self._store.get(pack(("log", family, "reads", branch)))
         if reads is not None:
-            return await self._of_log(reads)
+            return await self._log_owner(reads)
         # The conversation was erased, and forks have kept these messages. One owner's forget must not take
         # them from another.
         owners = {
-            await self._of_log(each)
+            await self._log_owner(each)
             async for each in scan(self._store, *prefix_range(("log", family, "reads")))
             if branch in dict(decode_row(each.value, LogHead, "a fork").past)
         }
         return owners.pop() if len(owners) == 1 else None
 
-    async def _of_summary(self, head_row: Row, row: Row) -> str | None:
+    async def _summary_owner(self, head_row: Row, row: Row) -> str | None:
         """Return the owner of the last message that a summary covers. A fork may have copied the summary."""
-        head, upto = decode_row(head_row.value, LogHead, "a conversation"), -cast(int, unpack(row.key)[-1])
-        return await self._of_branch(head.branches[0][0], head.past_until(upto)[-1][0])
+        head = decode_row(head_row.value, LogHead, "a conversation")
+        last_position = -cast(int, unpack(row.key)[-1])
+        branch, _ = head.past_until(last_position)[-1]
+        return await self._branch_owner(head.family, branch)
 
-    async def _conversation_list(self, row: Row) -> Change:
+    async def _rehash_conversation_row(self, row: Row) -> Change:
         """Replace a row that lists a conversation by the row that lists it now."""
         kind, *_, name = unpack(row.key)
         key = pack((INDEX_ROWS, name) if kind == RECENT else ("conversation", name, "head"))
@@ -227,7 +226,7 @@ class Mover:
             puts.append(Put(listed, msgspec.msgpack.encode(label), owner=owner))
         return Change((unmoved(key, found),), (Delete(row.key), *puts))
 
-    async def _record_list(self, rows: Records[Any], row: Row) -> Change:
+    async def _rehash_record_row(self, rows: Records[Any], row: Row) -> Change:
         """Replace a row that lists a record by its owner with the rows that list the record now."""
         key = rows.key("record", unpack(row.key)[-1])
         found = await self._store.get(key)
@@ -238,24 +237,24 @@ class Mover:
         lists = tuple(each for each in rows.change(None, record).operations if each.key != key)
         return change + Change((), lists).owned_by(record.owner)
 
-    async def _job(self, rows: JobRows, row: Row) -> Change | None:
-        """Write a job together with its copy in a list: workers take the revision of one for the other's."""
+    async def _rewrite_job(self, rows: JobRows, row: Row) -> Change | None:
+        """Write a job together with its copy in a list, because workers assume that both have one
+        revision.
+        """
         job, listed = await rows.stored(rows.decode(row.value, 0).id), rows.elements(row.key)[:-1]
         if listed != ("record",) and (job is None or listed not in lists_of(job)):
             return Change((unmoved(row.key, row),), (Delete(row.key),))  # see `JobRows.repair`
         if job is None or (job.status == "running" and await self._is_alive(rows, job.worker)):
-            return None  # its worker would take the new revision for the loss of the job
+            return None  # a new revision would make its worker believe that it has lost the job
         if job.owner is None:
             return rows.change(job, job)
         owned = await with_owner(self._store, job, job.sealed_for or job.owner, None)
-        kept = rows.change(None, owned).operations  # all its rows, also those that stay in their place
-        left = rows.change(job, owned)
-        change = Change(
-            left.compares, (*(each for each in left.operations if isinstance(each, Delete)), *kept)
-        )
-        return change + await self._group(rows, owned)
+        all_rows = rows.change(None, owned).operations  # all its rows, also those that stay in their place
+        moved = rows.change(job, owned)
+        deletes = [each for each in moved.operations if isinstance(each, Delete)]
+        return Change(moved.compares, (*deletes, *all_rows)) + await self._rewrite_group(rows, owned)
 
-    async def _group(self, rows: JobRows, job: JobRecord) -> Change:
+    async def _rewrite_group(self, rows: JobRows, job: JobRecord) -> Change:
         """Write the row of a job's group for its owner, whose hash has changed."""
         if job.group is None or not job.is_under_way:
             return Change()
@@ -265,11 +264,12 @@ class Mover:
         value = b"%b %b" % (row.value.partition(b" ")[0], job.owner_hash.hex().encode())
         return Change((unmoved(key, row),), (Put(key, value, owner=job.sealed_for),))
 
-    async def _of_owned_job(self, rows: JobRows, row: Row) -> Change | None:
+    async def _rewrite_job_row(self, rows: JobRows, row: Row) -> Change | None:
         """Write the data, a log line or a step of a job for its owner. None: this is no such row."""
         names = rows.elements(row.key)
         found = await self._store.get(rows.key("record", names[1])) if names[0] == "of" else None
-        if found is None or (job := rows.decode(found.value, 0)).owner is None:
+        job = None if found is None else rows.decode(found.value, 0)
+        if job is None or job.owner is None:
             return None
         put = Put(row.key, row.value, owner=job.sealed_for or job.owner)
         return Change((unmoved(row.key, row),), (put,))
@@ -277,7 +277,7 @@ class Mover:
     async def _is_alive(self, rows: JobRows, worker: Element) -> bool:
         return await self._store.get(rows.key("workers", worker)) is not None
 
-    async def _memory(self, row: Row, name: Element) -> Change | None:
+    async def _move_memories(self, row: Row, name: Element) -> Change | None:
         """Copy an owner's memories to their hashed place, and return the change that switches over."""
         head_key = pack((MEMORY, name, "about"))
         if row.key != head_key:
@@ -298,7 +298,7 @@ class Mover:
                 f"{head.owner!r:.80} has memories both in clear and encrypted; erase the memory once, which"
                 " deletes those in clear"
             )
-        guards = self._alone, unmoved(head_key, found)
+        guards = self._holds_lock, unmoved(head_key, found)
         await delete_in_batches(self._store, *new.span())  # what an earlier attempt has left
         separate = await old.separate_ids(head)
         copies: list[Change] = []
@@ -320,10 +320,10 @@ class Mover:
         """Copy the notes of `learn_from` that the hashed place lacks, so that erased memories stay away."""
         async for row in scan(self._store, *old.span("learned")):
             key = new.key(*old.elements(row.key))
-            guards = self._alone, where(new.head_key).exists(), where(key).missing()
+            guards = self._holds_lock, where(new.head_key).exists(), where(key).missing()
             await commit_all(self._store, [Change((), (Put(key, row.value, owner=new.owner),))], *guards)
 
 
-def _is_name(element: Element) -> bool:
-    """Return whether an owner stands in a key as in a store without encryption."""
+def _is_clear_owner(element: Element) -> bool:
+    """Return whether a key's element is an owner as a store without encryption writes it."""
     return isinstance(element, str) or (isinstance(element, bytes) and len(element) != HASHED_OWNER_BYTES)

@@ -1,4 +1,4 @@
-"""Deletes an owner's things from a store without encryption."""
+"""Implements `forget` for a store without encryption, by deleting an owner's objects in every model."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ log = logging.getLogger("raftstate.models.forget")
 _PASSES_MAX = 10
 
 
-async def _sessions(store: Store, owner: str, timeout: float | None) -> int:
+async def _delete_sessions(store: Store, owner: str, timeout: float | None) -> int:
     rows = SessionRows(store, timeout)
     return sum([await rows.end(each.id) async for each in rows.living(owner)])
 
 
-async def _jobs(store: Store, owner: str, timeout: float | None) -> int:
+async def _delete_jobs(store: Store, owner: str, timeout: float | None) -> int:
     count = 0
     async for name in queues(store, timeout):
         rows = JobRows(store, name)
@@ -48,27 +48,27 @@ async def _jobs(store: Store, owner: str, timeout: float | None) -> int:
     return count
 
 
-async def _workflows(store: Store, owner: str, timeout: float | None) -> int:
+async def _delete_workflows(store: Store, owner: str, timeout: float | None) -> int:
     await workflow_index(store).clear(timeout, checks=True)  # a list may be late, and a forget must not be
     names = [name async for name in workflows(store, Wanted(owner=owner), None, None, False)]
     for name in names:
-        own = owned_workflow(store, name, owner)
-        await AsyncWorkflow(own, name, expiry=WorkflowExpiry(own, name, owner=owner)).delete(timeout=timeout)
+        owned_store = owned_workflow(store, name, owner)
+        expiry = WorkflowExpiry(owned_store, name, owner=owner)
+        await AsyncWorkflow(owned_store, name, expiry=expiry).delete(timeout=timeout)
     return len(names)
 
 
-async def _agents(store: Store, owner: str, timeout: float | None) -> int:
-    return sum(
-        [await each.delete(timeout=timeout) async for each in agents(store, None, None, owner, timeout)]
-    )
+async def _delete_agents(store: Store, owner: str, timeout: float | None) -> int:
+    found = agents(store, None, None, owner, timeout)
+    return sum([await each.delete(timeout=timeout) async for each in found])
 
 
-async def _conversations(store: Store, owner: str, timeout: float | None) -> int:
+async def _delete_conversations(store: Store, owner: str, timeout: float | None) -> int:
     names = [name async for name in conversations(store, owner, False)]
-    free = [name for name in names if not await _forks_of_others(store, name, owner, timeout)]
-    for name in free:
+    deletable = [name for name in names if not await _forks_of_others(store, name, owner, timeout)]
+    for name in deletable:
         await AsyncConversation(store, name, owner).delete(timeout=timeout)
-    return len(free)
+    return len(deletable)
 
 
 async def _forks_of_others(store: Store, name: str, owner: str, timeout: float | None) -> list[str]:
@@ -78,12 +78,12 @@ async def _forks_of_others(store: Store, name: str, owner: str, timeout: float |
     return [label.name for label in labels if label.owner != owner]
 
 
-async def _files(store: Store, owner: str, timeout: float | None) -> int:
+async def _delete_files(store: Store, owner: str, timeout: float | None) -> int:
     files = Files(store, timeout, owner)
     return sum([await files.delete(each.name) async for each in files.listed("")])
 
 
-async def _memories(store: Store, owner: str, timeout: float | None) -> int:
+async def _delete_memories(store: Store, owner: str, timeout: float | None) -> int:
     try:
         return await delete_owner(MemoryRows(store, owner, timeout))
     finally:
@@ -91,13 +91,13 @@ async def _memories(store: Store, owner: str, timeout: float | None) -> int:
 
 
 _MODELS: tuple[Callable[[Store, str, float | None], Awaitable[int]], ...] = (
-    _sessions,  # first, so that the owner makes nothing new meanwhile
-    _jobs,
-    _workflows,
-    _agents,
-    _conversations,
-    _files,
-    _memories,
+    _delete_sessions,  # first, so that the owner makes nothing new meanwhile
+    _delete_jobs,
+    _delete_workflows,
+    _delete_agents,
+    _delete_conversations,
+    _delete_files,
+    _delete_memories,
 )
 
 
@@ -109,8 +109,9 @@ async def forget_plain(store: Store, owner: str, timeout: float | None) -> int:
     await refuse_missing_keys(store, timeout)
     count = 0
     for _ in range(_PASSES_MAX):  # a schedule, or a job that still ran, may have added something meanwhile
-        count += (found := sum([await delete(store, owner, timeout) for delete in _MODELS]))
-        if not found:
+        deleted = sum([await delete(store, owner, timeout) for delete in _MODELS])
+        count += deleted
+        if not deleted:
             break
     else:
         raise ConflictError(f"a program keeps writing for {owner!r:.80}; stop that, and forget again")

@@ -19,7 +19,7 @@ from raftstate.models.base.filters import MICROSECOND, microseconds
 from raftstate.models.base.index.lists import Index
 from raftstate.models.base.index.rows import IndexEntry
 from raftstate.models.base.index.things import Indexed
-from raftstate.models.base.scan import PART_KEYS, scan
+from raftstate.models.base.scan import DELETED_KEYS_MAX, read_keys, scan
 from raftstate.models.base.store import Store
 from raftstate.models.base.ttl import Interval, clear_few
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
@@ -59,7 +59,7 @@ class ThreadExpiry(Indexed):
             return self.entry_after(Change(), "", None)
         return self.entry_after(Change(), head.value.decode(errors="replace"), plain_owner(head.owner))
 
-    async def _described_by(self, timeout: float | None) -> list[Interval]:
+    async def _source_intervals(self, timeout: float | None) -> list[Interval]:
         key = pack(self._prefix) + _GRAPH_HEAD
         return [(key, key + b"\x00")]
 
@@ -101,17 +101,15 @@ async def _delete_rows(store: Store, thread: str, timeout: float | None) -> None
             ended = Put(ended_key(thread, "", head.value.decode()), b"")
             await txn.then(ended, Delete(head_key, range_end=head_key + b"\xff")).commit(timeout=timeout)
             continue
-        if not await _try_forget_runs(store, thread, unchanged, timeout):
+        if not await _try_delete_runs(store, thread, unchanged, timeout):
             continue
-        rows = await store.range(
-            start, end, limit=PART_KEYS, keys_only=True, skip_count=True, timeout=timeout
-        )
+        rows = await read_keys(store, start, end, DELETED_KEYS_MAX, timeout)
         part = Delete(start, range_end=rows.kvs[-1].key + b"\x00" if rows.more else end)
         if (await txn.then(part).commit(timeout=timeout)).succeeded and not rows.more:
             return
 
 
-async def _try_forget_runs(store: Store, thread: str, unchanged: Compare, timeout: float | None) -> bool:
+async def _try_delete_runs(store: Store, thread: str, unchanged: Compare, timeout: float | None) -> bool:
     """Delete the index rows of a thread's runs."""
     rows = scan(store, *prefix_range((KIND, thread, RUN)), keys_only=True, timeout=timeout)
     changes = [Change((), tuple(map(Delete, run_keys(unpack(row.key)[-1], thread)))) async for row in rows]
@@ -123,7 +121,7 @@ def ended_key(thread: str, namespace: str, checkpoint_id: str) -> bytes:
     """Return the key whose presence forbids to store anything after a checkpoint.
 
     A copy of the thread has the same checkpoints, so the key depends on the place, too. It stays when the
-    thread is deleted, so it doesn't tell the name.
+    thread is deleted, so it must not reveal the name.
     """
     return pack((_ENDED, digest(pack((thread, namespace, checkpoint_id)))))
 
@@ -134,7 +132,7 @@ def run_keys(run: Element, thread: str) -> tuple[bytes, bytes]:
 
 
 def digest(name: bytes) -> bytes:
-    """Return what stands for a name of any length in a key."""
+    """Return the hash that replaces a name of any length in a key."""
     return hashlib.blake2b(name, digest_size=16).digest()
 
 

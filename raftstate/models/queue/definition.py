@@ -1,4 +1,7 @@
-"""Typed jobs and their messages. A definition is one more way to name a queue."""
+"""`Definition`, `Topic` and `Schedule`: how a program declares typed jobs and their messages.
+
+A definition can be used wherever the name of a queue can.
+"""
 
 from __future__ import annotations
 
@@ -23,18 +26,8 @@ In = TypeVar("In", default=Any)
 Out = TypeVar("Out", default=Any)
 T = TypeVar("T", default=Any)
 
-_MISTAKEN_FOR_CONTEXTS = {
-    "JobContext",
-    "AsyncJobContext",
-    "Job",
-    "AsyncJob",
-    "str",
-    "int",
-    "float",
-    "bytes",
-    "dict",
-    "list",
-}
+_CONTEXTS = {"JobContext", "AsyncJobContext"}
+_MISTAKEN_FOR_CONTEXTS = {"Job", "AsyncJob", "str", "int", "float", "bytes", "dict", "list"}
 
 
 class Topic(Generic[T]):
@@ -144,7 +137,7 @@ class Definition(Generic[In, Out]):
 
 
 def _is_async(function: Callable[..., Any]) -> bool:
-    """Return whether a call returns a coroutine. Plain decorators, partials and objects may stand between."""
+    """Return whether a call returns a coroutine. Plain decorators, partials and objects may wrap it."""
     if inspect.iscoroutinefunction(function):
         return True
     if isinstance(function, partial):
@@ -161,7 +154,7 @@ def _check_context(function: Callable[..., Any], signature: inspect.Signature) -
         return
     wanted = "AsyncJobContext" if _is_async(function) else "JobContext"
     written = str(getattr(first.annotation, "__name__", first.annotation)).rpartition(".")[2]
-    if written in _MISTAKEN_FOR_CONTEXTS - {wanted}:
+    if written in (_CONTEXTS | _MISTAKEN_FOR_CONTEXTS) - {wanted}:
         raise InvalidArgumentError(
             f"a job's function gets its context first, so write `job: raftstate.{wanted}`, not"
             f" `{first.name}: {written}`. Its data come second",

@@ -1,13 +1,16 @@
-"""Finds the jobs that a worker should claim, and waits for more.
+"""Polls a queue for the jobs that a worker should claim next, and waits for more.
 
-Each worker has a share of the waiting jobs, by a hash, and takes another's only a moment later. Otherwise ten
-idle workers would race for each job. Only a worker without anything to claim watches the queue.
+The waiting jobs are divided among the workers by a hash of their keys. A worker takes a job of another's
+share only after a short delay. Otherwise ten idle workers would race for each job. Only a worker without
+anything to claim watches the queue.
 
-To find its share, a worker reads those of all others, too. So in a long queue it keeps the rest of its share
-for the next polls. The claims of such jobs compare that no more urgent one has come since.
+To find its share, a worker has to read the other shares, too. So in a long queue it keeps the rest of its
+share for the next polls. The claim of such a prefetched job compares that no more urgent job has been added
+since.
 
-Delayed jobs are listed by time. If a worker sees all that are due, it sorts them in by itself. Otherwise it
-moves them to the jobs that may run, so that priorities hold among them.
+Delayed jobs and schedules are in *timed* lists, sorted by when they are due. If one read returns all delayed
+jobs that are due, the worker sorts them in by itself. Otherwise it moves them to the list of ready jobs, so
+that priorities hold among them.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import random
 from collections.abc import Collection
 from contextlib import suppress
 from itertools import groupby, takewhile, zip_longest
+from typing import NamedTuple
 from zlib import crc32
 
 from raftstate.errors import DataLossError, OutOfRangeError
@@ -45,8 +49,16 @@ _MOVED_MAX = 5_000
 """How many due jobs a worker moves before it claims some."""
 
 
+class _Turn(NamedTuple):
+    """The waiting jobs of one key in a fair queue. `room`: how many of them may begin."""
+
+    next_key: bytes
+    room: int
+    rows: list[Row]
+
+
 def _in_batches(changes: list[Change]) -> list[Change]:
-    """Combine changes into transactions that an etcd takes. A parked job stands in more lists than others."""
+    """Combine changes into transactions that an etcd takes. A parked job is in more lists than others."""
     batches: list[Change] = []
     for change in changes:
         if batches and len(batches[-1].operations) + len(change.operations) <= 4 * JOBS_AT_ONCE:
@@ -64,84 +76,85 @@ class JobFinder:
         self._worker = worker
         self._now_s = asyncio.get_running_loop().time
         self.workers = [worker]
-        """All that are alive, in order."""
+        """The ids of all live workers, in order."""
         self.has_more = False
         """Whether the last poll has left jobs behind in a queue without limits, and no wait has followed."""
-        self._ahead: list[JobRecord] = []
+        self._prefetched: list[JobRecord] = []
         """The next jobs of this worker's share, as the last read has found them."""
-        self._looks_ahead_from_s = -math.inf
+        self._prefetch_from_s = -math.inf
         self.still_next = _NOTHING
-        """What the claims of the last poll's jobs must compare, because the jobs were read earlier."""
-        self._seen_s: dict[bytes, float] = {}
-        """Since when the rows of other workers' shares have been there."""
+        """The compares that the claims need if the last poll has returned prefetched jobs."""
+        self._seen_at_s: dict[bytes, float] = {}
+        """When each row of another worker's share was first seen."""
         self._revision = 0
-        """That of the last poll."""
-        self._timed_s = -math.inf
-        """When to read the lists with times again."""
-        self._due_s = math.inf
+        """The store's revision at the last poll."""
+        self._read_timed_at_s = -math.inf
+        """When to read the timed lists again."""
+        self._next_due_s = math.inf
         """When the next delayed job or schedule is due, as far as known."""
-        self._poll_s = math.inf
+        self._poll_at_s = math.inf
         """When to look again, even if nothing is added."""
         self.schedules_s = -math.inf
         """When a worker without room must look at the schedules."""
         self._left_out: set[Element] = set()
         self._next_key = b""
-        """Where the next turn of the keys begins."""
+        """In a fair queue, the store key at which the round robin over the jobs' keys goes on."""
         self._is_woken = False
-        self._waiting: asyncio.Timeout | None = None
+        self._wait_timeout: asyncio.Timeout | None = None
 
     async def poll(self, count: int, left_out: Collection[str] = ()) -> list[JobRecord]:
         """Return up to `count` jobs and schedules that are due, the most urgent first.
 
         Args:
             count: how many the worker has room for.
-            left_out: the ids of those that it can't take now.
+            left_out: the ids of the jobs that it can't take now.
         """
         rows, now_s, limits = self._rows, self._now_s(), self._rows.limits
-        self._is_woken, self._left_out = False, {id_component(id, "job") for id in left_out}
-        reads_timed = now_s >= min(self._timed_s, self._due_s)
-        is_busy = self.has_more and len(self.workers) > 1 and now_s >= self._looks_ahead_from_s
-        looks_ahead = is_busy and not rows.limits_revision and not left_out
-        if looks_ahead and not reads_timed and len(self._ahead) >= count:
-            return self._take_ahead(count)
-        self._ahead, self.still_next = [], _NOTHING
-        limit = min(_ROWS_MAX, (_POLLS_AHEAD if looks_ahead else 2) * count * len(self.workers))
+        self._is_woken = False
+        self._left_out = {id_component(id, "job") for id in left_out}
+        reads_timed = now_s >= min(self._read_timed_at_s, self._next_due_s)
+        is_busy = self.has_more and len(self.workers) > 1 and now_s >= self._prefetch_from_s
+        prefetches = is_busy and not rows.limits_revision and not left_out
+        if prefetches and not reads_timed and len(self._prefetched) >= count:
+            return self._take_prefetched(count)
+        self._prefetched, self.still_next = [], _NOTHING
+        limit = min(_ROWS_MAX, (_POLLS_AHEAD if prefetches else 2) * count * len(self.workers))
         limit += len(left_out)
         names = WAITING if rows.limits_revision else WAITING[:1]
         timed = [(name, when) for name in names for when in ("cron", "later")] if reads_timed else []
         if reads_timed:
-            self._timed_s, self._due_s = now_s + TIMED_S, math.inf
+            self._read_timed_at_s, self._next_due_s = now_s + TIMED_S, math.inf
             self.schedules_s = now_s + 2 * TIMED_S
         pages = await asyncio.gather(
             *(rows.page(*rows.span(name, "now"), limit) for name in names),
             *(self._read_timed(*each, limit) for each in timed),
         )
         self._revision = min(page.revision for page in pages)
-        self._poll_s = math.inf if reads_timed else self._timed_s
+        self._poll_at_s = math.inf if reads_timed else self._read_timed_at_s
         due, has_moved = [], False
         for (name, when), page in zip(timed, pages[len(names) :], strict=True):
-            found = [row for row in page.kvs if self._note_due(row.key)]
+            found = [row for row in page.kvs if self._check_due(row.key)]
             is_partial = page.more and len(found) == len(page.kvs)
             if found and when == "later" and (is_partial or limits != NO_LIMITS):
                 await self._move_due(name)
-                self._timed_s, self._poll_s, has_moved = now_s, now_s, True
+                self._read_timed_at_s, self._poll_at_s, has_moved = now_s, now_s, True
             else:
                 due += found
         if has_moved:
             pages = await asyncio.gather(*(rows.page(*rows.span(name, "now"), limit) for name in names))
         ready = [row for page in pages[: len(names)] for row in page.kvs]
-        if self._wanted(due):
-            self._timed_s = now_s  # there may be more behind them
+        if self._without_left_out(due):
+            self._read_timed_at_s = now_s  # there may be more behind them
         self.has_more = False
         if limits != NO_LIMITS:
-            return await self._within(limits, count, limit, due, ready)
+            return await self._jobs_within_limits(limits, count, limit, due, ready)
         ready = self._for_this_worker([*due, *ready])
-        jobs = await self._jobs(ready)
+        jobs = await self._decode_jobs(ready)
         self.has_more = len(jobs) > count or pages[0].more
-        if looks_ahead and pages[0].more and not due:
-            own = list(takewhile(lambda row: row.key not in self._seen_s, ready))
+        if prefetches and pages[0].more and not due:
+            own_share = list(takewhile(lambda row: row.key not in self._seen_at_s, ready))
             if len(jobs) == len(ready) and len({job.priority for job in jobs}) == 1:
-                self._ahead = jobs[count : len(own)]
+                self._prefetched = jobs[count : len(own_share)]
         if due or len(names) > 1:
             jobs.sort(key=lambda job: (job.made_ready() if job.due_ms else job).order)
         return sorted(jobs, key=lambda job: job.order[:2])[:count]
@@ -151,11 +164,11 @@ class JobFinder:
         rows, self.schedules_s = self._rows, self._now_s() + TIMED_S
         names = WAITING if rows.limits_revision else WAITING[:1]
         pages = [await self._read_timed(name, "cron", _ROWS_MAX) for name in names]
-        due = await self._jobs([row for page in pages for row in page.kvs if self._note_due(row.key)])
+        due = await self._decode_jobs([row for page in pages for row in page.kvs if self._check_due(row.key)])
         return [each for each in due if each.id not in left_out]
 
-    def _take_ahead(self, count: int) -> list[JobRecord]:
-        jobs, self._ahead = self._ahead[:count], self._ahead[count:]
+    def _take_prefetched(self, count: int) -> list[JobRecord]:
+        jobs, self._prefetched = self._prefetched[:count], self._prefetched[count:]
         start, _ = self._rows.span("waiting", "now")
         end = self._rows.key("waiting", "now", -jobs[0].priority)
         self.still_next = Change((where(start, range_end=end).missing(),))
@@ -163,15 +176,15 @@ class JobFinder:
 
     def stop_looking_ahead(self) -> None:
         """Let each poll read the queue for a while, because a job of the last one was not claimed."""
-        self._ahead, self._looks_ahead_from_s = [], self._now_s() + TIMED_S
+        self._prefetched, self._prefetch_from_s = [], self._now_s() + TIMED_S
 
     async def _read_timed(self, name: str, when: str, limit: int) -> RangeResult:
         """Read the first rows of a list with times. If the first is not due, read only that."""
         span = self._rows.span(name, when)
         first = await self._rows.page(*span, 1)
-        return (
-            await self._rows.page(*span, limit) if first.more and self._note_due(first.kvs[0].key) else first
-        )
+        if first.more and self._check_due(first.kvs[0].key):
+            return await self._rows.page(*span, limit)
+        return first
 
     async def _move_due(self, name: str) -> None:
         """Let the delayed jobs that are due join those that may run."""
@@ -179,14 +192,14 @@ class JobFinder:
         start, end = rows.span(name, "later")[0], rows.key(name, "later", now_ms() + 1)
         for _ in range(_MOVED_MAX // size):
             page = await rows.page(start, end, size)
-            changes = [rows.change(job, job.made_ready()) for job in await self._jobs(list(page.kvs))]
+            changes = [rows.change(job, job.made_ready()) for job in await self._decode_jobs(list(page.kvs))]
             done = await asyncio.gather(*map(rows.commit, _in_batches(changes)))
             if not all(done):  # mostly because another worker was faster
                 await rows.repair(row.key for row in (await rows.page(start, end, size)).kvs)
             elif not page.more:
                 return
 
-    async def _jobs(self, found: list[Row]) -> list[JobRecord]:
+    async def _decode_jobs(self, found: list[Row]) -> list[JobRecord]:
         """Return the jobs in rows with copies. Rows that can't be read are repaired."""
         jobs = []
         for row in found:
@@ -197,33 +210,32 @@ class JobFinder:
                 self._is_woken = True
         return jobs
 
-    def _wanted(self, found: list[Row]) -> list[Row]:
+    def _without_left_out(self, found: list[Row]) -> list[Row]:
         if not self._left_out:
             return found
         return [row for row in found if self._rows.elements(row.key)[-1] not in self._left_out]
 
     # ---- under limits
 
-    async def _within(
+    async def _jobs_within_limits(
         self, limits: QueueLimits, count: int, limit: int, schedules: list[Row], ready: list[Row]
     ) -> list[JobRecord]:
         """Return the schedules, and the jobs for which the limits have room."""
         room = 0 if limits.paused or not ready else await self._room(limits, WHOLE_QUEUE, count)
         if room and takes_turns(limits):
             plain = [row for row in ready if row.key.startswith(self._rows.key("waiting"))]
-            jobs = await self._in_turns(limits, room, limit, plain)
+            jobs = await self._take_in_turns(limits, room, limit, plain)
         else:
-            jobs = sorted(
-                await self._jobs(self._for_this_worker(ready if room else [])), key=lambda job: job.order
-            )
-        return await self._jobs(self._wanted(schedules)) + jobs[:room]
+            jobs = await self._decode_jobs(self._for_this_worker(ready if room else []))
+            jobs.sort(key=lambda job: job.order)
+        return await self._decode_jobs(self._without_left_out(schedules)) + jobs[:room]
 
     async def _room(self, limits: QueueLimits, key_hash: bytes, count: int) -> int:
         usage = await Usage(self._rows, limits, key_hash).read()
-        self._poll_s = min(self._poll_s, self._now_s() + usage.wait_s)
+        self._poll_at_s = min(self._poll_at_s, self._now_s() + usage.wait_s)
         return int(max(0, min(count, usage.room)))
 
-    async def _in_turns(
+    async def _take_in_turns(
         self, limits: QueueLimits, count: int, limit: int, plain: list[Row]
     ) -> list[JobRecord]:
         """Return jobs of the next keys that have room: the first of each, then the second, and so on.
@@ -232,56 +244,62 @@ class JobFinder:
         """
         rows, wanted = self._rows, count * len(self.workers)
         first, end = rows.span("restricted by key")
-        turns: list[tuple[bytes, int, list[Row]]] = []  # where the next key begins, the room, and the rows
+        turns: list[_Turn] = []
         for start, stop in ((max(first, self._next_key), end), (first, self._next_key)):
             while start < stop and len(turns) < wanted:
                 page = await rows.page(start, stop, limit)
                 for key_hash, same in groupby(page.kvs, lambda row: rows.elements(row.key)[1]):
                     assert isinstance(key_hash, bytes)
                     start = rows.span("restricted by key", key_hash)[1]
-                    if room := (await self._room(limits, key_hash, count) if key_hash else count):
-                        turns.append((start, room, list(same)))
+                    room = await self._room(limits, key_hash, count) if key_hash else count
+                    if room:
+                        turns.append(_Turn(start, room, list(same)))
                 if not page.more:
                     break
             if stop == end and plain:
-                turns.append((first, count, plain))
-        mine = {row.key for row in self._for_this_worker([row for *_, found in turns for row in found])}
-        shares = [[(after, row) for row in found if row.key in mine][:room] for after, room, found in turns]
-        chosen = [each for turn in zip_longest(*shares) for each in turn if each is not None][:count]
-        if chosen:
-            self._next_key = chosen[-1][0]
-        return await self._jobs([row for _, row in chosen])
+                turns.append(_Turn(first, count, plain))
+        claimable = {row.key for row in self._for_this_worker([row for turn in turns for row in turn.rows])}
+        shares = [[row for row in turn.rows if row.key in claimable][: turn.room] for turn in turns]
+        chosen: list[Row] = []
+        for next_of_each_key in zip_longest(*shares):
+            for turn, row in zip(turns, next_of_each_key, strict=True):
+                if row is not None and len(chosen) < count:
+                    chosen.append(row)
+                    self._next_key = turn.next_key
+        return await self._decode_jobs(chosen)
 
     # ---- shares, and waiting
 
-    def _note_due(self, key: bytes) -> bool:
-        """Return whether a row with a time is due. If not, take note of when it will be."""
+    def _check_due(self, key: bytes) -> bool:
+        """Return whether a row with a time is due. If not, remember when it will be."""
         due_ms = self._rows.elements(key)[2]
         assert isinstance(due_ms, int)
         left_s = (due_ms - now_ms()) / 1_000
         if left_s > 0:
-            self._due_s = min(self._due_s, self._now_s() + left_s)
+            self._next_due_s = min(self._next_due_s, self._now_s() + left_s)
         return left_s <= 0
 
     def _for_this_worker(self, rows: list[Row]) -> list[Row]:
         """Return the rows that this worker may claim, in the order in which it should."""
-        now_s, before, rows = self._now_s(), self._seen_s, self._wanted(rows)
-        self._seen_s = {row.key: before.get(row.key, now_s) for row in rows if not self._is_own(row.key)}
-        self._poll_s = min(self._poll_s, min(self._seen_s.values(), default=math.inf) + OTHERS_S)
-        left_s = [(row, now_s - self._seen_s.get(row.key, -math.inf)) for row in rows]
-        others = [row for row, seconds in left_s if OTHERS_S <= seconds < OWN_FIRST_S]
+        now_s, before, rows = self._now_s(), self._seen_at_s, self._without_left_out(rows)
+        self._seen_at_s = {row.key: before.get(row.key, now_s) for row in rows if not self._is_own(row.key)}
+        self._poll_at_s = min(self._poll_at_s, min(self._seen_at_s.values(), default=math.inf) + OTHERS_S)
+        # Rows of its own share have an infinite age, so they come first, together with the oldest of the
+        # others.
+        ages_s = [(row, now_s - self._seen_at_s.get(row.key, -math.inf)) for row in rows]
+        others = [row for row, age_s in ages_s if OTHERS_S <= age_s < OWN_FIRST_S]
         # If all busy workers took the earliest of these, most of their claims would be lost.
         random.shuffle(others)
-        return [row for row, seconds in left_s if seconds >= OWN_FIRST_S] + others
+        return [row for row, age_s in ages_s if age_s >= OWN_FIRST_S] + others
 
     def _is_own(self, key: bytes) -> bool:
         return self.workers[crc32(key) % len(self.workers)] == self._worker
 
     def wake(self) -> None:
-        """End the present `wait`, or the next one, because something else than the lists has changed."""
+        """End the present `wait`, or the next one, because something other than the lists has changed."""
         self._is_woken = True
-        if self._waiting is not None and not self._waiting.expired():
-            self._waiting.reschedule(0)
+        if self._wait_timeout is not None and not self._wait_timeout.expired():
+            self._wait_timeout.reschedule(0)
 
     async def wait(self, until_s: float) -> list[JobRecord]:
         """Wait until there may be something to claim, after a poll has found nothing. Return the job that has
@@ -291,7 +309,7 @@ class JobFinder:
         if self._is_woken:
             return []
         rows, after = self._rows, self._revision + 1
-        limit = asyncio.timeout_at(min(until_s, self._poll_s, self._due_s))
+        limit = asyncio.timeout_at(min(until_s, self._poll_at_s, self._next_due_s))
         if rows.limits_revision:
             watch = rows.store.watch(prefix=rows.key(), start_revision=after)
         else:
@@ -299,32 +317,35 @@ class JobFinder:
         # After a time-out, a compaction or a row that can't be read, the next poll finds whatever there is.
         with suppress(TimeoutError, OutOfRangeError, DataLossError):
             async with limit:
-                self._waiting = limit
+                self._wait_timeout = limit
                 try:
                     async with watch:
                         async for event in watch:
-                            if (jobs := self._after(event)) is not None:
+                            if (jobs := self._on_event(event)) is not None:
                                 return jobs
                             if not limit.expired() and not self._is_woken:
-                                limit.reschedule(min(until_s, self._poll_s, self._due_s))
+                                limit.reschedule(min(until_s, self._poll_at_s, self._next_due_s))
                 finally:
-                    self._waiting = None
+                    self._wait_timeout = None
         return []
 
-    def _after(self, event: Event) -> list[JobRecord] | None:
-        """Take note of an event. Return what `wait` returns; None: it goes on."""
+    def _on_event(self, event: Event) -> list[JobRecord] | None:
+        """Handle an event of the watch. Return the result for `wait`; None: keep waiting."""
         rows = self._rows
         names = rows.elements(event.key)
-        if event.kind == "delete" or names[0] not in WAITING:
-            return [] if event.kind == "delete" and names[0] == "slot" else None
+        if event.kind == "delete":
+            return [] if names[0] == "slot" else None  # a slot under a limit has become free
+        if names[0] not in WAITING:
+            return None
         if names[1] != "now":
-            if self._note_due(event.key):
-                self._due_s = self._now_s()
+            if self._check_due(event.key):
+                self._next_due_s = self._now_s()
         elif rows.limits != NO_LIMITS:
-            self._poll_s = min(self._poll_s, self._now_s() + (0 if self._is_own(event.key) else OTHERS_S))
+            delay_s = 0 if self._is_own(event.key) else OTHERS_S
+            self._poll_at_s = min(self._poll_at_s, self._now_s() + delay_s)
         elif self._is_own(event.key):
             return [rows.decode(event.value, event.revision)]
         else:
-            seen_s = self._seen_s.setdefault(event.key, self._now_s())
-            self._poll_s = min(self._poll_s, seen_s + OTHERS_S)
+            seen_s = self._seen_at_s.setdefault(event.key, self._now_s())
+            self._poll_at_s = min(self._poll_at_s, seen_s + OTHERS_S)
         return None

@@ -17,7 +17,7 @@ from raftstate.models.queue.stored.rows import JobRows
 
 
 class JobStatus(msgspec.Struct, frozen=True):
-    """How a job stands; see the attributes of `AsyncJob`. `result`: what its function has returned."""
+    """The state of a job; see the attributes of `AsyncJob`. `result`: what its function has returned."""
 
     status: Status
     tries: int
@@ -26,7 +26,7 @@ class JobStatus(msgspec.Struct, frozen=True):
 
 
 class _Position(NamedTuple):
-    """What a reader has seen: the revisions of the job and of its progress, and the key of the last line."""
+    """A reader's position: the revisions of the job and of its progress, and the key of the last line."""
 
     job: int
     progress: int
@@ -38,7 +38,7 @@ class _Position(NamedTuple):
 
 
 def status_of(job: JobRecord) -> JobStatus:
-    """Return how a job stands."""
+    """Return the state of a job."""
     result = codec.decode(job.result) if job.status == "done" else None
     return JobStatus(job.status, job.tries, None if job.failure is None else job.failure.text, result)
 

@@ -19,7 +19,7 @@ from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import check_whole, duration_s, plain_name
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.follow import AsyncFollower
-from raftstate.models.base.scan import scan
+from raftstate.models.base.scan import get_with_revision, scan
 from raftstate.models.codec import codec
 from raftstate.models.codec.shapes import PLAIN
 from raftstate.models.queue.definition import In, Out, Topic
@@ -131,7 +131,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
     @property
     def traceback(self) -> str | None:
         """The traceback of that error, if it was an exception."""
-        return (self._record.failure and self._record.failure.traceback) or None
+        failure = self._record.failure
+        return failure.traceback if failure is not None and failure.traceback else None
 
     @property
     def priority(self) -> int:
@@ -225,16 +226,18 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         end = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         key = self._rows.key_of(self.id)
         while True:
-            page = await self._rows.store.range(key, key + b"\x00", limit=1, skip_count=True)
-            found = [self._rows.decode(row.value, row.mod_revision) for row in page.kvs]
-            record = self._record = found[0] if found and not found[0].has_expired else await self._read(None)
+            row, revision = await get_with_revision(self._rows.store, key)
+            record = None if row is None else self._rows.decode(row.value, row.mod_revision)
+            if record is None or record.has_expired:
+                record = await self._read(None)
+            self._record = record
             if record.status == "scheduled":
                 raise FailedPreconditionError(f"{self._what} is a schedule; only the jobs that it adds end")
             if record.status not in ENDED and timeout_s == 0:
-                raise self._late([])  # programs poll this way, so it reads no more
-            ended = record if record.status in ENDED else await self._until_ended(page.revision, end)
+                raise self._timeout_error([])  # programs poll this way, so it reads no more
+            ended = record if record.status in ENDED else await self._until_ended(revision, end)
             if ended is not None:
-                return self._outcome(ended)
+                return self._result_of(ended)
 
     async def _until_ended(self, revision: int, end: float | None) -> JobRecord | None:
         """Return the job when it ends after this revision; None: it must be read again."""
@@ -251,7 +254,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
             return None  # compacted
         except TimeoutError:
             if not limit.expired():
-                raise  # the store's
+                raise  # a timeout of the store, not ours
         if not limit.expired():
             return None
         began_s = asyncio.get_running_loop().time()
@@ -260,17 +263,17 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         self._record = record or self._record
         if record is not None and record.status not in ENDED:
             left_s = began_s + CONFIRM_S - asyncio.get_running_loop().time()
-            raise self._late(await hints_for_job(self._rows, record, left_s))
+            raise self._timeout_error(await hints_for_job(self._rows, record, left_s))
         return record
 
-    def _late(self, hints: list[Hint]) -> WaitTimeoutError:
+    def _timeout_error(self, hints: list[Hint]) -> WaitTimeoutError:
         hint = "; does a worker run?" if self.status == "waiting" and not self.tries and not hints else ""
         if waits := self._record.waits:
             hint = f" for {waits[0].name!r:.80}"
         hint += "".join(f". {each}" for each in hints[:3])
         return WaitTimeoutError(f"{self._what} has not ended in time: it is {self.status}{hint}")
 
-    def _outcome(self, record: JobRecord) -> Out:
+    def _result_of(self, record: JobRecord) -> Out:
         if record.status == "done":
             result: Out = self._rules.result_shape.decode(record.result, f"the result of {self._what}")
             return result
@@ -334,11 +337,10 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         check_flag(tidy, "tidy")
         return await self._cancel(lambda job: job.status not in ENDED, timeout, tidy)
 
-    async def _cancel(self, is_meant: Callable[[JobRecord], bool], timeout: float | None, tidy: bool) -> bool:
-        while is_meant(job := await self._read(timeout)):
-            if (
-                after := await cancelling.cancel(self._rows, job, tidy, self._rules.keep_s, timeout)
-            ) is not None:
+    async def _cancel(self, applies: Callable[[JobRecord], bool], timeout: float | None, tidy: bool) -> bool:
+        while applies(job := await self._read(timeout)):
+            after = await cancelling.cancel(self._rows, job, tidy, self._rules.keep_s, timeout)
+            if after is not None:
                 self._record = after
                 return True
         return False
@@ -375,9 +377,9 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         return Retry(self._rows, self.id, self._rules.keep_s, timeout)
 
     async def _retry(
-        self, is_meant: Callable[[JobRecord], bool], from_step: str | None, timeout: float | None
+        self, applies: Callable[[JobRecord], bool], from_step: str | None, timeout: float | None
     ) -> bool:
-        again = await self._retrier(timeout).run(lambda: self._read(timeout), is_meant, from_step)
+        again = await self._retrier(timeout).run(lambda: self._read(timeout), applies, from_step)
         self._record = again or self._record
         return again is not None
 

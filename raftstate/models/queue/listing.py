@@ -23,7 +23,9 @@ _PAGE_ROWS = 100
 
 
 class Place(NamedTuple):
-    """Where a job stands. `span`: the number of its list. `rest`: its row's key, without an owner's hash."""
+    """A job's position in a listing. `span`: the index of its list. `rest`: its key without the list's
+    prefix.
+    """
 
     created_ms: int
     span: int
@@ -31,7 +33,7 @@ class Place(NamedTuple):
 
     @classmethod
     def of(cls, cursor: str) -> Place:
-        """Return what `cursor` was made of. Raises InvalidArgumentError."""
+        """Parse a cursor. Raises InvalidArgumentError."""
         try:
             match unpack(urlsafe_b64decode(cursor + "==")):
                 case (int(created_ms), int(span), bytes(rest)) if unpack(rest):
@@ -44,7 +46,7 @@ class Place(NamedTuple):
 
     @property
     def cursor(self) -> str:
-        """It as text."""
+        """The position as text."""
         return urlsafe_b64encode(pack(tuple(self))).decode().rstrip("=")
 
     @property
@@ -63,14 +65,16 @@ Placed = tuple[Place, JobRecord]
 
 
 def fits(status: Listed | None, owner: str | None, job: JobRecord) -> bool:
-    """Return whether a job belongs in a list. A change in bulk asks again, since it may have moved on."""
+    """Return whether a job belongs in a list. Bulk changes check this again, since the job may have
+    changed.
+    """
     is_delayed = job.status == "waiting" and job.due_ms > now_ms()
     has_status = is_delayed if status == "delayed" else status in (None, job.status)
     return has_status and owner in (None, job.owner) and not job.has_expired
 
 
 class Listing(NamedTuple):
-    """The arguments of `AsyncQueue.jobs`. `parked`: the lists of waits in which the jobs must stand."""
+    """The arguments of `AsyncQueue.jobs`. `parked`: the lists of waits that the jobs must be in."""
 
     rows: JobRows
     status: Listed | None
@@ -91,9 +95,9 @@ class Listing(NamedTuple):
         else:
             found = self._newest_by_records(spans)
         async for place, job in found:
-            waits_so = all((*each, job.created_ms) in lists_of(job) for each in self.parked)
+            is_parked_as_wanted = all((*each, job.created_ms) in lists_of(job) for each in self.parked)
             is_in_time = self.selection.period.has(time_of(job.created_ms))
-            if waits_so and is_in_time and fits(self.status, self.owner, job):
+            if is_parked_as_wanted and is_in_time and fits(self.status, self.owner, job):
                 yield place, job
 
     async def _spans(self) -> list[_Span]:
@@ -107,28 +111,26 @@ class Listing(NamedTuple):
         return [_Span(rows.key(), *span) for each in statuses for span in rows.spans_of(each)]
 
     @property
-    def _first_rows(self) -> int:
+    def _first_page_size(self) -> int:
         """How many rows to read first. If those are not enough, a filter leaves jobs out."""
         return min(self.limit or _PAGE_ROWS, _PAGE_ROWS)
 
     async def _in_order(self, spans: list[_Span], after: Place | None) -> AsyncIterator[Placed]:
-        size = self._first_rows
+        store, size = self.rows.store, self._first_page_size
         for number, (prefix, start, end) in enumerate(spans):
             if after is not None and number <= after.span:
                 start = max(start, prefix + after.rest + b"\x00") if number == after.span else end
             while start < end:
-                page = await self.rows.store.range(
-                    start, end, limit=size, skip_count=True, timeout=self.timeout
-                )
+                page = await store.range(start, end, limit=size, skip_count=True, timeout=self.timeout)
                 for row, job in await self._read(page.kvs):
                     yield Place(job.created_ms, number, row.key[len(prefix) :]), job
                 start = page.kvs[-1].key + b"\x00" if page.more else end
                 size = _PAGE_ROWS if page.more else size
 
     async def _newest_by_records(self, spans: list[_Span]) -> AsyncIterator[Placed]:
-        found = [each async for each in self._in_order(spans, None) if self._is_older(each[0])]
-        for each in sorted(found, key=lambda each: each[0].by_age):
-            yield each
+        found = {place: job async for place, job in self._in_order(spans, None) if self._is_older(place)}
+        for place in sorted(found, key=lambda place: place.by_age):
+            yield place, found[place]
 
     async def _newest_by_keys(self, spans: list[_Span]) -> AsyncIterator[Placed]:
         """The keys of these lists have the time. No store reads backwards, so this sorts the keys."""
@@ -143,12 +145,12 @@ class Listing(NamedTuple):
                 if self._is_older(place) and self.selection.period.has(time_of(place.created_ms)):
                     listed.append(row)
         listed.sort(key=lambda row: places[row.key].by_age)
-        for at, stop in pairwise([0, *range(self._first_rows, len(listed), _PAGE_ROWS), len(listed)]):
+        for at, stop in pairwise([0, *range(self._first_page_size, len(listed), _PAGE_ROWS), len(listed)]):
             for row, job in await self._read(listed[at:stop]):
                 yield places[row.key], job
 
     def _is_older(self, place: Place) -> bool:
-        """Return whether a job comes after the cursor's. That one may stand in a later list by now."""
+        """Return whether a job comes after the cursor's. The cursor's job may be in a later list by now."""
         after = self.after
         return after is None or (
             place.by_age > after.by_age and unpack(place.rest)[-1] != unpack(after.rest)[-1]

@@ -1,8 +1,8 @@
-"""Decides how a job goes on after a try.
+"""Pure functions that compute a job's next record after a try: done, retried later, or dead.
 
-When a worker dies, nobody knows which of its jobs was the cause, and mostly none was. So a try that may have
-run beside others is excused, and uses up no retry. A job that was excused twice runs alone in its worker.
-From then on a death is its own.
+When a worker dies, nobody knows which of its jobs was the cause, and usually none was. So a try that may have
+run together with others is *excused*: it uses up no retry. A job that was excused twice runs alone in its
+worker. From then on, the death of the worker counts against it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftstate.models.queue.stored.rows import log
 
 _PAUSE_S_MAX = 3_600.0
 _EXCUSED_MAX = 2
-"""After one death, all jobs of a large worker would run one by one, although a lost machine was the cause."""
+"""With 1, all jobs of a large worker would run one by one after the loss of its machine."""
 
 
 def must_run_alone(job: JobRecord) -> bool:
@@ -33,13 +33,13 @@ def holds_others_back(job: JobRecord) -> bool:
 
 
 def after(rules: Rules, job: JobRecord, outcome: bytes | Failure) -> JobRecord:
-    """Return a job as it goes on after a try has returned or failed: done, again later, or dead."""
+    """Return a job's record after a try has returned or failed: done, waiting for a retry, or dead."""
     if isinstance(outcome, bytes):
         return replace(job.ended("done", rules.keep_s), result=outcome, failure=None)
     counted = job.tries - job.excused
     if outcome.is_final or counted > rules.retries:
         return job.noted("failed", outcome).ended("dead", rules.keep_dead_s)
-    job = job.noted("failed", replace(outcome, details=b""))  # the record is written again at each try
+    job = job.noted("failed", replace(outcome, args=b""))  # the record is written again at each try
     pause_s = min(rules.wait_s * 2.0 ** min(counted - 1, 60), max(rules.wait_s, _PAUSE_S_MAX))
     # Jobs that have failed together should not all come back together.
     due_ms = now_ms() + int(pause_s * random.uniform(1_000, 1_250)) if pause_s else 0
@@ -48,28 +48,31 @@ def after(rules: Rules, job: JobRecord, outcome: bytes | Failure) -> JobRecord:
 
 
 def not_before(job: JobRecord, at_ms: int) -> JobRecord:
-    """Return a waiting job as it begins no earlier than at this time."""
+    """Return a waiting job, delayed until at least this time."""
     return replace(job, due_ms=at_ms) if at_ms > max(job.due_ms, now_ms()) else job
 
 
 def with_retries_back(job: JobRecord) -> JobRecord:
-    """Return a running job whose try has completed a wait. Old failures must not add up over a long life."""
+    """Return a running job with its retries reset, after it has completed a wait.
+
+    Otherwise the failures of a long-lived job would add up.
+    """
     return replace(job, tries=1, excused=0)
 
 
 def suspended(job: JobRecord) -> JobRecord:
-    """Return a job as it may run again after a wait or `again`, with all its tries."""
+    """Return a job's record after a wait or `again`: waiting, with all its retries."""
     job = replace(job, status="waiting", worker=0, slot=0, key_slot=0, tries=0, excused=0, failure=None)
     return replace(job, due_ms=0, was_due_ms=0, queued_us=queued_us(), resumes_after=None, timed_wait=None)
 
 
 def requeued(job: JobRecord) -> JobRecord:
-    """Return a running job as it goes back to the queue without losing a try."""
+    """Return a running job's record after it is put back into the queue. That costs no try."""
     return replace(job, status="waiting", worker=0, tries=job.tries - 1)
 
 
 def lost(rules: Rules, job: JobRecord) -> JobRecord:
-    """Return a job as it goes on after its worker has died: again at once, or dead."""
+    """Return a job's record after its worker has died: ready to run again, or dead."""
     job = job.noted("lost", Failure("its worker died, or lost its lease"))
     if job.is_shared and rules.retries:  # without retries, a job must never begin twice
         job = replace(job, excused=job.excused + 1)
@@ -78,38 +81,41 @@ def lost(rules: Rules, job: JobRecord) -> JobRecord:
     return replace(job, status="waiting", worker=0, due_ms=0)
 
 
-def counts_late(mine: JobRecord, now: JobRecord, limits: QueueLimits) -> bool:
+def counts_late(claimed: JobRecord, stored: JobRecord, limits: QueueLimits) -> bool:
     """Return whether the result of a try that was stopped may still be recorded.
 
     Args:
-        mine: the job as that try claimed it.
-        now: the job as it is stored.
+        claimed: the job as that try claimed it.
+        stored: the job as it is stored.
         limits: those of the queue.
     """
-    if holds_others_back(mine) or is_counted(limits) or not now.is_under_way:
+    if holds_others_back(claimed) or is_counted(limits) or not stored.is_under_way:
         return False
-    if now.queued_us != mine.queued_us:  # it was retried by hand, or replaced
+    if stored.queued_us != claimed.queued_us:  # it was retried by hand, or replaced
         return False
-    started_at = mine.history[-1].started_at
-    since = [each for each in now.attempts if each.started_at == started_at or each.number > mine.tries]
-    return now.revision == mine.revision or (bool(since) and all(each.outcome == "lost" for each in since))
+    started_at = claimed.history[-1].started_at
+    if stored.revision == claimed.revision:
+        return True
+    # This try, and all later ones, must have been lost.
+    since = [each for each in stored.attempts if each.started_at == started_at or each.number > claimed.tries]
+    return bool(since) and all(each.outcome == "lost" for each in since)
 
 
-def done_late(rules: Rules, mine: JobRecord, now: JobRecord, result: bytes) -> JobRecord:
-    """Return a job as the result of an earlier try ends it; see `counts_late`."""
-    if now.status == "running" and now.revision != mine.revision:
-        now = now.noted("cancelled")
-    return after(rules, replace(now, started_ms=mine.started_ms, worker_name=mine.worker_name), result)
+def done_late(rules: Rules, claimed: JobRecord, stored: JobRecord, result: bytes) -> JobRecord:
+    """Return a job's record after the late result of an earlier try has ended it; see `counts_late`."""
+    if stored.status == "running" and stored.revision != claimed.revision:
+        stored = stored.noted("cancelled")
+    job = replace(stored, started_ms=claimed.started_ms, worker_name=claimed.worker_name)
+    return after(rules, job, result)
 
 
 def log_failure(rules: Rules, job: JobRecord) -> None:
     """Log why the last try of a job has failed, if it has."""
     if (failure := job.failure) is None:
         return
-    told = rules.name, job.id, job.tries
+    args = rules.name, job.id, job.tries
     if job.status == "dead":
-        log.error(
-            "queue %r: job %.200r is dead after try %d: %s", *told, failure.traceback.rstrip() or failure.text
-        )
+        reason = failure.traceback.rstrip() or failure.text
+        log.error("queue %r: job %.200r is dead after try %d: %s", *args, reason)
     else:
-        log.warning("queue %r: job %.200r has failed in try %d, and will run again: %s", *told, failure.text)
+        log.warning("queue %r: job %.200r has failed in try %d, and will run again: %s", *args, failure.text)

@@ -1,4 +1,7 @@
-"""The places of a worker's pool, which all its queues share. They take turns at the free ones."""
+"""Shares the capacity of a worker's pool among its queues. A *place* is room for one running job.
+
+The worker has one runner for each queue. The runners take turns at claiming the free places.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ class Places:
         self.pool = pool
         self.tries: set[RunningJob] = set()
         self.only_to_record: set[RunningJob] = set()
-        """The tries that are done, and have made room for the next jobs."""
+        """The tries that only have their result left to store. Their places count as free."""
         self._line: list[asyncio.Event] = []
 
     def room(self, runner: asyncio.Event) -> int:
@@ -27,8 +30,10 @@ class Places:
         if runner not in self._line:
             self._line.append(runner)
         size, tries = self.pool.size, self.tries
-        if self._line[0] is not runner or (size > 1 and any(not it.job._record.is_shared for it in tries)):
+        if self._line[0] is not runner:
             return 0
+        if size > 1 and any(not each.job._record.is_shared for each in tries):
+            return 0  # a job must run alone; see `outcomes`
         return min(self.pool.idle, size - len(tries) + min(len(self.only_to_record), size))
 
     def end_turn(self, runner: asyncio.Event) -> None:

@@ -11,16 +11,19 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Generic, get_args
+from typing import Any, Generic, get_args
 from weakref import WeakValueDictionary
 
 from msgspec import structs
 
+from raftstate._util.sync_wrapper import same_arguments
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import check_whole, duration_s
 from raftstate.models.base.filters import Selection
+from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.records import ListRow, id_component
+from raftstate.models.base.scan import read_keys
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack, prefix_range, unpack
 from raftstate.models.queue.definition import In, Out
@@ -36,12 +39,7 @@ from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.adding import check_long_name
 from raftstate.models.queue.stored.cron import doubt_about, next_ms
 from raftstate.models.queue.stored.limits import QueueLimits
-from raftstate.models.queue.stored.record import (
-    ENDED,
-    JobRecord,
-    Status,
-    with_owner,
-)
+from raftstate.models.queue.stored.record import ENDED, JobRecord, Status, with_owner
 from raftstate.models.queue.stored.rows import JobRows, Listed, log
 from raftstate.models.queue.stored.wait_record import WaitingFor
 from raftstate.models.queue.waits.cancelling import finish_cancels
@@ -58,9 +56,7 @@ _CHANGED_AT_ONCE = 100
 async def queues(store: Store, timeout: float | None = None) -> AsyncIterator[str]:
     """Yield the names of all queues that have jobs or workers."""
     start, end = prefix_range(("queue",))
-    while rows := (
-        await store.range(start, end, limit=1, keys_only=True, skip_count=True, timeout=timeout)
-    ).kvs:
+    while rows := (await read_keys(store, start, end, 1, timeout)).kvs:
         name = unpack(rows[0].key)[1]
         start = pack(("queue", name)) + b"\xff"
         yield str(name)
@@ -84,7 +80,7 @@ class AsyncQueue(Generic[In, Out]):
         self._rules = settings.rules
         self._rows = JobRows(store, settings.rules.name)
         self._chore = chore
-        self._unstored = settings.limits
+        self._unstored_limits = settings.limits
         """The limits that the first `add` or worker stores."""
         self._groups: WeakValueDictionary[object, asyncio.Lock] = WeakValueDictionary()
         """Held while a job is added to a group. Otherwise all but one of several would have to try again."""
@@ -156,10 +152,10 @@ class AsyncQueue(Generic[In, Out]):
             )
             if doubt := doubt_about(cron, zone, job.created_ms):
                 log.warning("queue %r: schedule %.200r: %s", self.name, id, doubt)
-        turn: AbstractAsyncContextManager[object] = nullcontext()
+        group_lock: AbstractAsyncContextManager[object] = nullcontext()
         if group is not None:
-            turn = self._groups.setdefault((asyncio.get_running_loop(), group), asyncio.Lock())
-        async with turn:
+            group_lock = self._groups.setdefault((asyncio.get_running_loop(), group), asyncio.Lock())
+        async with group_lock:
             await self._store_limits(timeout)
             if owner is not None:
                 job = await with_owner(self._rows.store, job, owner, timeout)
@@ -174,9 +170,9 @@ class AsyncQueue(Generic[In, Out]):
     async def job(self, id: str, *, timeout: float | None = None) -> AsyncJob[In, Out] | None:
         """Return the job with this id; None: there is none, or it has expired."""
         record = await self._rows.get(id, timeout=timeout)
-        return None if record is None else await self._opened(record, timeout)
+        return None if record is None else await self._load_job(record, timeout)
 
-    async def _opened(self, record: JobRecord, timeout: float | None) -> AsyncJob | None:
+    async def _load_job(self, record: JobRecord, timeout: float | None) -> AsyncJob | None:
         data = await self._rows.data_of(record, timeout)
         return None if data is None else AsyncJob(self._rows, self._rules, record, data)
 
@@ -218,22 +214,21 @@ class AsyncQueue(Generic[In, Out]):
             check_long_name(owner, "owner")
         if waiting_for is not None:
             _check_status(waiting_for, get_args(WaitingFor), "waiting_for")
-        parked: list[ListRow] = (
-            [] if topic is None else [("parked on", id_component(topic, "message", "topic"))]
-        )
-        parked += [] if waiting_for is None else [("parked", waiting_for)]
+        parked: list[ListRow] = []
+        if topic is not None:
+            parked.append(("parked on", id_component(topic, "message", "topic")))
+        if waiting_for is not None:
+            parked.append(("parked", waiting_for))
         if limit is not None:
             check_whole(limit, "limit", 1)
-        selection, place = (
-            Selection.of(since, until, newest_first),
-            None if after is None else Place.of(after),
-        )
+        selection = Selection.of(since, until, newest_first)
+        place = None if after is None else Place.of(after)
         return self._jobs(Listing(self._rows, status, owner, parked, selection, place, limit, timeout))
 
     async def _jobs(self, listing: Listing) -> AsyncIterator[AsyncJob[In, Out]]:
         count = 0
         async for place, record in listing.jobs():
-            if (job := await self._opened(record, listing.timeout)) is not None:
+            if (job := await self._load_job(record, listing.timeout)) is not None:
                 job.cursor, count = place.cursor, count + 1
                 yield job
                 if count == listing.limit:
@@ -278,11 +273,14 @@ class AsyncQueue(Generic[In, Out]):
 
         async def retry(job: AsyncJob) -> bool:
             is_retried = await bulk.retry(job, partial(fits, status, owner), from_step, timeout)
-            parent = job.parent  # its retry may have taken this job along
-            is_below = parent is not None and parent.queue == self.name and parent.id in ids
-            return is_retried or (is_below and job.status != status)
+            # The retry of its parent may have retried this job already.
+            return is_retried or (self._has_parent_among(job, ids) and job.status != status)
 
         return await _change_all(jobs, retry)
+
+    def _has_parent_among(self, job: AsyncJob, ids: set[str]) -> bool:
+        parent = job.parent
+        return parent is not None and parent.queue == self.name and parent.id in ids
 
     async def cancel_all(
         self,
@@ -307,14 +305,14 @@ class AsyncQueue(Generic[In, Out]):
         jobs.reverse()  # or each cancel would let the next job of its group begin
         ids = {job.id for job in jobs}
         # Children come last. Their ends would wake their parents, which then no longer have the status.
-        below = {job.id for job in jobs if (it := job.parent) and it.queue == self.name and it.id in ids}
+        child_ids = {job.id for job in jobs if self._has_parent_among(job, ids)}
 
         async def cancel(job: AsyncJob) -> bool:
             is_cancelled = await job._cancel(partial(fits, status, owner), timeout, tidy)
-            return is_cancelled or (job.id in below and job.status == "cancelled")
+            return is_cancelled or (job.id in child_ids and job.status == "cancelled")
 
-        count = await _change_all([job for job in jobs if job.id not in below], cancel)
-        return count + await _change_all([job for job in jobs if job.id in below], cancel)
+        count = await _change_all([job for job in jobs if job.id not in child_ids], cancel)
+        return count + await _change_all([job for job in jobs if job.id in child_ids], cancel)
 
     async def stats(self, *, timeout: float | None = None) -> QueueStats:
         """Return how many jobs there are of each status, and how long they wait and take."""
@@ -339,7 +337,7 @@ class AsyncQueue(Generic[In, Out]):
         """Replace all limits, also for workers that run; see `AsyncClient.queue`. None: no such limit."""
         given = given_limits(limit, rate, limit_per_key, rate_per_key, fair)
         await self._rows.change_limits(lambda old: QueueLimits(**given, paused=old.paused), timeout)
-        self._unstored = {}
+        self._unstored_limits = {}
 
     async def pause(self, *, timeout: float | None = None) -> None:
         """Let no job begin until `resume`. Jobs that run go on, and jobs can still be added."""
@@ -350,9 +348,9 @@ class AsyncQueue(Generic[In, Out]):
         await self._rows.change_limits(lambda old: structs.replace(old, paused=False), timeout)
 
     async def _store_limits(self, timeout: float | None = None) -> None:
-        if given := self._unstored:
+        if given := self._unstored_limits:
             await self._rows.change_limits(lambda old: structs.replace(old, **given), timeout)
-            self._unstored = {}
+            self._unstored_limits = {}
 
     # ---- workers
 
@@ -383,20 +381,8 @@ class AsyncQueue(Generic[In, Out]):
         runners = partial(Runners, [(self._rows, self._rules)], pool, as_seconds(ttl), self._chore)
         return AsyncWorker(self.name, self._store_limits, None, pool, runners, grace_s, until_empty)
 
-    async def work(
-        self,
-        function: Callable[[AsyncJob], Awaitable[object]],
-        *,
-        tasks: int = 8,
-        processes: int | None = None,
-        renew_after: int | None = None,
-        ttl: float | timedelta = TTL_S,
-        grace: float | timedelta = GRACE_S,
-        until_empty: bool = False,
-        on_start: Callable[[], object] | None = None,
-        on_stop: Callable[[], object] | None = None,
-        on_end: Callable[[AsyncJob], object] | None = None,
-    ) -> None:
+    @same_arguments(worker)
+    async def work(self, *args: Any, **options: Any) -> None:
         """Run jobs until this call is cancelled, or the process gets SIGTERM.
 
         A job can run twice: if its worker dies after the work and before that is recorded. Its result is
@@ -444,25 +430,16 @@ class AsyncQueue(Generic[In, Out]):
             RaftstateError: the store can't be used at the beginning, or refuses this worker for good.
             FailedPreconditionError: a thread or a child process can't start.
         """
-        async with self.worker(
-            function,
-            tasks=tasks,
-            processes=processes,
-            renew_after=renew_after,
-            ttl=ttl,
-            grace=grace,
-            until_empty=until_empty,
-            on_start=on_start,
-            on_stop=on_stop,
-            on_end=on_end,
-        ) as worker:
+        async with self.worker(*args, **options) as worker:
             await worker.wait()
 
 
 def process_pool(
     calls: Calls, processes: int | None, renew_after: int | None, other: str | None
 ) -> Pool | None:
-    """Return the pool for a worker's arguments; None: it has no processes. `other`: a rival argument."""
+    """Return the pool for a worker's arguments; None: it has no processes. `other`: a conflicting
+    argument.
+    """
     if processes is None:
         if renew_after is not None:
             raise InvalidArgumentError(
@@ -488,9 +465,8 @@ async def _change_all(jobs: list[AsyncJob], change: Callable[[AsyncJob], Awaitab
         except OutOfRangeError:
             return False  # it was deleted, or has expired, since it was listed
 
-    free, count = [job for job in jobs if job.group is None], 0
-    for at in range(0, len(free), _CHANGED_AT_ONCE):
-        count += sum(await asyncio.gather(*map(changed, free[at : at + _CHANGED_AT_ONCE])))
+    ungrouped = [job for job in jobs if job.group is None]
+    count = sum(await gather_in_batches(changed, ungrouped, _CHANGED_AT_ONCE))
     return count + sum([await changed(job) for job in jobs if job.group is not None])
 
 

@@ -1,4 +1,4 @@
-"""Writes the end of a try to the store."""
+"""Writes the outcome of a job's try to the store: done, failed, parked in a wait, or put back."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from raftstate.models.base.change import Change
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.merging import Merger
 from raftstate.models.base.outages import OUTAGES
+from raftstate.models.base.scan import read_keys
 from raftstate.models.queue import outcomes
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pools.pool import Pool
@@ -20,7 +21,7 @@ from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.record import ENDED, JobRecord, Rules
 from raftstate.models.queue.stored.rows import INLINE_BYTES_MAX, JobRows, log
 from raftstate.models.queue.stored.wait_record import Again, Ending, Parked, Requeued, Tidied
-from raftstate.models.queue.waits.inbox import tell_unread
+from raftstate.models.queue.waits.inbox import warn_of_unread
 from raftstate.protocol.operations import Delete
 
 
@@ -34,10 +35,10 @@ class Recorder:
         self._merger = merger
 
     async def as_counted(self, job: JobRecord) -> JobRecord:
-        """Return a job whose try has failed or was lost, with the tries that count against it."""
+        """Return a job whose try has failed or was lost, with its retries reset if it completed a wait."""
         if job.tries > 1:
             key = self._rows.keys_of(job).of_run("step waited")
-            found = await self._rows.store.range(key, key + b"\x00", limit=1, keys_only=True, skip_count=True)
+            found = await read_keys(self._rows.store, key, key + b"\x00", 1)
             if any(row.mod_revision > job.revision for row in found.kvs):
                 return outcomes.with_retries_back(job)
         return job
@@ -45,12 +46,12 @@ class Recorder:
     async def record_ending(self, job: JobRecord, ending: Ending, data: bytes) -> None:
         """Park a job, give it back, let it begin anew, or end it as cancelled; unless it was taken."""
         if isinstance(ending, Requeued):
-            back = replace(outcomes.requeued(job), resumes_after=ending.calls)
-            await self._rows.move(job, outcomes.not_before(back, ending.not_before_ms))
+            requeued = replace(outcomes.requeued(job), resumes_after=ending.calls)
+            await self._rows.move(job, outcomes.not_before(requeued, ending.not_before_ms))
         elif isinstance(ending, Tidied):
             await self.record(job, job.noted("cancelled").ended("cancelled", self._rules.keep_s), data)
         else:
-            await self._or_dead(job, self._suspend(job, ending), data)
+            await self._fail_if_unstorable(job, self._suspend(job, ending), data)
 
     async def _suspend(self, job: JobRecord, ending: Parked | Again) -> None:
         rows = self._rows
@@ -63,22 +64,21 @@ class Recorder:
             return
         parked = replace(ready, waits=ending.waits, due_ms=min(each.until_ms for each in ending.waits))
         if not await rows.commit(rows.change(job, parked) + Change(ending.unchanged)):
-            await rows.move(job, replace(parked.unparked(), due_ms=0))  # something has come since it looked
+            await rows.move(job, replace(parked.unparked(), due_ms=0))  # a wait can end already
 
     async def record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
-        """Make a job as it was claimed into `after`, unless it was taken from this worker.
+        """Replace the claimed record `job` by `after`, unless it was taken from this worker.
 
         `may_wait`: claims will follow in a moment, and their commit can take this end along.
         """
-        await self._or_dead(job, self._record(job, after, data, may_wait), data)
+        await self._fail_if_unstorable(job, self._record(job, after, data, may_wait), data)
 
-    async def _or_dead(self, job: JobRecord, recording: Awaitable[None], data: bytes) -> None:
+    async def _fail_if_unstorable(self, job: JobRecord, recording: Awaitable[None], data: bytes) -> None:
         try:
             await recording
         except InvalidArgumentError as error:  # too large for the store
-            dead = outcomes.after(
-                self._rules, job, Failure(f"its end can't be stored: {error}", is_final=True)
-            )
+            failure = Failure(f"its end can't be stored: {error}", is_final=True)
+            dead = outcomes.after(self._rules, job, failure)
             outcomes.log_failure(self._rules, dead)
             await self._record(job, dead, data)
         except DataLossError as error:
@@ -88,7 +88,7 @@ class Recorder:
 
     async def _record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
         rows, commit = self._rows, partial(self._merger.commit, may_wait=may_wait)
-        # Jobs that have never waited rarely get a message. A compare tells that for less than a read.
+        # Jobs that have never waited rarely get a message. A compare checks that more cheaply than a read.
         if job.resumes_after is None:
             change = await rows.prepare(job, after)
             if await commit(Change((*change.compares, rows.has_no_message(job)), change.operations)):
@@ -97,29 +97,31 @@ class Recorder:
                 return
         is_recorded = await rows.move(job, after, commit=commit)
         if not is_recorded:  # an earlier write may have lost only its answer
-            now = await rows.stored(job.id)
-            is_recorded = now is not None and replace(now, revision=after.revision) == after
+            stored = await rows.stored(job.id)
+            is_recorded = stored is not None and replace(stored, revision=after.revision) == after
         if is_recorded:
-            await self.tell_end(after, data)
+            await self.report_end(after, data)
         elif after.status == "done":
             await self.record_late(job, after.result, data)
 
     async def record_late(self, job: JobRecord, result: bytes, data: bytes) -> None:
         """Record the result of a try whose lease was lost, if it still counts."""
         rows = self._rows
-        while (now := await rows.stored(job.id)) is not None and outcomes.counts_late(job, now, rows.limits):
-            done = outcomes.done_late(self._rules, job, now, result)
-            if await rows.move(now, done, rows.taken_from_worker(now)):
-                await self.tell_end(done, data)
+        while (stored := await rows.stored(job.id)) is not None:
+            if not outcomes.counts_late(job, stored, rows.limits):
+                return
+            done = outcomes.done_late(self._rules, job, stored, result)
+            if await rows.move(stored, done, rows.taken_from_worker(stored)):
+                await self.report_end(done, data)
                 return
 
-    async def tell_end(self, job: JobRecord, data: bytes) -> None:
+    async def report_end(self, job: JobRecord, data: bytes) -> None:
         """If the job has ended, log the messages that it has not read, and call `on_end`."""
         if job.status in ENDED:
             with suppress(*OUTAGES):  # the job is recorded, and its timeline shows these messages, too
-                await tell_unread(self._rows, job)
+                await warn_of_unread(self._rows, job)
         await self._call_on_end(job, data)
 
     async def _call_on_end(self, job: JobRecord, data: bytes) -> None:
         if job.status in ENDED and self._pool.has_on_end:
-            await self._pool.tell_end(AsyncJob(self._rows, self._rules, job, data), self._rules.timeout_s)
+            await self._pool.report_end(AsyncJob(self._rows, self._rules, job, data), self._rules.timeout_s)

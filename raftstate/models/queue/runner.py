@@ -1,20 +1,20 @@
-"""A worker's work on one queue, under one lease: it claims jobs, runs them, and records what came of them.
+"""The main loop of a worker for one queue, under one lease: it claims jobs, runs them, and records the
+outcomes.
 
-Claims and ends that are ready together share a transaction (`merging`), and a lost race costs no other job.
-While more jobs wait, the end of a job also waits for the next poll, and shares the commit of its claims.
+Claims and outcomes that are ready together share a transaction (`merging`), and a lost race costs no other
+job. While more jobs wait, the outcome of a job is held until the next poll, and shares the commit of its
+claims.
 
-A job that the store lists with this worker, and that does not run here, goes back to the queue without losing
+A job that the store lists with this worker, but that does not run here, goes back to the queue without losing
 a try. That covers a claim whose answer was lost, and a job that was stopped.
 
-No row of a queue ends a worker. A job or a schedule that this worker can't take is logged and left to others.
+A bad row never ends a worker. A job or a schedule that this worker can't take is logged and left to others.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-import os
-import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
@@ -31,6 +31,7 @@ from raftstate.errors import (
     RaftstateError,
 )
 from raftstate.models.base.change import Change
+from raftstate.models.base.claim import this_worker
 from raftstate.models.base.failures import Failure, failure_of
 from raftstate.models.base.merging import Merger
 from raftstate.models.base.outages import AGAIN_S, through_outages
@@ -58,7 +59,7 @@ IsDone = Callable[[], Awaitable[bool]]
 _EMPTY_S = 0.1
 """How often a worker that ends with its queue checks whether the queue is empty."""
 _FORGOTTEN_S = 0.5
-"""How often a worker checks whether the owners of its jobs were forgotten. A forget can't tell it."""
+"""How often a worker checks whether the owners of its jobs were forgotten. A forget can't notify it."""
 _REFUSALS_MAX = 5
 _SET_ASIDE_S = 60.0
 """For how long a worker leaves a job alone that it can't take."""
@@ -70,8 +71,8 @@ class JobRunner:
     Args:
         rows: the queue.
         rules: how to treat its jobs.
-        places: those of the pool that runs the jobs.
-        lease: the worker's.
+        places: the capacity of the pool that runs the jobs.
+        lease: the worker's lease.
         ttl_s: its time to live.
         over: gets the error after which the runner can't continue; None: there is no more work.
     """
@@ -91,7 +92,7 @@ class JobRunner:
         self._pool = pool = places.pool
         self._merger = Merger(rows.commit)
         self._recorder = Recorder(rows, rules, pool, self._merger)
-        self._name = f"process {os.getpid()} on {socket.gethostname()}"
+        self._name = this_worker()
         self._refusals: Counter[tuple[str, int]] = Counter()
         """How often the claim of a job was refused, by its id and revision."""
         self._set_aside: dict[str, float] = {}
@@ -100,18 +101,18 @@ class JobRunner:
         self._lease = lease
         self._loop = asyncio.get_running_loop()
         self._tries: dict[str, RunningJob] = {}
-        self._fatal: set[str] = set()
-        """The ids of jobs that have ended the program. If they went back for free, they would end all
-        workers.
+        self._fatal_ids: set[str] = set()
+        """The ids of jobs that have ended the program. If they went back without losing a try, they would end
+        all workers.
         """
         self._try_ended = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self._taking: asyncio.Task[None] | None = None
-        self._is_out = False
+        self._is_in_outage = False
         self._keep_s = chosen_keep_s(rules)
-        self._looks = 0
-        """How often it has begun to look for jobs that were taken from it."""
-        self._over = over
+        self._check_count = 0
+        """How often `_check_workers` has begun to look for jobs that were taken from this worker."""
+        self._stopped = over
 
     async def join(self) -> None:
         """Join the queue's workers. The lease must be granted."""
@@ -119,17 +120,17 @@ class JobRunner:
         self._key = self._rows.key("workers", self._id)
         self._is_alive = where(self._key).exists()
         self._finder = JobFinder(self._rows, self._id)
-        await self._sign()
+        await self._register()
         await self._read_limits()
 
     def begin(self, is_done: IsDone | None, *chores: Callable[[], Awaitable[None]]) -> None:
         """Begin to take jobs. `is_done`: says whether an idle worker should end. `chores`: further work."""
         self._taking = self._spawn(self._retrying(lambda: self._take_jobs(is_done)))
-        for work in (self._follow_workers, self._tidy_up, self._stop_forgotten, *chores):
+        for work in (self._follow_workers, self._clean_up_periodically, self._stop_forgotten, *chores):
             self._spawn(self._retrying(work))
         self._spawn(self._monitor_lease(self._taking))
 
-    async def _sign(self) -> None:
+    async def _register(self) -> None:
         alive = Change((), (Put(self._key, self._name.encode(), lease=self._id),))
         await self._rows.commit(alive + announce_keep(self._rows, self._rules, self._id))
 
@@ -148,8 +149,9 @@ class JobRunner:
         self._taking.cancel()
         await asyncio.wait([self._taking])
         await until_ended(self._tries.values(), grace_s)
-        if grace_s and (cut := [id for id, each in self._tries.items() if each.may_interrupt]):
-            log.warning("queue %r: `grace` is over, so these jobs go back: %.200s", self._rules.name, cut)
+        ids = [id for id, each in self._tries.items() if each.may_interrupt]
+        if grace_s and ids:
+            log.warning("queue %r: `grace` is over, so these jobs go back: %.200s", self._rules.name, ids)
         for each in self._tries.values():
             each.stop()
         await until_ended(self._tries.values(), self._ttl_s)
@@ -164,25 +166,25 @@ class JobRunner:
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(work, name="raftstate-worker")
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
-        if isinstance(error, Exception) and not self._over.done():
-            self._over.set_result(error)
+        if isinstance(error, Exception) and not self._stopped.done():
+            self._stopped.set_result(error)
 
     async def _retrying(self, work: Callable[[], Awaitable[T]]) -> T:
         """Do some work, and retry it during an outage of the store."""
         result = await through_outages(work, self._log_outage)
-        self._is_out = False
+        self._is_in_outage = False
         return result
 
     def _log_outage(self, error: RaftstateError) -> None:
-        if not self._is_out:
+        if not self._is_in_outage:
             log.warning("queue %r: waiting for the store: %s", self._rules.name, error)
-        self._is_out = True
+        self._is_in_outage = True
 
     # ---- taking jobs
 
@@ -204,13 +206,15 @@ class JobRunner:
                     for schedule in await self._finder.due_schedules(self._set_aside):
                         await self._take(schedule)
                 continue
+            # A job waits for the thread of its earlier try, which may still run here.
             left = [id for queue, id in pool.left_behind if queue == self._rules.name]
-            hung = {id: until_s for id in left if (until_s := self._hangs_at_s(id)) > now_s}
-            if not (jobs := await self._finder.poll(room, [*self._set_aside, *hung])):
+            hung = {id: self._gives_up_at_s(id) for id in left if self._gives_up_at_s(id) > now_s}
+            jobs = await self._finder.poll(room, [*self._set_aside, *hung])
+            if not jobs:
                 places.end_turn(self._try_ended)
                 if is_done is not None and not places.tries and await is_done():
-                    if not self._over.done():
-                        self._over.set_result(None)
+                    if not self._stopped.done():
+                        self._stopped.set_result(None)
                     return
                 self._merger.flush()
                 until_s = check_s if is_done is None else self._loop.time() + _EMPTY_S
@@ -218,7 +222,7 @@ class JobRunner:
             if jobs and places.room(self._try_ended) > 0:
                 await self._claim_all(jobs)
 
-    def _hangs_at_s(self, id: str) -> float:
+    def _gives_up_at_s(self, id: str) -> float:
         """Return when a job stops waiting for the thread of its earlier try: never, without a timeout."""
         timeout_s, left_at_s = self._rules.timeout_s, self._pool.left_at_s[self._rules.name, id]
         return math.inf if timeout_s is None else left_at_s + max(timeout_s, self._ttl_s)
@@ -262,7 +266,7 @@ class JobRunner:
             if await (rows.fire(job) if job.status == "scheduled" else self._claim(job)):
                 return
         except (InvalidArgumentError, DataLossError) as error:
-            self._leave(job, error.message)
+            self._set_job_aside(job, error.message)
             return
         if self._finder.still_next.compares:  # this refusal says nothing about the job
             self._finder.stop_looking_ahead()
@@ -270,14 +274,14 @@ class JobRunner:
         if len(self._refusals) > 1_000:
             self._refusals.clear()
         self._refusals[seen] += 1
-        has_rivals = is_counted(rows.limits) or (job.cron is not None and job.group is not None)
-        if self._refusals[seen] >= _REFUSALS_MAX and not has_rivals:
-            self._leave(job, "the store refuses its claim each time")
+        has_contention = is_counted(rows.limits) or (job.cron is not None and job.group is not None)
+        if self._refusals[seen] >= _REFUSALS_MAX and not has_contention:
+            self._set_job_aside(job, "the store refuses its claim each time")
 
-    def _leave(self, job: JobRecord, why: str) -> None:
+    def _set_job_aside(self, job: JobRecord, why: str) -> None:
         self._set_aside[job.id] = self._loop.time() + _SET_ASIDE_S
-        told = self._rules.name, job.id, _SET_ASIDE_S, why
-        log.error("queue %r: this worker can't take job %.200r, and leaves it for %g s: %s", *told)
+        details = self._rules.name, job.id, _SET_ASIDE_S, why
+        log.error("queue %r: this worker can't take job %.200r, and leaves it for %g s: %s", *details)
 
     async def _claim(self, job: JobRecord) -> bool:
         """Claim a job and begin it, unless it has to wait. Return False if the store has refused that."""
@@ -289,7 +293,7 @@ class JobRunner:
         if job.id in self._tries or limits.paused or self._pool.is_stopping:
             return True
         if (self._rules.name, job.id) in self._pool.left_behind:
-            return self._loop.time() < self._hangs_at_s(job.id) or await self._fail_hung(job)
+            return self._loop.time() < self._gives_up_at_s(job.id) or await self._fail_hung(job)
         try:
             if (data := await rows.data_of(job)) is None:
                 raise DataLossError("the row with the job's data is missing")
@@ -298,7 +302,7 @@ class JobRunner:
             if is_moved := await rows.move(job, dead):  # refused if the job was deleted meanwhile
                 outcomes.log_failure(self._rules, dead)
             return is_moved
-        mine = replace(
+        claimed = replace(
             job.unparked(),
             status="running",
             worker=self._id,
@@ -311,18 +315,20 @@ class JobRunner:
             keep_s=self._keep_s,
         )
         if is_counted(limits):
-            if (admitted := await admit(rows, limits, mine)) is None:
+            if (admitted := await admit(rows, limits, claimed)) is None:
                 return True
-            mine, extra = admitted[0], extra + admitted[1]
-        looks = self._looks
-        if (revision := await self._move_while_alive(job, mine, extra)) and self._has_lease():
-            mine = replace(mine, revision=revision)
-            each = self._tries[job.id] = RunningJob(AsyncJob(rows, self._rules, mine, data))
+            claimed, admission = admitted
+            extra += admission
+        check_count = self._check_count
+        revision = await self._move_while_alive(job, claimed, extra)
+        if revision and self._has_lease():
+            claimed = replace(claimed, revision=revision)
+            each = self._tries[job.id] = RunningJob(AsyncJob(rows, self._rules, claimed, data))
             each.job.token, each.job._run.worker = revision, self._pool
             self._places.tries.add(each)
-            each.task = self._spawn(self._run(each, mine))
+            each.task = self._spawn(self._run(each, claimed))
             each.task.add_done_callback(lambda _: self._forget(job.id))
-            if self._looks != looks:  # that look did not know of this job
+            if self._check_count != check_count:  # that check did not know of this job
                 self._spawn(self._retrying(lambda: self._stop_if_taken(each)))
         return bool(revision)
 
@@ -332,13 +338,13 @@ class JobRunner:
         after = outcomes.after(self._rules, replace(job.unparked(), tries=job.tries + 1), why)
         self._pool.left_at_s[self._rules.name, job.id] = self._loop.time()
         if is_moved := await self._rows.move(job, after):
-            await self._tell_failure(after)
+            await self._report_failure(after)
         return is_moved
 
-    async def _tell_failure(self, job: JobRecord) -> None:
+    async def _report_failure(self, job: JobRecord) -> None:
         outcomes.log_failure(self._rules, job)
         if job.status == "dead" and (data := await self._rows.data_of(job)):
-            self._pool.in_background(self._recorder.tell_end(job, data))
+            self._pool.in_background(self._recorder.report_end(job, data))
 
     def _has_lease(self) -> bool:
         """Return False if the lease may have ended, as after a pause of this process."""
@@ -361,7 +367,8 @@ class JobRunner:
 
     async def _requeue(self) -> None:
         """Put back the jobs that the store lists with this worker, and that don't run here."""
-        running = {*self._tries, *self._fatal}  # as of before the read, which then sees how all others ended
+        # Take this before the read, which then sees how all other tries have ended.
+        running = {*self._tries, *self._fatal_ids}
         for job in await self._rows.of(await self._claims(self._id)):
             if job.id not in running:
                 await self._move_while_alive(job, outcomes.requeued(job), Change())
@@ -375,7 +382,7 @@ class JobRunner:
     async def _requeue_all(self) -> None:
         # A claim that was cut off may still be on its way. It can't come after a later write.
         await self._merger.settle()
-        await self._sign()
+        await self._register()
         await self._requeue()
 
     # ---- running a job
@@ -387,7 +394,7 @@ class JobRunner:
         try:
             outcome = await each.run(self._pool, self._rules.timeout_s, record_late)
         except SystemExit:  # it comes from a signal's handler, so it must go on
-            self._fatal.add(job.id)
+            self._fatal_ids.add(job.id)
             raise
         if outcome is None:
             return
@@ -420,7 +427,7 @@ class JobRunner:
 
     async def _check_workers(self) -> None:
         rows, tries = self._rows, list(self._tries.values())
-        self._looks += 1
+        self._check_count += 1
         listed = [rows.elements(row.key)[1] async for row in scan(rows.store, *rows.span("workers"))]
         workers = [worker for worker in listed if isinstance(worker, int)]
         if self._id not in workers:
@@ -434,20 +441,20 @@ class JobRunner:
         running = await self._claims()
         # Look at each claim itself: one that came after these reads is not in them.
         stop_unless_among(tries, [row for row in running if rows.elements(row.key)[1] == self._id])
-        of_dead = [row for row in running if rows.elements(row.key)[1] not in workers]
-        orphans = await rows.of(of_dead)
-        await asyncio.gather(*map(self._put_back, orphans))
-        if len(orphans) < len(of_dead):
-            await rows.repair(row.key for row in of_dead)
+        dead_claims = [row for row in running if rows.elements(row.key)[1] not in workers]
+        orphans = await rows.of(dead_claims)
+        await asyncio.gather(*map(self._recover_job, orphans))
+        if len(orphans) < len(dead_claims):
+            await rows.repair(row.key for row in dead_claims)
 
-    async def _put_back(self, job: JobRecord) -> None:
+    async def _recover_job(self, job: JobRecord) -> None:
         """Let the job of a dead worker run again at once, unless that was its last try."""
         rows = self._rows
         # The worker may have begun after the list of workers was read. One that is gone never comes back.
         if await rows.store.get(rows.key("workers", job.worker)) is None:
             after = outcomes.lost(self._rules, await self._recorder.as_counted(job))
             if await rows.move(job, after):  # all workers try
-                await self._tell_failure(after)
+                await self._report_failure(after)
 
     async def _stop_forgotten(self) -> None:
         while True:
@@ -471,9 +478,9 @@ class JobRunner:
         await self._retrying(self._requeue_all)
         raise error
 
-    async def _tidy_up(self) -> None:
+    async def _clean_up_periodically(self) -> None:
         while True:
             await finish_cancels(self._rows)
             await self._rows.clear()
             await asyncio.sleep(self._ttl_s)
-            await self._check_workers()  # a restore brings claims of dead workers back, and tells nobody
+            await self._check_workers()  # a restore silently brings claims of dead workers back

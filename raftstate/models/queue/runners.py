@@ -21,7 +21,7 @@ class Runners:
         queues: each with the rules for its jobs.
         pool: runs the jobs.
         ttl_s: the time to live of the lease.
-        chore: runs in the background, for another model.
+        chore: a background task of another model, which fires the timeouts of agents.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""A try of a job at its worker: from the call of its function to the end of its last step."""
+"""One try of a job in its worker, from the call of its function to the end of its last step."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ async def until_ended(tries: Iterable[RunningJob], timeout_s: float | None) -> N
 
 
 def stop_unless_among(tries: Iterable[RunningJob], claims: list[Row]) -> None:
-    """Stop the tries that have none of these rows."""
+    """Stop the tries whose claims are not among these rows."""
     # Jobs that are claimed together have the same token.
     held = {(unpack(row.key)[-1], row.mod_revision) for row in claims}
     for each in tries:

@@ -57,15 +57,19 @@ def given_limits(
     for field, number in (("limit", limit), ("limit_per_key", limit_per_key)):
         if number is not None:
             given[field] = check_count(number, field, 1, _COUNT_MAX)
-    for field, pair in (("rate", rate), ("rate_per_key", rate_per_key)):
-        if pair is not None:
-            if not isinstance(pair, tuple | list) or len(pair) != 2 or not seconds(pair[1], field):
-                raise InvalidArgumentError(
-                    f"{field} must be a count and a period above 0, such as (100, 60); got {pair!r:.80}",
-                    field=field,
-                )
-            given[field] = check_count(pair[0], field, 1, _COUNT_MAX), float(seconds(pair[1], field))
+    for field, given_rate in (("rate", rate), ("rate_per_key", rate_per_key)):
+        if given_rate is not None:
+            given[field] = _checked_rate(given_rate, field)
     if fair is not None:
         check_flag(fair, "fair")
         given["fair"] = fair
     return given
+
+
+def _checked_rate(rate: Rate, field: str) -> tuple[int, float]:
+    if not isinstance(rate, tuple | list) or len(rate) != 2 or not seconds(rate[1], field):
+        raise InvalidArgumentError(
+            f"{field} must be a count and a period above 0, such as (100, 60); got {rate!r:.80}", field=field
+        )
+    count, period = rate
+    return check_count(count, field, 1, _COUNT_MAX), float(seconds(period, field))

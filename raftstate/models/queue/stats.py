@@ -1,4 +1,4 @@
-"""The figures of a queue. The number of reads has a bound, whatever the queue holds."""
+"""The statistics of a queue. The number of reads is bounded, however many jobs it has."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import cast
 import msgspec
 
 from raftstate.models.base.records import now_ms
+from raftstate.models.base.scan import read_keys
 from raftstate.models.queue.stored.rows import WAITING, JobRows, Listed
 
 _COUNTED: tuple[Listed, ...] = ("waiting", "delayed", "running", "done", "dead", "cancelled", "scheduled")
@@ -46,10 +47,10 @@ async def stats_of(rows: JobRows, timeout: float | None) -> QueueStats:
         return sum(page.count for page in await asyncio.gather(*reads))
 
     spans = {status: rows.spans_of(status) for status in _COUNTED}
+    # The delayed jobs are the end of the lists of waiting ones, so cut those lists short.
     not_due = {end: start for start, end in spans["delayed"]}
     spans["waiting"] = [(start, not_due.get(end, end)) for start, end in spans["waiting"]]
-    alive = rows.key("workers", 0), rows.span("workers")[1]  # numbers sort after names
-    counts = await asyncio.gather(*map(count, [*spans.values(), [alive]]))
+    counts = await asyncio.gather(*map(count, [*spans.values(), [rows.live_workers]]))
     waiting, delayed, running, done, dead, cancelled, schedules, workers = counts
     last = await rows.store.range(*rows.kept("done"), limit=_MEAN_OF, skip_count=True, timeout=timeout)
     took_s = [(job.ended_ms - job.started_ms) / 1_000 for job in await rows.of(last.kvs, timeout=timeout)]
@@ -62,12 +63,13 @@ async def stats_of(rows: JobRows, timeout: float | None) -> QueueStats:
 
 
 async def _oldest_ms(rows: JobRows, name: str, timeout: float | None) -> int:
-    """Look at the first schedule, the first delayed job, and the first job of each priority."""
+    """Return since when the oldest job of a list has been due.
+
+    It is enough to read the first schedule, the first delayed job, and the first job of each priority.
+    """
     since_ms, (start, end) = now_ms(), rows.span(name)
     for _ in range(2 + _PAGES):
-        page = await rows.store.range(
-            start, end, limit=_PAGE_ROWS, keys_only=True, skip_count=True, timeout=timeout
-        )
+        page = await read_keys(rows.store, start, end, _PAGE_ROWS, timeout)
         for row in page.kvs:
             names = rows.elements(row.key)
             is_timed, time = names[1] != "now", cast(int, names[-2])

@@ -8,12 +8,11 @@ from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
 from typing import Any, ParamSpec, TypeVar, overload
 
-from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, blocking, opening
+from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, blocking, opening, same_arguments
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.arguments import check_whole
 from raftstate.models.base.follow import Follower
 from raftstate.models.base.sigterm import SyncBlock
-from raftstate.models.base.steps.options import ErrorClasses, RetryOn, RetryWait
 from raftstate.models.base.steps.sync import run_step
 from raftstate.models.queue.definition import Definition, In, Out, Topic
 from raftstate.models.queue.job import AsyncJob
@@ -21,8 +20,7 @@ from raftstate.models.queue.pools.pool import Calls, Pool
 from raftstate.models.queue.pools.threads import ThreadPool
 from raftstate.models.queue.queue import GRACE_S, TTL_S, AsyncQueue, process_pool
 from raftstate.models.queue.stored.record import Status
-from raftstate.models.queue.stored.rows import Listed
-from raftstate.models.queue.stored.wait_record import JobLink, Wait, WaitingFor
+from raftstate.models.queue.stored.wait_record import JobLink, Wait
 from raftstate.models.queue.stream.follow import StreamEvent
 from raftstate.models.queue.waits.calls import Time
 from raftstate.models.queue.worker import AsyncWorker
@@ -107,26 +105,10 @@ class Job(SyncWrapper[AsyncJob[In, Out]]):
         """Return the stream of the job and its children; see `AsyncJob.events`."""
         return Follower(self._async.events(after=after), self._run)
 
-    def with_options(
-        self,
-        *,
-        retries: int = 0,
-        wait: RetryWait = 1.0,
-        timeout: float | timedelta | None = None,
-        keep_errors: ErrorClasses = (),
-        retry_on: RetryOn = Exception,
-        suspend_after: float | timedelta | None = None,
-    ) -> Job:
+    @same_arguments(AsyncJob.with_options)
+    def with_options(self, **options: Any) -> Job:
         """Return this job with other options for its steps; see `AsyncJob.with_options`."""
-        changed = self._async.with_options(
-            retries=retries,
-            wait=wait,
-            timeout=timeout,
-            keep_errors=keep_errors,
-            retry_on=retry_on,
-            suspend_after=suspend_after,
-        )
-        return Job(changed, self._run)
+        return Job(self._async.with_options(**options), self._run)
 
     def start(
         self,
@@ -165,9 +147,7 @@ def async_jobs(children: Iterable[Job]) -> Any:
 class Worker(SyncBlock[AsyncWorker]):
     """Runs jobs on threads or in processes, within `with`; see `AsyncWorker`. `Queue.worker` makes it."""
 
-    def wait(self) -> None:
-        """See `AsyncWorker.wait`."""
-        self._run(self._async.wait())
+    wait = blocking(AsyncWorker.wait)
 
     def stop(self) -> None:
         """See `AsyncWorker.stop`."""
@@ -189,70 +169,20 @@ class Queue(SyncWrapper[AsyncQueue[In, Out]]):
     pause = blocking(AsyncQueue.pause)
     resume = blocking(AsyncQueue.resume)
 
-    def add(
-        self,
-        data: In = None,  # type: ignore[assignment]
-        *,
-        id: str | None = None,
-        delay: float | timedelta = 0,
-        priority: int = 0,
-        group: str | None = None,
-        cron: str | None = None,
-        zone: str = "UTC",
-        owner: str | None = None,
-        key: str | None = None,
-        replace: bool = False,
-        timeout: float | None = None,
-    ) -> Job[In, Out]:
+    @same_arguments(AsyncQueue[In, Out].add)
+    def add(self, *args: Any, **options: Any) -> Job[In, Out]:
         """Add a job; see `AsyncQueue.add`."""
-        adding = self._async.add(
-            data,
-            id=id,
-            delay=delay,
-            priority=priority,
-            group=group,
-            cron=cron,
-            zone=zone,
-            owner=owner,
-            key=key,
-            replace=replace,
-            timeout=timeout,
-        )
-        return Job(self._run(adding), self._run)
+        return Job(self._run(self._async.add(*args, **options)), self._run)
 
     def job(self, id: str, *, timeout: float | None = None) -> Job[In, Out] | None:
         """Return the job with this id; None: there is none, or it has expired."""
         found = self._run(self._async.job(id, timeout=timeout))
         return None if found is None else Job(found, self._run)
 
-    def jobs(
-        self,
-        *,
-        status: Listed | None = None,
-        owner: str | None = None,
-        since: datetime | None = None,
-        until: datetime | None = None,
-        newest_first: bool = False,
-        waiting_for: WaitingFor | None = None,
-        topic: str | None = None,
-        limit: int | None = None,
-        after: str | None = None,
-        timeout: float | None = None,
-    ) -> Iterator[Job[In, Out]]:
+    @same_arguments(AsyncQueue.jobs)
+    def jobs(self, **filters: Any) -> Iterator[Job[In, Out]]:
         """Return the jobs, as an iterator; see `AsyncQueue.jobs`."""
-        found = self._async.jobs(
-            status=status,
-            owner=owner,
-            since=since,
-            until=until,
-            newest_first=newest_first,
-            waiting_for=waiting_for,
-            topic=topic,
-            limit=limit,
-            after=after,
-            timeout=timeout,
-        )
-        jobs = SyncIterator(found, self._run)
+        jobs = SyncIterator(self._async.jobs(**filters), self._run)
         return (Job(job, self._run) for job in jobs)
 
     def worker(
@@ -274,38 +204,15 @@ class Queue(SyncWrapper[AsyncQueue[In, Out]]):
         pool = pool_for_threads(calls, self._run, threads, processes, renew_after)
         return Worker(self._async._worker(pool, ttl, grace, until_empty), self._run)
 
-    def work(
-        self,
-        function: Callable[[Job], object],
-        *,
-        threads: int = 1,
-        processes: int | None = None,
-        renew_after: int | None = None,
-        ttl: float | timedelta = TTL_S,
-        grace: float | timedelta = GRACE_S,
-        until_empty: bool = False,
-        on_start: Callable[[], object] | None = None,
-        on_stop: Callable[[], object] | None = None,
-        on_end: Callable[[Job], object] | None = None,
-    ) -> None:
+    @same_arguments(worker)
+    def work(self, *args: Any, **options: Any) -> None:
         """Run jobs until Ctrl-C or SIGTERM; see `AsyncQueue.work`. `threads`: how many run at once.
 
         A thread can't be interrupted. If its job is cancelled or takes too long, it runs on beside the
         others, and what it returns is ignored; see `AsyncJob.is_stopped`. Up to twice `threads` may run on
         like that. Further ones take the places of new jobs. `processes` has no such trouble.
         """
-        with self.worker(
-            function,
-            threads=threads,
-            processes=processes,
-            renew_after=renew_after,
-            ttl=ttl,
-            grace=grace,
-            until_empty=until_empty,
-            on_start=on_start,
-            on_stop=on_stop,
-            on_end=on_end,
-        ) as worker:
+        with self.worker(*args, **options) as worker:
             worker.wait()
 
 

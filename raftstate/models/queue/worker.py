@@ -29,7 +29,7 @@ class AsyncWorker:
         prepare: stores their limits and schedules.
         finish: is called after its end.
         pool: runs the jobs.
-        new_runners: returns the work under a new lease.
+        new_runners: returns the runners for a new lease.
         grace_s: how long jobs may still run when the worker ends, in seconds.
         until_empty: end when no job waits or runs.
     """
@@ -54,7 +54,7 @@ class AsyncWorker:
         self._sigterm = Sigterm()
         self._runners: Runners | None = None
         self._task: asyncio.Task[None] | None = None
-        self._is_told = False
+        self._has_reported_error = False
         self._stopped_s: float | None = None
 
     async def __aenter__(self) -> Self:
@@ -103,7 +103,7 @@ class AsyncWorker:
             used_s = 0 if self._stopped_s is None else time.monotonic() - self._stopped_s
             await self._end(self._runners, max(0, self._grace_s - used_s))
             failure = None if task.cancelled() else task.exception()
-            if failure is not None and error is None and not self._is_told:
+            if failure is not None and error is None and not self._has_reported_error:
                 raise failure
 
     async def _end(self, runners: Runners, grace_s: float) -> None:
@@ -125,7 +125,7 @@ class AsyncWorker:
             raise FailedPreconditionError("this worker does not run; use it in a `with` block")
         await asyncio.wait([task])
         if not task.cancelled():
-            self._is_told = True
+            self._has_reported_error = True
             task.result()
 
     async def _work(self, runners: Runners) -> None:

@@ -1,4 +1,7 @@
-"""Jobs as things; `queue.rows` has their layout. Groups and parents tie a job to others."""
+"""Describes jobs to the tools that restore or repair a store; see `model`.
+
+`queue.stored.rows` has their layout. Unlike most things, a job is tied to others by its group and its parent.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +14,13 @@ from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError
 from raftstate.models.base.change import Change, commit, commit_all, unmoved
-from raftstate.models.base.names import as_async, map_in_batches
+from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import Element, unpack
 from raftstate.models.queue.stored.limits import NO_LIMITS
-from raftstate.models.queue.stored.parents import link_in, tell_parent
+from raftstate.models.queue.stored.parents import link_in, notify_parent
 from raftstate.models.queue.stored.record import JobRecord, group_component
 from raftstate.models.queue.stored.rows import RUNNING, WAITING, JobRows
 from raftstate.models.queue.stored.wait_keys import below
@@ -25,25 +28,16 @@ from raftstate.models.queue.stored.wait_record import JobLink, Parent
 from raftstate.models.things.model import Names, RecordModel
 from raftstate.protocol.operations import Delete, Put
 
+_OTHER_LISTS = "waiting turn", "ended", "restricted by key", "slot", "owner", "parked", "parked on"
 _NO_WORKER = -1
-"""No lease has this id, so workers take the job for that of a dead one."""
+"""No lease has this id, so workers treat the job as that of a dead worker."""
 
 
 class Jobs(RecordModel):
     """Jobs and schedules. A path is the queue and the id."""
 
     KIND, PLACES = "job", ("queue",)
-    LISTS = (
-        *WAITING,
-        *RUNNING,
-        "waiting turn",
-        "ended",
-        "restricted by key",
-        "slot",
-        "owner",
-        "parked",
-        "parked on",
-    )
+    LISTS = (*WAITING, *RUNNING, *_OTHER_LISTS)
 
     def records(self, path: Names) -> JobRows:
         return JobRows(self.store, path[0])
@@ -70,7 +64,7 @@ class Jobs(RecordModel):
     def prefixes(self, path: Names) -> list[Names]:
         return [("queue", path[0], kind, path[1]) for kind in ("record", "of")]
 
-    def turn(self, row: Row) -> int:
+    def order_of(self, row: Row) -> int:
         return row.create_revision
 
     async def check(self, path: Names) -> None:
@@ -82,7 +76,7 @@ class Jobs(RecordModel):
         is_in_group = job.group is not None and job.is_under_way
         return (("group", path[0], job.group), job.turn) if is_in_group else ((), 0)
 
-    async def check_return(self, path: Names, earlier: Self) -> None:
+    async def check_restorable(self, path: Names, earlier: Self) -> None:
         try:
             await self.records(path).prepare(None, await earlier.record(path))
         except InvalidArgumentError as error:
@@ -98,7 +92,7 @@ class Jobs(RecordModel):
         links = [link_in(row) async for row in scan(self.store, *self.records(path).keys_of(job).children)]
         return [_path(link.queue, link.id) for link in links]
 
-    async def prepare_return(self, path: Names, job: JobRecord) -> Change:
+    async def prepare_restore(self, path: Names, job: JobRecord) -> Change:
         """Return the change that puts an earlier record of a missing job back, at the end of its group.
 
         Raises InvalidArgumentError if the group now has another owner.
@@ -119,7 +113,9 @@ class Jobs(RecordModel):
         return await _prepare_add(rows, job)
 
     async def delete(self, path: Names) -> None:
-        """Its group moves on. Its parent learns of it only by `repair_shared`, since it may come back."""
+        """Delete a job, and let its group move on. Only `repair_shared` notifies its parent, as it may be
+        restored.
+        """
         rows = self.records(path)
         while (job := await self.record(path)) is not None:
             await rows.move(replace(job, parent=None), None, rows.taken_from_worker(job))
@@ -134,8 +130,7 @@ class Jobs(RecordModel):
         await rows.repair([each.key for each in await self.lists(path) if each.value])
 
     async def repair_shared(self, paths: Collection[Names]) -> None:
-        async for _ in map_in_batches(as_async(paths), self._repair_family):
-            pass
+        await gather_in_batches(self._repair_family, list(paths))
 
     async def _repair_family(self, path: Names) -> None:
         """Deliver the outcomes that a job or its parent would wait for in vain."""
@@ -160,8 +155,8 @@ class Jobs(RecordModel):
         key = rows.of_queue(parent.queue).keys_of(parent).named("step outcome", link.name)
         if (child is not None and child.is_under_way) or await self.store.get(key) is not None:
             return Change()
-        told = await tell_parent(rows, JobRecord(link.id, parent=parent), child, None)
-        return same + Change((unmoved(key, None),)) + told
+        notification = await notify_parent(rows, JobRecord(link.id, parent=parent), child, None)
+        return same + Change((unmoved(key, None),)) + notification
 
     async def repair_groups(self, queue: Element) -> None:
         """Give each group of a queue its row, and a job whose turn it is. No worker may run meanwhile."""

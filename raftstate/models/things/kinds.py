@@ -1,4 +1,7 @@
-"""Describes the things of all models but the queue. Each model's own modules have the layout of its rows."""
+"""Describes each model except jobs to the tools that restore or repair a store; see `model` for the terms.
+
+The layout of the rows is documented in each model's own package.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from msgspec.structs import replace
 from raftstate.errors import DataLossError, PermissionDeniedError
 from raftstate.models.agent.rows import TIMEOUT, AgentRows
 from raftstate.models.base.arguments import name_component, owner_component
-from raftstate.models.base.change import Change, commit_all
+from raftstate.models.base.change import Change, commit_all, unmoved
 from raftstate.models.base.index.rows import CHECKED
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.names import names_in
@@ -42,8 +45,8 @@ class Conversations(Model):
     """Conversations. A fork is a thing of its own."""
 
     KIND = "conversation"
-    _OWN = (KIND, chats.INDEX_ROWS, chats.PENDING, NOTES)
-    PLACES = (*_OWN, chats.OWNED, chats.RECENT)
+    _OWN_PLACES = (KIND, chats.INDEX_ROWS, chats.PENDING, NOTES)
+    PLACES = (*_OWN_PLACES, chats.OWNED, chats.RECENT)
 
     def path_of(self, names: Names) -> Names:
         return names[-1:] if self.is_list_row(names) else names[1:2]
@@ -52,13 +55,13 @@ class Conversations(Model):
         return (chats.component(name, self.KIND),)
 
     def is_list_row(self, names: Names) -> bool:
-        return names[0] not in self._OWN
+        return names[0] not in self._OWN_PLACES
 
     def root(self, path: Names) -> bytes:
         return pack((self.KIND, *path, "head"))
 
     def prefixes(self, path: Names) -> list[Names]:
-        return [(place, *path) for place in self._OWN]
+        return [(place, *path) for place in self._OWN_PLACES]
 
     async def logs(self, path: Names) -> list[LogRows]:
         return [LogRows(self.store, (self.KIND, *path), what="a conversation", unit="message")]
@@ -182,14 +185,14 @@ class Memories(Model):
         head = head_of(await self.root_row(path))
         return None if head is None else head.owner
 
-    async def make_room(self, path: Names, then: Model) -> None:
-        """`memory.delete()` keeps the head for the notes of `learn_from`."""
+    async def clear_leftover_root(self, path: Names, backup: Model) -> None:
+        """Delete an empty head, which `memory.delete()` keeps for the notes of `learn_from`."""
         row = await self.root_row(path)
-        head, saved = head_of(row), head_of(await then.root_row(path))
-        if row is not None and head is not None and saved is not None and head.count == 0 < saved.count:
-            await then.check(path)
-            is_unchanged = where(row.key).mod_revision == row.mod_revision
-            await self.store.txn().when(is_unchanged).then(Delete(row.key)).commit()
+        head, saved = head_of(row), head_of(await backup.root_row(path))
+        if row is None or head is None or saved is None or head.count != 0 or saved.count <= 0:
+            return
+        await backup.check(path)
+        await self.store.txn().when(unmoved(row.key, row)).then(Delete(row.key)).commit()
 
     async def _record_rows(self, path: Names) -> list[Row]:
         return [row async for row in scan(self.store, *span_of((self.KIND, *path, "record")))]
@@ -241,11 +244,13 @@ class Workflows(Model):
     def path_named(self, name: str) -> Names:
         return (name_component(name),)
 
-    def turn(self, row: Row) -> int:
-        """Revisions tell which steps and events came before a checkpoint, and whether it has expired."""
+    def order_of(self, row: Row) -> int:
+        """Keep the order of the revisions, which shows what came before a checkpoint, and whether it has
+        expired.
+        """
         kind = (*unpack(row.key), None)[2]
         revision = row.create_revision if kind in ("step", "entry", "checkpoint") else row.mod_revision
-        return 2 * revision + (kind in ("checkpoint", WRITTEN))  # these end their commit
+        return 2 * revision + (kind in ("checkpoint", WRITTEN))  # these come last within a revision
 
     async def logs(self, path: Names) -> list[LogRows]:
         return [LogRows(self.store, ("workflow events", *path), what="a workflow", unit="event")]
@@ -263,7 +268,7 @@ class Workflows(Model):
                 await rows.load(newest, None)
 
     async def repair_shared(self, paths: Collection[Names]) -> None:
-        await _distrust_index(self.store, workflows.INDEX)
+        await _force_index_check(self.store, workflows.INDEX)
 
 
 class Threads(Model):
@@ -283,7 +288,7 @@ class Threads(Model):
     def prefixes(self, path: Names) -> list[Names]:
         return [(threads.KIND, *path)]
 
-    def turn(self, row: Row) -> int:
+    def order_of(self, row: Row) -> int:
         return row.mod_revision if unpack(row.key)[2:3] in ((threads.HEAD,), (WRITTEN,)) else 0
 
     async def owner(self, path: Names) -> str | None:
@@ -305,8 +310,8 @@ class Threads(Model):
             if head is not None:
                 ended = threads.ended_key(str(name), "", head.value.decode())
                 is_older = where(ended).mod_revision < head.create_revision
-                await self.store.txn().when(is_older).then(Delete(ended)).commit()
-        await _distrust_index(self.store, threads.INDEX)
+                await self.store.txn().when(is_older).backup(Delete(ended)).commit()
+        await _force_index_check(self.store, threads.INDEX)
 
 
 class OpenAISessions(Model):
@@ -328,7 +333,7 @@ class ClaudeSessions(Model):
         return [LogRows(self.store, place, what="a transcript") for place in places]
 
 
-async def _distrust_index(store: Store, place: str) -> None:
+async def _force_index_check(store: Store, place: str) -> None:
     """Make the next list check an index against its things; see `base.index.lists`."""
     with suppress(PermissionDeniedError):  # then `upkeep` does
-        await store.txn().then(Delete(pack((place, CHECKED)))).commit()
+        await store.txn().backup(Delete(pack((place, CHECKED)))).commit()

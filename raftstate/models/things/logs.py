@@ -1,4 +1,4 @@
-"""The rows of a thing's log; `base.log.log` has their layout."""
+"""Checks and repairs the rows of a log, for the tools that restore a store; `base.log.log` has the layout."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftstate.protocol.operations import Delete, Put
 
 
 class LogRows(Log):
-    """A log as a set of rows."""
+    """A log, seen as its rows. Its *family* is the set of logs that are forks of one another."""
 
     async def prefixes(self) -> list[tuple[Element, ...]]:
         """Return the prefixes of the rows of its own branch."""
@@ -47,9 +47,10 @@ class LogRows(Log):
             raise DataLossError(f"{self._unit} {missing[0]} is missing{more}")
 
     async def _missing_positions(self, head: LogHead) -> list[int]:
-        first, keys = head.first, self._store.encryption
-        if head.past and keys is not None and keys.has_forgotten:  # a fork outlives its parent's owner
-            first = max(first, head.past[-1][1] + 1)
+        first, encryption = head.first, self._store.encryption
+        # A fork outlives its parent's owner, whose entries are then missing.
+        if head.past and encryption is not None and encryption.has_forgotten:
+            first = max(first, head.inherited_length + 1)
         found = {unpack(key)[-2] for key in await self._entry_keys(head)}
         return [position for position in range(first, head.length + 1) if position not in found]
 
@@ -64,8 +65,8 @@ class LogRows(Log):
         }
         for position in await self._missing_positions(head):
             [span], id = head.spans(position, position), token_hex(8)
-            mark = LogEntry(id, position, LOST, self._entry_key(head, span.branch, position, id), 0)
-            change = Change((), (self._put(mark),))
+            placeholder = LogEntry(id, position, LOST, self._entry_key(head, span.branch, position, id), 0)
+            change = Change((), (self._put(placeholder),))
             if (span.branch, position) in id_keys:  # without its entry, no delete would find it
                 change += Change((), (Delete(id_keys[span.branch, position]),))
             await commit_all(self._store, [change.owned_by(root.owner)])
@@ -108,7 +109,7 @@ class LogRows(Log):
                 await commit_all(self._store, [Change((), (put,)).owned_by(row.owner)])
 
     async def prepare_delete(self, *, of: Log | None = None, timeout: float | None = None) -> Change:
-        """See `Log.prepare_delete`. That compares a row which may be lost."""
+        """Repair the log first, because `Log.prepare_delete` compares a row that may be lost."""
         await self.repair()
         return await super().prepare_delete(of=of, timeout=timeout)
 

@@ -1,7 +1,8 @@
-"""The interface by which a model describes its rows.
+"""The base classes by which each model describes its rows to the tools that restore or repair a store.
 
-A *thing* is what a user names: a job, a conversation, a file. It has rows of its own, and rows in lists,
-which follow from its own. Most things have a *root*, a row without which no reader sees them.
+A *thing* is one object that a user can name: a job, a conversation, a file. It has rows of its own, and list
+rows, which are index rows that can be rebuilt from its own. Most things have a *root*, a row without which no
+reader sees them. A thing is *whole* if none of its own rows is missing.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class Model:
     def path_of(self, names: Names) -> Names | None:
         """Return the path of the thing that a key belongs to, or lists.
 
-        Empty: the key does not tell, or the row serves several things. None: the row stands by itself.
+        Empty: the key does not name it, or several things share the row. None: the row belongs to no thing.
         """
         return names[1:2]
 
@@ -71,8 +72,10 @@ class Model:
         """Return how the keys of the thing's own rows begin."""
         return [(place, *path) for place in self.PLACES]
 
-    def turn(self, row: Row) -> int:
-        """Return the number by which readers order a row among those of its thing; 0: they don't."""
+    def order_of(self, row: Row) -> int:
+        """Return a row's place in the order in which its thing's rows must be written; 0: any order
+        will do.
+        """
         return 0
 
     # ---- reading
@@ -105,8 +108,8 @@ class Model:
             return bool(await self.keys_under(self.prefixes(path), 1))
         return await self.root_row(path) is not None
 
-    async def make_room(self, path: Names, then: Model) -> None:
-        """Remove a root that only a deletion has left, if `then` has the thing to restore."""
+    async def clear_leftover_root(self, path: Names, backup: Model) -> None:
+        """Delete a root that was left over by a deletion, if `backup` has the thing to restore."""
 
     async def owner(self, path: Names) -> str | None:
         """Return the thing's owner, if it has one."""
@@ -124,14 +127,18 @@ class Model:
         return []
 
     async def family(self, path: Names) -> tuple[Names, int]:
-        """Return a name for the things that must come back in order, and this one's place. Empty: none."""
+        """Return the name of the group of things that must be restored in order, and this thing's place in
+        it.
+
+        An empty name means that it is in no such group.
+        """
         for log in await self.logs(path):
             head = await log.head()
             if head is not None:
-                return ("log", head.branches[0][0]), len(head.past)
+                return ("log", head.family), len(head.past)
         return (), 0
 
-    async def check_return(self, path: Names, earlier: Self) -> None:
+    async def check_restorable(self, path: Names, earlier: Self) -> None:
         """Raise ConflictError if it would harm other things to bring this one back from an earlier store."""
         for log in await earlier.logs(path):
             await log.check_fits(self.store)

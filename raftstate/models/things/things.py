@@ -1,4 +1,7 @@
-"""The things of all models in a store."""
+"""The entry point for tools that restore or repair a store: maps keys to things, and checks or deletes them.
+
+A *thing* is one object that a user can name, such as a job or a conversation; see `model`.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import logging
 from collections.abc import Iterable
 
 from raftstate.errors import DataLossError, InvalidArgumentError
-from raftstate.models.base.names import as_async, map_in_batches
+from raftstate.models.base.names import as_async, gather_in_batches, map_in_batches
 from raftstate.models.base.scan import delete_in_batches, scan
 from raftstate.models.base.store import Store, load_keys
 from raftstate.models.base.tuples import prefix_range, unpack
@@ -33,7 +36,7 @@ _MODELS: tuple[type[Model], ...] = (
     kinds.ClaudeSessions,
 )
 _SHARED = ("log", WORKFLOW_INDEX, THREAD_INDEX, "pydantic-ai left", "pydantic-ai unsaved")
-"""The places of rows that name no thing, and mean nothing by themselves."""
+"""The first key elements of rows that several things share, or that don't name their thing."""
 NAMED_KINDS = ("agent", "conversation", "file", "job", "memory", "thread", "workflow")
 PLACES = (*(place for model in _MODELS for place in model.PLACES), *_SHARED)
 
@@ -116,9 +119,8 @@ class Things:
 
     async def broken(self) -> dict[Thing, str]:
         """Return the things that are not whole, each with its `flaw`."""
-        return {
-            thing: flaw async for thing, flaw in map_in_batches(as_async(await self.all()), self.flaw) if flaw
-        }
+        flaws = map_in_batches(as_async(await self.all()), self.flaw)
+        return {thing: flaw async for thing, flaw in flaws if flaw}
 
     async def delete(self, thing: Thing) -> None:
         """Delete what is left of a thing. Call `repair_lists` after the last one."""
@@ -134,8 +136,7 @@ class Things:
             except DataLossError as error:
                 log.warning("%s may be missing from lists: %s", thing, error)
 
-        async for _ in map_in_batches(as_async(found), repair):
-            pass
+        await gather_in_batches(repair, list(found))
         async for queue in queues(self._store):
             await Jobs(self._store).repair_groups(queue)
         for index in (WORKFLOW_INDEX, THREAD_INDEX):  # the next list builds it anew
@@ -147,8 +148,8 @@ class Things:
         paths: dict[str, list[Names]] = {}
         for thing in things:
             paths.setdefault(thing.kind, []).append(thing.path)
-        for kind, of_kind in paths.items():
-            await self.models[kind].repair_shared(of_kind)
+        for kind, kind_paths in paths.items():
+            await self.models[kind].repair_shared(kind_paths)
 
 
 def _names_of(key: bytes) -> Names:

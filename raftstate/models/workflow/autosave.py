@@ -47,7 +47,7 @@ class AsyncAutosave:
 
     async def __aenter__(self) -> Self:
         self._sigterm.begin(asyncio.current_task())
-        self._task = asyncio.create_task(self._save_on())
+        self._task = asyncio.create_task(self._save_periodically())
         return self
 
     async def __aexit__(
@@ -62,7 +62,7 @@ class AsyncAutosave:
                     raise self.error
                 error.add_note(f"the last state was not saved: {self.error}")
 
-    async def _save_on(self) -> None:
+    async def _save_periodically(self) -> None:
         is_last = False
         while not is_last:
             with contextlib.suppress(TimeoutError):

@@ -1,4 +1,4 @@
-"""Forked workflows, and the checkpoint where two of them parted."""
+"""Finds the common ancestor of two checkpoints, which `merge` needs. They may be in forks of a workflow."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftstate.models.workflow.rows import CheckpointRows, Loaded
 
 
 class CheckpointRef(NamedTuple):
-    """Says which checkpoint of which workflow."""
+    """A reference to a checkpoint of a workflow."""
 
     rows: CheckpointRows
     id: str
@@ -30,17 +30,17 @@ async def common_ancestor(ours: CheckpointRef, theirs: CheckpointRef, timeout: f
     """
     sides = [_ancestors(ours, timeout), _ancestors(theirs, timeout)]
     seen: list[dict[tuple[str, str], CheckpointRef]] = [{}, {}]
-    going = [0, 1]
-    while going:
-        for side in tuple(going):
+    unfinished = [0, 1]
+    while unfinished:
+        for side in tuple(unfinished):
             try:
-                name, place = await anext(sides[side])
+                name, ref = await anext(sides[side])
             except StopAsyncIteration:
-                going.remove(side)
+                unfinished.remove(side)
                 continue
-            seen[side][name] = place
+            seen[side][name] = ref
             if name in seen[1 - side]:
-                return await _load_either(place, seen[1 - side][name], timeout)
+                return await _load_either(ref, seen[1 - side][name], timeout)
     raise InvalidArgumentError(
         f"can't merge checkpoint {theirs.id} of {theirs.rows.workflow!r} into {ours.id} of"
         f" {ours.rows.workflow!r}: they have no common ancestor, or it was deleted long ago",
@@ -49,22 +49,22 @@ async def common_ancestor(ours: CheckpointRef, theirs: CheckpointRef, timeout: f
 
 
 async def _ancestors(
-    place: CheckpointRef, timeout: float | None
+    ref: CheckpointRef, timeout: float | None
 ) -> AsyncIterator[tuple[tuple[str, str], CheckpointRef]]:
     """Yield a checkpoint, its parent, and so on: each one's name, and where its state is."""
     while True:
-        yield place.name, place
+        yield ref.name, ref
         try:
-            checkpoint, _ = await place.rows.fetch(place.id, timeout)
+            checkpoint, _ = await ref.rows.fetch(ref.id, timeout)
         except OutOfRangeError:
             return
         if checkpoint.origin is not None:
             # The first checkpoint of a fork has the same state as the one it was forked from.
             workflow, origin_id = checkpoint.origin
-            yield checkpoint.origin, place
-            place = CheckpointRef(CheckpointRows(place.rows.store, workflow), origin_id)
+            yield checkpoint.origin, ref
+            ref = CheckpointRef(CheckpointRows(ref.rows.store, workflow), origin_id)
         elif checkpoint.parent is not None:
-            place = CheckpointRef(place.rows, checkpoint.parent)
+            ref = CheckpointRef(ref.rows, checkpoint.parent)
         else:
             return
 

@@ -206,12 +206,15 @@ def link_of(checkpoint_id: str, record: CheckpointRecord) -> Link:
 
 def with_state(record: CheckpointRecord, packed: Packed, writer: str) -> CheckpointRecord:
     """Return a record that contains a packed state. `writer`: of the checkpoint."""
-    bases = ((link.id, *link.id.split("-")) for link in packed.chain)
+    bases: list[int | str] = []
+    for link in packed.chain:
+        sequence, base_writer = link.id.split("-")
+        bases.append(int(sequence) if base_writer == writer else link.id)
     return msgspec.structs.replace(
         record,
         payload=packed.payload,
         base=packed.base,
         chain_bytes=stored_bytes(packed.chain[1:]) + len(packed.payload) if packed.chain else 0,
         position=packed.position,
-        bases=tuple(int(sequence) if by == writer else each for each, sequence, by in bases),
+        bases=tuple(bases),
     )

@@ -2,8 +2,8 @@
 
     ("workflow", name, "ended")    events and step results are still being deleted
 
-Whoever finds a workflow that is deleted in part must not take it for one that is still to be done. So old
-checkpoints go first, and the newest can be restored until a single step ends everything: it deletes the
+A partly deleted workflow must not look like one that still has work to do. So old
+checkpoints go first, and the newest can be restored until one transaction ends the workflow: it deletes the
 checkpoint, closes the log of events, and writes the row above. If the delete is interrupted after that, the
 next claim finishes it. Otherwise some steps would still have results, and others would be done again.
 """
@@ -32,13 +32,15 @@ async def delete_workflow(rows: CheckpointRows, events: AsyncEvents, timeout: fl
         nonlocal is_done
         # Without events, nobody needs the right to delete them.
         has_events = await events.exist(timeout)
-        is_done = not has_events and not await has_many(rows.store, *_steps(rows), timeout)
+        is_done = not has_events and not await has_many(rows.store, *_step_span(rows), timeout)
         if is_done:
             return Change((events.missing(),), (everything,))
         ended = Put(_ended_key(rows), encode_row([1, rows.workflow]))
         spans = (prefix_range((*rows.prefix, kind)) for kind in ("checkpoint", "tag"))
         change = Change((), (ended, *(Delete(start, range_end=end) for start, end in spans)))
-        return change + (await events.prepare_delete(timeout) if has_events else Change((events.missing(),)))
+        if has_events:
+            return change + await events.prepare_delete(timeout)
+        return change + Change((events.missing(),))
 
     await commit(rows.store, prepare, timeout=timeout)
     if not is_done:
@@ -60,11 +62,11 @@ async def finish_delete(rows: CheckpointRows, events: AsyncEvents) -> None:
 async def _delete_rest(rows: CheckpointRows, events: AsyncEvents, timeout: float | None) -> None:
     if await events.exist(timeout):
         await events.clean(timeout)
-    await delete_in_batches(rows.store, *_steps(rows), timeout)
+    await delete_in_batches(rows.store, *_step_span(rows), timeout)
     await rows.chunks.clear(timeout)
 
 
-def _steps(rows: CheckpointRows) -> tuple[bytes, bytes]:
+def _step_span(rows: CheckpointRows) -> tuple[bytes, bytes]:
     return prefix_range((*rows.prefix, "step"))[0], prefix_range((*rows.prefix, "step attempt"))[1]
 
 

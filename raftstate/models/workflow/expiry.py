@@ -1,5 +1,7 @@
-"""What goes with each write of a workflow: its `keep` (see `base.ttl`), and its entry in the index (see
-`base.index`). A workflow does not expire while it is claimed.
+"""Adds bookkeeping to each write of a workflow: its TTL and its index entry.
+
+The TTL is the argument `keep`, and is stored in a row called the stamp; see `base.ttl`. A workflow does not
+expire while it is claimed. For the index, see `base.index`.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from raftstate.models.base.index.rows import IndexEntry
 from raftstate.models.base.index.things import Indexed
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.ownership import owned, owner_of
-from raftstate.models.base.scan import has_many
+from raftstate.models.base.scan import has_keys, has_many
 from raftstate.models.base.store import Committed, Store
 from raftstate.models.base.ttl import Interval, Stamp, clear_few, not_after
 from raftstate.models.base.tuples import pack, prefix_range
@@ -48,9 +50,9 @@ class WorkflowExpiry(Indexed):
     Args:
         store: the store that holds it, without a claim.
         name: the workflow's name.
-        keep_ms: what writes set; None: they leave it as it is.
-        owner: refuse the workflow of anybody else. Each call asks first whether it has expired, so that is
-            where the owner is checked.
+        keep_ms: the TTL that writes set; None: they leave the stored one.
+        owner: refuse the workflow if it has another owner. This is checked in `has_expired`, which every
+            call asks first.
     """
 
     PLACE = INDEX
@@ -59,19 +61,19 @@ class WorkflowExpiry(Indexed):
         super().__init__(store, ("workflow", name_component(name)), name)
         self.owner = WorkflowOwner(store, name, owner)
         self._keep_ms = keep_ms
-        self._tidies = keep_ms is not None
-        """Whether a first write is still to delete some workflows that have expired."""
-        self._has_looked = False
-        self._looking = LoopLock()
-        self._written_through = store
-        self._named: str | None = None
+        self._should_clear_others = keep_ms is not None
+        """Whether the first write must still delete a few other workflows that have expired."""
+        self._is_prepared = False
+        self._preparing = LoopLock()
+        self._write_store = store
+        self._stored_owner: str | None = None
         """The owner that the workflow's rows name."""
         self._active_at: datetime | None = None
         self.revision = 0
-        """Of the last write through this object."""
+        """The revision of the last write through this object."""
 
     @cached_property
-    def _unstamped(self) -> Any:
+    def _has_no_stamp(self) -> Any:
         return where(self._key).missing()
 
     @property
@@ -80,12 +82,12 @@ class WorkflowExpiry(Indexed):
 
     @property
     def keep_ms(self) -> int | None:
-        """How long the workflow is kept after the next write, as far as is known; None: nobody has said."""
-        return self._known_ms() if self._keep_ms is None else self._keep_ms
+        """How long the workflow is kept after the next write, as far as is known; None: it has no TTL."""
+        return self._stored_keep_ms() if self._keep_ms is None else self._keep_ms
 
     def leave_as_stored(self) -> None:
-        """Set no `keep` from now on, so that writes don't undo what another program has said."""
-        self._keep_ms, self._tidies = None, False
+        """Set no `keep` from now on, so that writes don't undo what another program has set."""
+        self._keep_ms, self._should_clear_others = None, False
 
     async def has_expired(self, timeout: float | None) -> bool:
         """See `Expiry.has_expired`. Raises InvalidArgumentError for another owner's workflow."""
@@ -99,18 +101,19 @@ class WorkflowExpiry(Indexed):
         await self.owner.check(timeout)
         return was_expired
 
-    async def before_write(self, timeout: float | None, *, looks: bool = False) -> bool:
+    async def before_write(self, timeout: float | None, *, always_read: bool = False) -> bool:
         """Delete the workflow if it has expired, so that a write begins a new one, and return whether it had.
-        Unless `looks`, this reads only the first time, and when the stamp that it knows is due.
+        Without `always_read`, this reads only the first time, and when the cached stamp is due.
         """
-        async with self._looking.here():
-            if self._has_looked and not looks and not (self.seen is not None and self.seen.is_due):
+        async with self._preparing.here():
+            is_due = self.seen is not None and self.seen.is_due
+            if self._is_prepared and not always_read and not is_due:
                 return False
-            was_expired, named = await asyncio.gather(self.look(timeout), self.owner.named(timeout))
-            self._named = None if was_expired else named
-            self._has_looked = True
-        if self._tidies and self.seen is None:
-            self._tidies = False
+            was_expired, owner = await asyncio.gather(self.prepare_write(timeout), self.owner.named(timeout))
+            self._stored_owner = None if was_expired else owner
+            self._is_prepared = True
+        if self._should_clear_others and self.seen is None:
+            self._should_clear_others = False
             await clear_few(
                 self._store, self._prefix, lambda name: _clear(self._store, name, timeout), timeout
             )
@@ -124,9 +127,9 @@ class WorkflowExpiry(Indexed):
             if not self.takes_stamp(change):
                 return await send(store, change, timeout, otherwise)
             while True:
-                known, keep_ms = self._known_ms(), self.keep_ms
+                known, keep_ms = self._stored_keep_ms(), self.keep_ms
                 stamps = () if keep_ms is None else (self.stamp(keep_ms),)
-                done = await send(store, change + Change(self._same(known), stamps), timeout, otherwise)
+                done = await send(store, change + Change(self._same_keep(known), stamps), timeout, otherwise)
                 if done.succeeded:
                     self.revision = done.revision
                     for stamp in stamps:
@@ -135,14 +138,15 @@ class WorkflowExpiry(Indexed):
                 if await self.clear(timeout):
                     if change.compares:  # it is based on what was just deleted
                         return done
-                elif self._known_ms() == known:  # the stamp was not the reason
+                elif self._stored_keep_ms() == known:  # the stamp was not the reason
                     return done
 
         return MiddlewareStore(store, commit)
 
     async def same_stamp(self) -> Change | None:
-        """Return what a write needs to leave the deadline as it is. None: it has none, or that costs too
-        much.
+        """Return the change that lets a write keep the current deadline.
+
+        None: the workflow has no deadline, or its rows are too many to compare or can't all be read.
         """
         if self.keep_ms is None or (row := await self.refresh(None)) is None:
             return None
@@ -152,26 +156,26 @@ class WorkflowExpiry(Indexed):
         compares = unmoved(self._key, row), *not_after(row.mod_revision, intervals)
         return Change(compares, (Put(self._key, row.value),))
 
-    def noting(self, now: Callable[[], datetime]) -> Callable[[], datetime]:
+    def recording_clock(self, now: Callable[[], datetime]) -> Callable[[], datetime]:
         """Return a clock for checkpoints, steps and events. The next write enters its time in the index."""
 
-        def noted() -> datetime:
+        def clock() -> datetime:
             self._active_at = now()
             return self._active_at
 
-        return noted
+        return clock
 
     def indexing(self, store: Store) -> Store:
-        """Return a store that names the owner and moves the entry with each write, but not the stamp."""
-        store = self.owner.naming(store, self.takes_stamp)
+        """Return a store that writes the owner and the index entry with each write, but not the stamp."""
+        store = self.owner.enforcing(store, self.takes_stamp)
 
         async def commit(change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
             if self.takes_stamp(change):
-                owner = await owner_of(self._written_through, timeout) or self.owner.given or self._named
+                owner = await owner_of(self._write_store, timeout) or self.owner.given or self._stored_owner
                 if (entry := self._entry_after(change, owner)) is not None:
                     return await self.commit(store, change, entry, otherwise, timeout)
             elif self.ends(change):
-                self._named = self._active_at = None
+                self._stored_owner = self._active_at = None
                 return await self.commit(store, change, None, otherwise, timeout)
             return await send(store, change, timeout, otherwise)
 
@@ -181,7 +185,9 @@ class WorkflowExpiry(Indexed):
         """Return the entry that goes with a change; None: it is no checkpoint, step, event or run."""
         old = self.entry or IndexEntry(self._name)
         at_us, is_claimed, outcome = old.at_us, old.is_claimed, old.outcome
-        runs = [each for each in change.operations if type(each) is Put and each.key.startswith(self._runs)]
+        runs = [
+            each for each in change.operations if type(each) is Put and each.key.startswith(self._runs_key)
+        ]
         if runs:
             run = decode_run(runs[0].value)
             is_claimed, outcome = run.ended_at is None, run.outcome
@@ -194,7 +200,7 @@ class WorkflowExpiry(Indexed):
         return IndexEntry(self._name, at_us, owner, self.due_after(change), is_claimed, outcome)
 
     @cached_property
-    def _runs(self) -> bytes:
+    def _runs_key(self) -> bytes:
         return pack((*self._prefix, "run"))
 
     async def describe(self, timeout: float | None) -> IndexEntry:
@@ -208,30 +214,29 @@ class WorkflowExpiry(Indexed):
         )
         run = None if runs is None else runs.last
         at = await active_at(rows, run)
-        self._named = plain_owner(owner)
-        at_us, outcome = 0 if at is None else microseconds(at), None if run is None else run.outcome
-        return IndexEntry(
-            self._name, at_us, self._named, self.due_after(Change()), claim is not None, outcome
-        )
+        self._stored_owner = owner = plain_owner(owner)
+        at_us = 0 if at is None else microseconds(at)
+        outcome = None if run is None else run.outcome
+        return IndexEntry(self._name, at_us, owner, self.due_after(Change()), claim is not None, outcome)
 
-    async def _described_by(self, timeout: float | None) -> list[Interval]:
+    async def _source_intervals(self, timeout: float | None) -> list[Interval]:
         return await self._all_rows(timeout) or [prefix_range(self._prefix)]
 
     async def update_entry(self, timeout: float | None) -> None:
         """See `Indexed.update_entry`."""
-        self._named = None  # the workflow may be gone; if not, `describe` reads it again
+        self._stored_owner = None  # the workflow may be gone; if not, `describe` reads it again
         await super().update_entry(timeout)
 
-    def _known_ms(self) -> int | None:
+    def _stored_keep_ms(self) -> int | None:
         return None if self.seen is None else self.seen.keep_ms
 
-    def _same(self, keep_ms: int | None) -> tuple[Any, ...]:
+    def _same_keep(self, keep_ms: int | None) -> tuple[Any, ...]:
         """Return compares that hold while the stamp has this `keep`; None: while there is no stamp.
 
         They look only at the bytes before the stamp's time, so that writers don't refuse each other.
         """
         if keep_ms is None:
-            return (self._unstamped,)
+            return (self._has_no_stamp,)
         begin = encode_row(Stamp(self._name, keep_ms, 0))[:-1]
         return where(self._key).value > begin, where(self._key).value < begin + b"\xff"
 
@@ -245,11 +250,10 @@ class WorkflowExpiry(Indexed):
         events = _events(self._store, self._name)
         if not await events.exist(timeout):
             return [prefix_range(self._prefix)]
-        start, end = events.interval
         try:
-            await self._store.range(start, end, limit=1, keys_only=True, skip_count=True, timeout=timeout)
+            await has_keys(self._store, *events.interval, timeout)
         except PermissionDeniedError:
-            return None  # a role without events can neither tell whether new ones came, nor delete them
+            return None  # a role without rights to the events can neither see new ones nor delete them
         return [prefix_range(self._prefix), events.interval]
 
     def _unused(self) -> tuple[Any, ...]:
@@ -285,8 +289,8 @@ async def active_at(rows: CheckpointRows, run: Run | None) -> datetime | None:
         row = None if newest is None else await rows.store.get(rows.key(newest))
         return None if row is None else rows.read(row)[0].created_at
 
-    asked = saved_at(), last_done_at(rows), _events(rows.store, rows.workflow).last_at()
-    times = [at for at in await asyncio.gather(*map(_unless_damaged, asked)) if at is not None]
+    reads = saved_at(), last_done_at(rows), _events(rows.store, rows.workflow).last_at()
+    times = [at for at in await asyncio.gather(*map(_unless_damaged, reads)) if at is not None]
     if run is not None and run.outcome is not None and (run.outcome != "done" or not times):
         times.append(run.at)
     return max(times, default=None)

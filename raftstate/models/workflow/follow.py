@@ -1,6 +1,7 @@
 """Follows a workflow's steps and checkpoints; see `AsyncWorkflow.follow` and `base.follow`.
 
-A position is the revision that created the last row, and how many rows of that revision were told.
+A position has two numbers: the revision that created the last row that the reader got, and how many rows of
+that revision it got.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ from raftstate.models.workflow.steps import step_of
 def follow(rows: CheckpointRows, expiry: WorkflowExpiry, after: str | int | None) -> AsyncFollower:
     """Return a follower of a workflow."""
 
-    async def listed(kind: str, revision: int) -> list[Row]:
+    async def list_keys(kind: str, revision: int) -> list[Row]:
         span = prefix_range((*rows.prefix, kind))
         keys = [row async for row in scan(rows.store, *span, keys_only=True, revision=revision)]
         return keys[::-1] if kind == "checkpoint" else keys  # the newest checkpoint has the first key
 
-    async def found(id: str, key: bytes, revision: int) -> FoundUpdate:
+    async def read_update(id: str, key: bytes, revision: int) -> FoundUpdate:
         row = await rows.store.get(key, revision=revision)
         if row is None:
             raise ConflictError("its owner was forgotten while it was read")
@@ -36,25 +37,25 @@ def follow(rows: CheckpointRows, expiry: WorkflowExpiry, after: str | int | None
             return FoundUpdate(id, "step", partial(step_of, row))
         return FoundUpdate(id, "checkpoint", lambda: rows.read(row)[0])
 
-    async def look(at: str, revision: int) -> News:
+    async def read_news(at: str, revision: int) -> News:
         created, count = numbers_in(at, 2)
         kinds = () if await expiry.has_expired(None) else ("step", "checkpoint")
-        stored = [row for kind in kinds for row in await listed(kind, revision)]
+        stored = [row for kind in kinds for row in await list_keys(kind, revision)]
         if created and not stored:
             return DELETED
         stored.sort(key=lambda row: row.create_revision)
-        # If no prune explains why all that the reader has seen is gone, this is a new workflow.
+        # If all rows that the reader has seen are gone without a prune, this is a new workflow.
         is_all_new = count and stored and stored[0].create_revision > created
         if is_all_new and await rows.store.get(rows.pruned_key, revision=revision) is None:
             return DELETED
         new = [
-            (f"{made}-{number}", row.key)
-            for made, same in groupby(stored, lambda row: row.create_revision)
-            for number, row in enumerate(same, 1)
-            if made > created or (made == created and 0 < count < number)
+            (f"{created_at}-{number}", row.key)
+            for created_at, group in groupby(stored, lambda row: row.create_revision)
+            for number, row in enumerate(group, 1)
+            if created_at > created or (created_at == created and 0 < count < number)
         ]
-        page = await asyncio.gather(*(found(id, key, revision) for id, key in new[:PAGE]))
+        page = await asyncio.gather(*(read_update(id, key, revision) for id, key in new[:PAGE]))
         return News(page, more=len(new) > PAGE)
 
     position = position_of(after, partial(numbers_in, count=2))
-    return AsyncFollower(rows.store, [pack(rows.prefix)], look, position)
+    return AsyncFollower(rows.store, [pack(rows.prefix)], read_news, position)

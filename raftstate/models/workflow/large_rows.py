@@ -1,9 +1,9 @@
 """Checkpoints and results of steps whose payload does not fit into their row.
 
 The payload then goes into chunks among the workflow's own keys, and a reference takes its place in the row.
-Earlier releases can read the rest of such a row. They take the payload for damaged: so they refuse to restore
+Earlier releases can read the rest of such a row. They treat the payload as damaged: so they refuse to restore
 it, and their prunes keep what it depends on. They also delete rows without their chunks. That is why the note
-of each content stays, and `Chunks.clear` looks at its row.
+of each content stays, and `Chunks.clear` checks whether its row still exists.
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ async def whole_payload(
     _, id, size = _REFERENCE.unpack(payload)
     whole = await chunks.read_all(id, 0, size, timeout)
     if whole is None:
-        now = await chunks.store.get(row.key, timeout=timeout)
-        if now is not None and now.mod_revision == row.mod_revision:
+        current = await chunks.store.get(row.key, timeout=timeout)
+        if current is not None and current.mod_revision == row.mod_revision:
             raise DataLossError(f"{what} is stored in pieces, and one of them is missing")
     return whole
 
@@ -79,8 +79,8 @@ class RowWriter:
         self._key = key
         self._what = what
         self._timeout = timeout
-        self._draft: ChunkWriter | None = None
-        self._drafted = b""
+        self._chunk_writer: ChunkWriter | None = None
+        self._chunked_payload = b""
         self.stored_bytes = 0
         """The size of the row and its chunks, after the commit."""
 
@@ -91,7 +91,7 @@ class RowWriter:
 
         async def in_one_row() -> Change:
             nonlocal planned
-            planned = None
+            planned = None  # in case `plan` raises
             planned = await plan()
             return Change() if planned is None else self._change(planned, planned.payload)
 
@@ -109,8 +109,8 @@ class RowWriter:
         try:
             return await commit(self._chunks.store, in_chunks, timeout=self._timeout)
         finally:
-            if self._draft is not None:
-                await self._draft.end()
+            if self._chunk_writer is not None:
+                await self._chunk_writer.end()
                 await clean_up(self._chunks.clear(self._timeout))
 
     def _change(self, planned: Planned, payload: bytes) -> Change:
@@ -119,13 +119,13 @@ class RowWriter:
         return Change((), (Put(self._key, row),)) + planned.extra
 
     async def _in_chunks(self, planned: Planned) -> Change:
-        payload, draft = planned.payload, self._draft
-        if draft is None or payload != self._drafted:
-            if draft is not None:
-                await draft.end()
-            draft = self._draft = ChunkWriter(self._chunks, self._key, self._what, self._timeout)
-            self._drafted = payload
-        change = self._change(planned, _REFERENCE.pack(_MARK, draft.id, len(payload)))
-        while draft.size < len(payload):
-            await draft.add(payload[draft.size : draft.size + CHUNK_BYTES])
-        return change + await draft.intact()
+        payload, writer = planned.payload, self._chunk_writer
+        if writer is None or payload != self._chunked_payload:
+            if writer is not None:
+                await writer.end()
+            writer = self._chunk_writer = ChunkWriter(self._chunks, self._key, self._what, self._timeout)
+            self._chunked_payload = payload
+        change = self._change(planned, _REFERENCE.pack(_MARK, writer.id, len(payload)))
+        while writer.size < len(payload):
+            await writer.add(payload[writer.size : writer.size + CHUNK_BYTES])
+        return change + await writer.intact()

@@ -1,7 +1,7 @@
-"""Finds workflows, and checkpoints of a workflow.
+"""Lists workflows by filters, and finds or lists the checkpoints of one workflow.
 
-The index names the candidates for an outcome, a claim, an owner or a time; see `base.index`. Each is then
-looked at, because a claim can end without a write. Tags and metadata have no index.
+The index yields the candidates for an outcome, a claim, an owner or a time; see `base.index`. Each candidate
+is then verified, because a claim can end without a write. Tags and metadata have no index.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.workflow.checkpoints import Checkpoint
 from raftstate.models.workflow.expiry import WorkflowExpiry, active_at, workflow_index
-from raftstate.models.workflow.rows import TOGETHER, CheckpointRows, with_tag
+from raftstate.models.workflow.rows import TOGETHER, CheckpointRows
 from raftstate.models.workflow.runs import OUTCOMES, Outcome, Runs, claim_key, read_runs
 
 Status = Literal["running", "idle"]
@@ -114,17 +114,17 @@ def workflows(
     wanted.checked()
     if tag is not None:
         name_component(tag, "tag")
-    pairs = wanted_metadata(metadata)
+    wanted_pairs = wanted_metadata(metadata)
 
-    async def fits(name: str) -> bool:
+    async def matches(name: str) -> bool:
         rows = CheckpointRows(store, name)
         if tag is not None and await rows.tagged(tag, None) is None:
             return False
-        newest = await newest_of(rows) if pairs else None
-        return has_metadata(newest and newest.metadata, pairs)
+        newest = await newest_of(rows) if wanted_pairs else None
+        return has_metadata(None if newest is None else newest.metadata, wanted_pairs)
 
-    async def is_there(name: str) -> bool:
-        """Say whether a workflow passes, if nearly all do: then the index would save nothing."""
+    async def is_listed(name: str) -> bool:
+        """Check a workflow without the index, which saves nothing if nearly all workflows match."""
         if wanted.status and await store.get(claim_key(CheckpointRows(store, name))) is not None:
             return False
         return not await WorkflowExpiry(store, name).has_expired(None)
@@ -134,7 +134,7 @@ def workflows(
             async for each in _newest(store, wanted):
                 yield each.name
         elif wanted in (Wanted(), Wanted("idle")):
-            async for name, passes in map_in_batches(names(store, "workflow"), is_there):
+            async for name, passes in map_in_batches(names(store, "workflow"), is_listed):
                 if passes:
                     yield name
         else:
@@ -142,7 +142,7 @@ def workflows(
             for name in sorted(found, key=lambda name: pack((name_component(name),))):
                 yield name
 
-    return (name async for name, passes in map_in_batches(candidates(), fits) if passes)
+    return (name async for name, passes in map_in_batches(candidates(), matches) if passes)
 
 
 async def recent(store: Store, wanted: Wanted, limit: int) -> list[WorkflowSummary]:
@@ -159,38 +159,36 @@ async def _newest(
     store: Store, wanted: Wanted, stale_ms: int = 0, first_page: int = 100
 ) -> AsyncGenerator[WorkflowSummary]:
     """Yield the wanted workflows, the newest first."""
-    look = partial(summary_of, store, reads_owner=wanted.owner is not None)
+    summarize = partial(summary_of, store, reads_owner=wanted.owner is not None)
 
-    async def passing(pages: AsyncIterator[list[IndexEntry]]) -> AsyncIterator[WorkflowSummary]:
+    async def matching(pages: AsyncIterator[list[IndexEntry]]) -> AsyncIterator[WorkflowSummary]:
         async for page in pages:
-            for found in await asyncio.gather(*(look(each.name, each) for each in page)):
+            for found in await asyncio.gather(*(summarize(each.name, each) for each in page)):
                 if found is not None and wanted.has(found):
                     yield found
 
     index = workflow_index(store)
-    early: list[WorkflowSummary] = []
-    listed: tuple[Element, ...] | None = None
+    unindexed: list[WorkflowSummary] = []
+    list_name: tuple[Element, ...] | None = None
     if not await index.is_usable(stale_ms):
-        early = [
-            each
-            async for _, each in map_in_batches(names(store, "workflow"), look)
-            if each and wanted.has(each)
-        ]
+        summaries = map_in_batches(names(store, "workflow"), summarize)
+        unindexed = [each async for _, each in summaries if each is not None and wanted.has(each)]
     else:
         # A claim ends without a write, so its workflow is not yet in the list of the abandoned.
         if wanted.status == "running" or wanted.outcome == "abandoned":
-            early = [each async for each in passing(index.entries((CLAIMED,)))]
-        listed = None if wanted.status == "running" else _list_of(index, wanted)
-    early.sort(key=_time_us)
-    known = {each.name for each in early}
-    if listed is not None:
-        async for each in passing(index.entries(listed, wanted.period, first_page)):
-            while early and _time_us(early[-1]) > _time_us(each):
-                yield early.pop()
-            if each.name not in known:
+            unindexed = [each async for each in matching(index.entries((CLAIMED,)))]
+        list_name = None if wanted.status == "running" else _list_of(index, wanted)
+    # Merge those that were found apart from the index's list into it, by time.
+    unindexed.sort(key=_time_us)
+    seen_names = {each.name for each in unindexed}
+    if list_name is not None:
+        async for each in matching(index.entries(list_name, wanted.period, first_page)):
+            while unindexed and _time_us(unindexed[-1]) > _time_us(each):
+                yield unindexed.pop()
+            if each.name not in seen_names:
                 yield each
-    while early:
-        yield early.pop()
+    while unindexed:
+        yield unindexed.pop()
 
 
 def _list_of(index: Index, wanted: Wanted) -> tuple[Element, ...]:
@@ -216,16 +214,17 @@ async def summary_of(
     exists, has_expired, runs = await asyncio.gather(rows.exists(None), expiry.has_expired(None), _runs(rows))
     outcome, error = (None, None) if runs.last is None else (runs.last.outcome, runs.last.error)
     owner = plain_owner(await expiry.owner.stored(None)) if entry is None or reads_owner else entry.owner
-    now = exists, runs.worker is not None, outcome, owner
-    if entry is not None and now != (True, entry.is_claimed, entry.outcome, entry.owner):
+    actual = exists, runs.worker is not None, outcome, owner
+    if entry is not None and actual != (True, entry.is_claimed, entry.outcome, entry.owner):
         with suppress(PermissionDeniedError):
             await expiry.repair(None)
         entry = None
     if has_expired or not exists:
         return None
-    at = (
-        await active_at(rows, runs.last) if entry is None else moment_of(entry.at_us) if entry.at_us else None
-    )
+    if entry is None:
+        at = await active_at(rows, runs.last)
+    else:
+        at = moment_of(entry.at_us) if entry.at_us else None
     status: Status = "idle" if runs.worker is None else "running"
     return WorkflowSummary(name, at, owner, status, runs.worker, outcome, error)
 
@@ -283,7 +282,8 @@ async def checkpoints(
     if tag is None and not metadata and period.is_open:
         return await rows.list(limit, timeout)
     if tag is not None:
-        ids = [each for each in [await rows.tagged(tag, timeout)] if each is not None]
+        tagged = await rows.tagged(tag, timeout)
+        ids = [] if tagged is None else [tagged]
     else:
         ids = await rows.ids(timeout)
         if period.since is not None:
@@ -300,8 +300,7 @@ async def checkpoints(
         )
         if len(found) >= limit:
             break
-    tags = await rows.tags(timeout) if any(each.tag is not None for each in found) else {}
-    return [with_tag(each, tags.get(each.tag or "")) for each in found[:limit]]
+    return await rows.with_current_tags(found[:limit], timeout)
 
 
 async def _fetch(rows: CheckpointRows, checkpoint_id: str, timeout: float | None) -> Checkpoint | None:

@@ -1,9 +1,9 @@
-"""The owner of a workflow.
+"""Stores and checks the owner of a workflow.
 
     ("workflow", name, "about")    names the owner, while the store writes in clear
 
-The row sorts before all others, and an encrypted row tells its owner by its key. So the first row of a
-workflow always tells whose it is.
+This row sorts before all others of the workflow. In an encrypted store, each row's encryption key identifies
+the owner. So the owner can always be read from a workflow's first row.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def owner_named_in(row: Row) -> str | None:
 
 
 class WorkflowOwner:
-    """Keeps a program to the workflow of one owner. `given`: that owner; None: any."""
+    """Restricts a program to the workflow of one owner. `given`: that owner; None: any."""
 
     def __init__(self, store: Store, name: str, given: str | None) -> None:
         if given is not None:
@@ -66,22 +66,26 @@ class WorkflowOwner:
 
     async def check(self, timeout: float | None) -> None:
         """Raise InvalidArgumentError if the workflow is somebody else's, or nobody's."""
-        if self.given is not None and ((owner := await self.stored(timeout)) is not None or self._exists):
+        if self.given is None:
+            return
+        owner = await self.stored(timeout)
+        if owner is not None or self._exists:
             check_owner(f"workflow {self._name!r}", owner, self.given)
 
     @property
     def _claim_key(self) -> bytes:
         return pack((*self._prefix, "owner"))
 
-    def naming(self, store: Store, is_write: Callable[[Change], bool]) -> Store:
+    def enforcing(self, store: Store, is_write: Callable[[Change], bool]) -> Store:
         """Return a store that names the owner with the first write, and compares it with each later one."""
         if self.given is None:
             return store
-        (start, end), key = prefix_range(self._prefix), pack((*self._prefix, ABOUT))
+        start, end = prefix_range(self._prefix)
+        key = pack((*self._prefix, ABOUT))
         value = encode_row(_About(self._name, self.given))
         others = (start, self._claim_key), (self._claim_key + b"\x00", end)
-        first = Change(tuple(where(a, range_end=b).missing() for a, b in others), (Put(key, value),))
-        later = Change((where(key).value == value,))
+        on_create = Change(tuple(where(a, range_end=b).missing() for a, b in others), (Put(key, value),))
+        on_update = Change((where(key).value == value,))
 
         async def commit(change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
             encryption = store.encryption
@@ -89,7 +93,7 @@ class WorkflowOwner:
                 return await send(store, change, timeout, otherwise)
             while True:
                 existed = self._exists
-                done = await send(store, change + (later if existed else first), timeout, otherwise)
+                done = await send(store, change + (on_update if existed else on_create), timeout, otherwise)
                 if done.succeeded:
                     self._exists = True
                     return done

@@ -4,7 +4,7 @@ A prune first writes a row that says which checkpoints new ones must no longer b
 difference compares that row. From then on, no new checkpoint can depend on one that will be deleted, and all
 that already do can be found. Of these, the ones to keep are stored again, whole.
 
-Concurrent prunes are safe: none takes back another's row, and a checkpoint stored whole depends on nothing.
+Concurrent prunes are safe: none undoes another's row, and a checkpoint stored whole depends on nothing.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Retention(NamedTuple):
     keep_tagged: bool
 
     def checked(self) -> Retention:
-        """Return this. Raises InvalidArgumentError if it says nothing, or is malformed."""
+        """Return this. Raises InvalidArgumentError if it has no criterion, or is malformed."""
         if self.keep is None and self.older_than is None:
             raise InvalidArgumentError("say what to keep: prune(keep=10), or older_than=timedelta(days=30)")
         check_whole(1 if self.keep is None else self.keep, "keep", 1)
@@ -71,16 +71,17 @@ async def delete_checkpoints(rows: CheckpointRows, ids: Sequence[str], timeout: 
     if not ids:
         return 0
     await _mark_pruned(rows, parse_id(ids[0])[0], timeout)
-    doomed = set(ids)
-    staying = [each for each in await rows.ids(timeout) if each not in doomed]
-    for start in range(0, len(staying), TOGETHER):
-        few = staying[start : start + TOGETHER]
-        doomed.difference_update(*await asyncio.gather(*(_free(rows, each, doomed, timeout) for each in few)))
+    to_delete = set(ids)
+    remaining = [each for each in await rows.ids(timeout) if each not in to_delete]
+    for start in range(0, len(remaining), TOGETHER):
+        batch = remaining[start : start + TOGETHER]
+        needed = await asyncio.gather(*(_detach(rows, each, to_delete, timeout) for each in batch))
+        to_delete.difference_update(*needed)
     for tag, holder in (await rows.tags(timeout)).items():
-        if holder in doomed:
+        if holder in to_delete:
             await _untag(rows, tag, holder, timeout)
     # Newest first, so that a checkpoint never exists without those that it depends on.
-    deletes = [Change((), (Delete(rows.key(each)),)) for each in ids if each in doomed]
+    deletes = [Change((), (Delete(rows.key(each)),)) for each in ids if each in to_delete]
     if not await commit_all(rows.store, deletes, at_once=_DELETED_AT_ONCE, timeout=timeout):
         raise claim_ended()
     await rows.chunks.clear(timeout)
@@ -91,8 +92,8 @@ async def _mark_pruned(rows: CheckpointRows, sequence: int, timeout: float | Non
     """Forbid new checkpoints to build on those up to a sequence."""
 
     async def prepare() -> Change:
-        said, revision = await rows.pruned(timeout)
-        if said.sequence >= sequence:
+        last_prune, revision = await rows.pruned(timeout)
+        if last_prune.sequence >= sequence:
             return Change()
         put = Put(rows.pruned_key, codec.encode_row(Pruned(rows.workflow, sequence)))
         return Change((where(rows.pruned_key).mod_revision == revision,), (put,))
@@ -100,12 +101,10 @@ async def _mark_pruned(rows: CheckpointRows, sequence: int, timeout: float | Non
     await commit(rows.store, prepare, timeout=timeout)
 
 
-async def _free(
-    rows: CheckpointRows, checkpoint_id: str, doomed: set[str], timeout: float | None
+async def _detach(
+    rows: CheckpointRows, checkpoint_id: str, to_delete: set[str], timeout: float | None
 ) -> set[str]:
-    """If a checkpoint is a difference to one of these, store it whole. Return the checkpoints that it still
-    needs.
-    """
+    """Store a checkpoint whole if its base is to be deleted. If that fails, return the ids that it needs."""
     needed: set[str] = set()
 
     async def plan() -> Planned | None:
@@ -116,7 +115,7 @@ async def _free(
             _, record = rows.read(row)
         except DataLossError:
             return None  # it can't be restored anyway
-        if record.base not in doomed:
+        if record.base not in to_delete:
             return None
         try:
             loaded = await rows.load(checkpoint_id, timeout)

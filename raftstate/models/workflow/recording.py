@@ -1,6 +1,6 @@
-"""Stores the start and the end of a run; see `runs`.
+"""Writes the rows that record the start and the end of a workflow's run; see `runs`.
 
-A claim that only reads leaves nothing behind: it makes no workflow, and does not restart a `keep`.
+A claim that only reads leaves no trace: it creates no workflow, and does not restart the `keep`.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from raftstate.models.base.change import Change, claim_ended
 from raftstate.models.base.claim import this_worker
 from raftstate.models.base.failures import failure_of
 from raftstate.models.base.middleware import send
+from raftstate.models.base.scan import read_keys
 from raftstate.models.base.store import Store
 from raftstate.models.base.ttl import not_after
 from raftstate.models.base.tuples import prefix_range
@@ -46,7 +47,7 @@ class Recording:
 
     Args:
         fenced: a store that writes only while the run has its claim.
-        rows: the workflow's rows, in that store with the stamp of its `keep`.
+        rows: the workflow's rows. Writes through these also restart its `keep`.
         expiry: how long the workflow is kept.
         now: the clock.
     """
@@ -63,21 +64,22 @@ class Recording:
         self._revision = 0
         self._is_first = False
         """Whether the start has made the workflow."""
-        self._follows_trouble = False
-        """Whether the run before has not ended well."""
+        self._follows_failure = False
+        """Whether the previous run has failed or was abandoned."""
 
     async def start(self) -> None:
         """Store that the run has begun. The caller has just claimed the workflow."""
         rows, store = self._rows, self._rows.store
         first, last, _ = await asyncio.gather(
-            store.range(*prefix_range(rows.prefix), limit=2, keys_only=True, skip_count=True),
+            read_keys(store, *prefix_range(rows.prefix), 2),
             store.range(*run_span(rows), limit=1, skip_count=True),
             self._expiry.read_entry(None),
         )
-        self._is_first, self._follows_trouble = len(first.kvs) < 2, bool(last.kvs)
+        self._is_first = len(first.kvs) < 2  # the only row is the claim
+        self._follows_failure = bool(last.kvs)
         number = number_of(last.kvs[0]) + 1 if last.kvs else 1
         with suppress(DataLossError):  # a damaged row must not keep the workflow from running
-            self._follows_trouble = bool(last.kvs) and decode_run(last.kvs[0].value).outcome != "done"
+            self._follows_failure = bool(last.kvs) and decode_run(last.kvs[0].value).outcome != "done"
         self._key = run_key(rows, number)
         record = RunRecord(rows.workflow, this_worker(), real_datetime(self._now()))
         change = Change((), (Put(self._key, encode_row(record)),))
@@ -89,26 +91,28 @@ class Recording:
         self._record, self._revision = record, done.revision
 
     async def end(self, error: BaseException | None) -> None:
-        """Store how the run has ended, and give the claim back. This raises no error of the store, because
-        all results are stored, and the program's own exception matters more.
+        """Store how the run has ended, and release the claim.
+
+        Errors of the store are not raised: all results are stored, and the program's own exception matters
+        more.
         """
         record, self._record = self._record, None
         if record is None:
             return
         try:
-            if error is None and not self._follows_trouble and self._expiry.revision <= self._revision:
-                await self._take_back()
+            if error is None and not self._follows_failure and self._expiry.revision <= self._revision:
+                await self._undo_start()
             else:
-                await self._end(record, error)
+                await self._store_end(record, error)
         except ConflictError:
             return  # the claim is lost, so the run is abandoned; or the workflow is deleted
-        except RaftstateError as why:
-            log.warning("a run of workflow %r will look abandoned: %s", self._rows.workflow, why)
+        except RaftstateError as store_error:
+            log.warning("a run of workflow %r will look abandoned: %s", self._rows.workflow, store_error)
 
-    async def _end(self, record: RunRecord, error: BaseException | None) -> None:
-        outcome: Outcome = (
-            "done" if error is None else "failed" if isinstance(error, Exception) else "abandoned"
-        )
+    async def _store_end(self, record: RunRecord, error: BaseException | None) -> None:
+        outcome: Outcome = "done"
+        if error is not None:
+            outcome = "failed" if isinstance(error, Exception) else "abandoned"
         telemetry.run_ended(record.workflow, outcome)
         record = msgspec.structs.replace(record, ended_at=real_datetime(self._now()), outcome=outcome)
         if error is not None:
@@ -116,12 +120,12 @@ class Recording:
             record = msgspec.structs.replace(record, error=failure.text, traceback=failure.traceback)
         change = Change((), (Put(self._key, encode_row(record)), Delete(claim_key(self._rows))))
         # A failure restarts the `keep`, so that there is time to look at it.
-        same = await self._expiry.same_stamp() if error is None else None
+        same_stamp = await self._expiry.same_stamp() if error is None else None
         unstamped = self._expiry.indexing(self._fenced)
-        if same is None or not (await send(unstamped, change + same, None)).succeeded:
+        if same_stamp is None or not (await send(unstamped, change + same_stamp, None)).succeeded:
             await send(self._rows.store, change, None)
 
-    async def _take_back(self) -> None:
+    async def _undo_start(self) -> None:
         """Delete what `start` has written."""
         start, end = prefix_range(self._rows.prefix)
         everything = Change(tuple(not_after(self._revision, [(start, end)])), (Delete(start, range_end=end),))

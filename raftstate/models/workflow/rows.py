@@ -26,7 +26,8 @@ from raftstate.models.base import chain
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.chain import Link, load
 from raftstate.models.base.chunks import Chunks
-from raftstate.models.base.scan import scan
+from raftstate.models.base.names import gather_in_batches
+from raftstate.models.base.scan import has_keys, scan
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack, prefix_range
 from raftstate.models.codec.codec import decode_row
@@ -73,20 +74,20 @@ class CheckpointRows:
         self.workflow = name
         self.prefix: tuple[Element, ...] = ("workflow", name_component(name))
         self.span = prefix_range((*self.prefix, "checkpoint"))
-        self._key_begin = pack((*self.prefix, "checkpoint"))
+        self._key_prefix = pack((*self.prefix, "checkpoint"))
         self.pruned_key = pack((*self.prefix, "pruned"))
         self.chunks = Chunks(store, self.prefix)
 
     def key(self, checkpoint_id: str) -> bytes:
         """Return the key of a checkpoint. Raises InvalidArgumentError if the id is malformed."""
         sequence, writer = parse_id(checkpoint_id)
-        return self._key_begin + pack((-sequence, writer))
+        return self._key_prefix + pack((-sequence, writer))
 
     def writer(self, checkpoint_id: str, timeout: float | None) -> RowWriter:
         """Return a writer for the row of a checkpoint."""
-        return RowWriter(self.chunks, self.key(checkpoint_id), self._named(checkpoint_id), timeout)
+        return RowWriter(self.chunks, self.key(checkpoint_id), self._display_name(checkpoint_id), timeout)
 
-    def _named(self, checkpoint_id: str) -> str:
+    def _display_name(self, checkpoint_id: str) -> str:
         return f"checkpoint {checkpoint_id} of {self.workflow!r}"
 
     def tag_key(self, tag: str) -> bytes:
@@ -95,10 +96,7 @@ class CheckpointRows:
 
     async def exists(self, timeout: float | None) -> bool:
         """Return whether the workflow has any rows."""
-        span = prefix_range(self.prefix)
-        return bool(
-            (await self.store.range(*span, limit=1, keys_only=True, skip_count=True, timeout=timeout)).kvs
-        )
+        return await has_keys(self.store, *prefix_range(self.prefix), timeout)
 
     async def newest(self, revision: int | None, timeout: float | None) -> str | None:
         """Return the id of the newest checkpoint (as of `revision`), or None."""
@@ -124,11 +122,15 @@ class CheckpointRows:
     async def list(self, limit: int, timeout: float | None) -> list[Checkpoint]:
         """Return up to `limit` checkpoints, newest first."""
         rows = scan(self.store, *self.span, limit=limit, timeout=timeout)
-        found = [self.read(row)[0] async for row in rows]
-        if any(checkpoint.tag is not None for checkpoint in found):
-            tags = await self.tags(timeout)
-            found = [with_tag(checkpoint, tags.get(checkpoint.tag or "")) for checkpoint in found]
+        found = await self.with_current_tags([self.read(row)[0] async for row in rows], timeout)
         return sorted(found, key=lambda each: (parse_id(each.id)[0], each.revision), reverse=True)
+
+    async def with_current_tags(
+        self, checkpoints: builtins.list[Checkpoint], timeout: float | None
+    ) -> builtins.list[Checkpoint]:
+        """Return the checkpoints, without the tags that later ones have taken over."""
+        tags = await self.tags(timeout) if any(each.tag is not None for each in checkpoints) else {}
+        return [_with_tag(each, tags.get(each.tag or "")) for each in checkpoints]
 
     async def tags(self, timeout: float | None) -> dict[str, str]:
         """Return the tagged checkpoints: tag -> id."""
@@ -154,12 +156,12 @@ class CheckpointRows:
         low, high = 0, len(ids)
         while low < high:
             middle = (low + high) // 2
-            saved_at, looked_at = None, middle
-            while saved_at is None and looked_at < high:
-                saved_at = await self._saved_at(ids[looked_at], timeout)
-                looked_at += 1
+            saved_at, next_index = None, middle
+            while saved_at is None and next_index < high:
+                saved_at = await self._saved_at(ids[next_index], timeout)
+                next_index += 1
             if saved_at is not None and saved_at > moment:
-                low = looked_at
+                low = next_index
             else:
                 high = middle
         return low
@@ -191,7 +193,7 @@ class CheckpointRows:
         Args:
             checkpoint_id: the checkpoint's id.
             timeout: seconds for each request.
-            last: a checkpoint that was loaded before; what it is stored on need not be read again.
+            last: a checkpoint that was loaded before; the links of its chain need not be read again.
 
         Raises:
             NotFoundError: the id does not exist.
@@ -200,9 +202,12 @@ class CheckpointRows:
         found: dict[str, tuple[Checkpoint, CheckpointRecord]] = {}
 
         async def read(ids: tuple[str, ...]) -> dict[str, Link]:
-            read = [*filter(None, await asyncio.gather(*(self._fetch_whole(id, timeout) for id in {*ids})))]
-            found.update({checkpoint.id: (checkpoint, record) for checkpoint, record in read})
-            return {checkpoint.id: link_of(checkpoint.id, record) for checkpoint, record in read}
+            fetched = await asyncio.gather(*(self._fetch_with_payload(id, timeout) for id in set(ids)))
+            links = {}
+            for checkpoint, record in filter(None, fetched):
+                found[checkpoint.id] = checkpoint, record
+                links[checkpoint.id] = link_of(checkpoint.id, record)
+            return links
 
         known = {} if last is None else {link.id: link for link in last.chain if link.id != checkpoint_id}
         loaded = await load(checkpoint_id, read, known, last)
@@ -210,16 +215,16 @@ class CheckpointRows:
             raise self.missing(checkpoint_id)
         checkpoint, record = found[checkpoint_id]
         if checkpoint.tag is not None:
-            checkpoint = with_tag(checkpoint, await self.tagged(checkpoint.tag, timeout))
-        return Loaded(loaded.state, loaded.chain, checkpoint, record, measured=(last or loaded).measured)
+            checkpoint = _with_tag(checkpoint, await self.tagged(checkpoint.tag, timeout))
+        return Loaded(loaded.state, loaded.chain, checkpoint, record, whole_size=(last or loaded).whole_size)
 
-    async def _fetch_whole(
+    async def _fetch_with_payload(
         self, id: str, timeout: float | None
     ) -> tuple[Checkpoint, CheckpointRecord] | None:
         """Return a checkpoint with its payload, even if that is in chunks; None: it does not exist."""
         while (row := await self.store.get(self.key(id), timeout=timeout)) is not None:
             checkpoint, record = self.read(row)
-            payload = await whole_payload(self.chunks, row, record.payload, self._named(id), timeout)
+            payload = await whole_payload(self.chunks, row, record.payload, self._display_name(id), timeout)
             if payload is not None:
                 return checkpoint, msgspec.structs.replace(record, payload=payload)
         return None
@@ -228,7 +233,7 @@ class CheckpointRows:
         """Return the checkpoints that can't be restored, newest first."""
         last: Loaded | None = None
 
-        async def look(checkpoint_id: str) -> Damaged | None:
+        async def verify(checkpoint_id: str) -> Damaged | None:
             nonlocal last
             try:
                 last = await self.load(checkpoint_id, timeout, last)
@@ -238,10 +243,7 @@ class CheckpointRows:
                 pass  # it was deleted meanwhile
             return None
 
-        ids = await self.ids(timeout)
-        found: builtins.list[Damaged | None] = []
-        for start in range(0, len(ids), TOGETHER):
-            found += await asyncio.gather(*map(look, ids[start : start + TOGETHER]))
+        found = await gather_in_batches(verify, await self.ids(timeout), TOGETHER)
         return [each for each in found if each is not None]
 
     def missing(self, checkpoint_id: str) -> NotFoundError:
@@ -262,6 +264,6 @@ def _sequence(row: Row) -> int:
     return parse_id(id_of_key(row.key))[0]
 
 
-def with_tag(checkpoint: Checkpoint, holder: str | None) -> Checkpoint:
+def _with_tag(checkpoint: Checkpoint, holder: str | None) -> Checkpoint:
     """Return the checkpoint, without its tag if another one has taken that over."""
     return checkpoint if holder == checkpoint.id else msgspec.structs.replace(checkpoint, tag=None)

@@ -14,15 +14,16 @@ import copy
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
+from raftstate._util.sync_wrapper import same_arguments
 from raftstate.errors import ConflictError, FailedPreconditionError
 from raftstate.models.base.arguments import duration_s, name_component, plain_name
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.claim import Claim, FencedStore
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.sigterm import Sigterm
-from raftstate.models.base.steps.kept import Kept
+from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.steps.options import ErrorClasses, Options, RetryOn, RetryWait
 from raftstate.models.base.steps.runner import StepRunner, last_step
 from raftstate.models.base.steps.running import RunningSteps
@@ -36,15 +37,15 @@ from raftstate.models.workflow.recording import Recording
 from raftstate.models.workflow.reports import Listener
 from raftstate.models.workflow.rows import CheckpointRows, Loaded
 from raftstate.models.workflow.steps import (
-    kept_in,
     put_attempt,
     put_step,
     record_of,
+    result_in,
     step_key,
     step_row,
     whole_step,
 )
-from raftstate.models.workflow.workflow import CLAIM_S, AsyncWorkflow
+from raftstate.models.workflow.workflow import AsyncWorkflow
 from raftstate.protocol.limits import as_seconds
 from raftstate.protocol.operations import Put
 
@@ -93,14 +94,13 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
         what = f"workflow {name!r}"
         StepRunner.__init__(self, what, RunningSteps(what, ("workflow", plain_name(name))))
         self._strict = strict
-        self._stored = StoredRows(
-            prefix_range(("workflow", name_component(name), "step")), is_only_writer=False
-        )
-        self._results: list[set[str]] = []
+        step_span = prefix_range(("workflow", name_component(name), "step"))
+        self._stored = StoredRows(step_span, is_only_writer=False)
+        self._earlier_steps: list[set[str]] = []
         """One set of the steps that already had a result before this run; empty: not read yet. Copies of the
         run share the list.
         """
-        self._waiting: dict[bytes, bytes] = {}
+        self._pending_results: dict[bytes, bytes] = {}
         """Rows of results that the next checkpoint will store."""
         fenced = FencedStore(store, self._claim)
         expiry = expiry or WorkflowExpiry(store, name)
@@ -118,14 +118,17 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
         self.task = asyncio.current_task()
         self._sigterm.begin(self.task)
         try:
-            await self._expiry.before_write(None, looks=True)
+            await self._expiry.before_write(None, always_read=True)
             await self._claim.take(self._timeout_s)
         except BaseException:  # if this object is entered twice, the first block keeps the claim
             async with self._sigterm.closing_task():
                 raise
         try:
             await finish_delete(self._rows, self.events)
-            await (self._recording.start() if self._recording else self._expiry.update_entry(None))
+            if self._recording:
+                await self._recording.start()
+            else:
+                await self._expiry.update_entry(None)
         except BaseException:
             async with self._sigterm.closing_task():
                 await self._claim.release()
@@ -141,10 +144,10 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
                 if error is None or isinstance(error, Exception):  # a cancel or Ctrl-C must not wait
                     await self._running.finish(self._has_claim)
                 await self._running.flush()
-                if error is None and self._waiting:
-                    await commit(self._rows.store, self._prepare_waiting)
-            except BaseException as refusal:
-                error = refusal
+                if error is None and self._pending_results:
+                    await commit(self._rows.store, self._prepare_pending)
+            except BaseException as exit_error:
+                error = exit_error
                 raise
             finally:
                 try:
@@ -153,8 +156,8 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
                 finally:
                     await self._claim.release()
 
-    async def _prepare_waiting(self) -> Change:
-        return Change((), tuple(Put(*row) for row in self._waiting.items()))
+    async def _prepare_pending(self) -> Change:
+        return Change((), tuple(Put(*row) for row in self._pending_results.items()))
 
     async def _save(
         self,
@@ -168,29 +171,23 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
 
         async def with_results() -> Change:
             nonlocal results
-            results = await self._prepare_waiting()
+            results = await self._prepare_pending()
             return results + await extra()
 
         loaded = await super()._save(encoded, metadata, tag, timeout, with_results)
         for put in results.operations:
-            self._waiting.pop(put.key, None)
+            self._pending_results.pop(put.key, None)
         return loaded
 
-    def claim(
-        self,
-        *,
-        ttl: float | timedelta = CLAIM_S,
-        timeout: float | timedelta | None = None,
-        strict: bool = False,
-        record: bool = True,
-    ) -> AsyncWorkflowRun:
+    @same_arguments(AsyncWorkflow.claim)
+    def claim(self, **_: Any) -> AsyncWorkflowRun:
         """Raise `FailedPreconditionError`: claiming again would wait for ever."""
         raise FailedPreconditionError(f"this run of workflow {self.name!r} has a claim already")
 
     async def delete(self, *, timeout: float | None = None) -> None:
         """Delete the workflow; see `AsyncWorkflow.delete`. This run can't write any more."""
         await super().delete(timeout=timeout)
-        self._waiting.clear()
+        self._pending_results.clear()
         self._stored.clear()
 
     def _open(self, name: str, store: Store | None = None, owner: str | None = None) -> AsyncWorkflow:
@@ -249,10 +246,10 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
         if self._running.is_closed:
             raise ConflictError(f"the block that has claimed {self._what} has ended, so no more steps begin")
 
-    async def _find_result(self, name: str) -> Kept | None:
+    async def _find_result(self, name: str) -> StepResult | None:
         row = await self._stored.get(self._rows.store, step_key(self._rows, name))
         if (record := await whole_step(self._rows, row, None)) is not None:
-            return kept_in(record)
+            return result_in(record)
         if self._strict:
             self._require_claim()
             await self._check_order(name)
@@ -263,7 +260,7 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
     ) -> None:
         record = await record_of(self.name, self._now(), name, encoded, error, seconds)
         if self.options.with_checkpoint and error is None:
-            self._waiting[step_key(self._rows, name)] = step_row(record, record.payload)
+            self._pending_results[step_key(self._rows, name)] = step_row(record, record.payload)
         else:
             await put_step(self._rows, record, None)
 
@@ -275,11 +272,11 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
 
         With `strict=True`, this is checked before each step that has no result.
         """
-        if not self._results:
-            self._results.append({step.name for step in await self.steps()})
-        unasked = sorted(self._results[0] - self._begun.keys())
-        if unasked:
-            named = ", ".join(map(repr, unasked[:3])) + (", ..." if unasked[3:] else "")
+        if not self._earlier_steps:
+            self._earlier_steps.append({step.name for step in await self.steps()})
+        skipped = sorted(self._earlier_steps[0] - self._begun.keys())
+        if skipped:
+            named = ", ".join(map(repr, skipped[:3])) + (", ..." if skipped[3:] else "")
             raise FailedPreconditionError(
                 f"step {name!r} of workflow {self.name!r} has no result, but {named} has one, which this code"
                 " did not ask for before. If a step was renamed or moved, give it its old name or place; if"

@@ -115,19 +115,19 @@ async def read_runs(rows: CheckpointRows, limit: int, timeout: float | None) -> 
         rows.store.get(key, timeout=timeout),
         rows.store.range(*run_span(rows), limit=limit, skip_count=True, timeout=timeout),
     )
-    if page.kvs and _run(page.kvs[0], None).ended_at is None and not _is_of(page.kvs[0], claim):
+    if page.kvs and _run_in(page.kvs[0], None).ended_at is None and not _is_under_claim(page.kvs[0], claim):
         # The run may have begun or ended between the two reads.
         claim = await rows.store.get(key, revision=page.revision, timeout=timeout)
     worker = None if claim is None else claim.value.decode(errors="replace")
-    return Runs(worker, [_run(row, claim) for row in page.kvs])
+    return Runs(worker, [_run_in(row, claim) for row in page.kvs])
 
 
-def _is_of(run: Row, claim: Row | None) -> bool:
+def _is_under_claim(run: Row, claim: Row | None) -> bool:
     return claim is not None and claim.create_revision <= run.create_revision
 
 
-def _run(row: Row, claim: Row | None) -> Run:
-    it = decode_run(row.value)
-    outcome = it.outcome or (None if _is_of(row, claim) else "abandoned")
-    times = it.started_at, it.ended_at
-    return Run(number_of(row), it.worker, *times, outcome, it.error, it.traceback, row.mod_revision)
+def _run_in(row: Row, claim: Row | None) -> Run:
+    run = decode_run(row.value)
+    outcome = run.outcome or (None if _is_under_claim(row, claim) else "abandoned")
+    times = run.started_at, run.ended_at
+    return Run(number_of(row), run.worker, *times, outcome, run.error, run.traceback, row.mod_revision)

@@ -14,7 +14,7 @@ from typing import Any
 
 from raftstate.errors import DataLossError, FailedPreconditionError, InvalidArgumentError, OutOfRangeError
 from raftstate.models.base import delta
-from raftstate.models.base.chain import Chain, Measured, checksum, pack, reach
+from raftstate.models.base.chain import Chain, WholeSize, checksum, pack, reach
 from raftstate.models.base.change import Change
 from raftstate.models.codec import codec
 from raftstate.models.codec.datetimes import real_datetime
@@ -119,23 +119,23 @@ class Saver:
             schema=schema,
         )
         attempts = 0
-        record, chain, measured = draft, Chain(), Measured()
+        record, chain, whole_size = draft, Chain(), WholeSize()
 
         async def plan() -> Planned:
-            nonlocal attempts, record, chain, measured
+            nonlocal attempts, record, chain, whole_size
             if attempts:
                 await self._reload(timeout)
             attempts += 1
             packed = await pack(encoded, self._base() if attempts <= _ATTEMPTS else None)
             record = with_state(draft, packed, self._writer)
-            chain, measured = packed.chain, packed.measured
+            chain, whole_size = packed.chain, packed.whole_size
             puts = []
             if tag is not None:
                 tag_row = codec.encode_row(Tag(self._rows.workflow, tag, checkpoint_id))
                 puts.append(Put(self._rows.tag_key(tag), tag_row))
             # Reserve the sequence before writing: if the answer is lost, the key may be taken.
             self.sequence = sequence
-            change = Change(self._chain_is_intact(chain), tuple(puts))
+            change = Change(self._chain_compares(chain), tuple(puts))
             if extra is not None:
                 change += await extra()
             return Planned(record.payload, partial(encode_row, record), change)
@@ -144,7 +144,7 @@ class Saver:
         revision = await writer.commit(plan)
         checkpoint = describe(checkpoint_id, revision, record, writer.stored_bytes)
         chain = (*chain, link_of(checkpoint_id, record))
-        self.last = Loaded(encoded, chain, checkpoint, record, measured=measured)
+        self.last = Loaded(encoded, chain, checkpoint, record, whole_size=whole_size)
         return self.last
 
     def _base(self) -> Loaded | None:
@@ -154,7 +154,7 @@ class Saver:
         sequence, _ = parse_id(reach(self.last.chain)[-1].id)
         return self.last if sequence > self._pruned.sequence else None
 
-    def _chain_is_intact(self, chain: Chain) -> tuple[Any, ...]:
+    def _chain_compares(self, chain: Chain) -> tuple[Any, ...]:
         """Return compares that hold if the chain's rows exist, and no prune has begun since."""
         if not chain:
             return ()
@@ -174,9 +174,7 @@ class Saver:
             self.last = await self._load(self.last.id, timeout)
 
     async def _load(self, checkpoint_id: str, timeout: float | None) -> Loaded | None:
-        """Return a checkpoint. None: it is damaged or gone. That is no error here, because the next
-        checkpoint is then stored whole.
-        """
+        """Return a checkpoint; None: it is damaged or gone, so the next one will be stored whole."""
         try:
             return await self._rows.load(checkpoint_id, timeout)
         except (DataLossError, OutOfRangeError):

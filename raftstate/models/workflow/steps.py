@@ -22,7 +22,7 @@ from raftstate.models.base.chain import checksum
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.scan import scan
-from raftstate.models.base.steps.kept import Kept
+from raftstate.models.base.steps.step import StepResult
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec import codec
@@ -106,15 +106,6 @@ def step_key(rows: CheckpointRows, name: str) -> bytes:
     return pack((*rows.prefix, "step", name_component(name, "step", NAME_BYTES_MAX)))
 
 
-async def step_record(
-    workflow: str, done_at: datetime, kept: Kept, seconds: float | None = None
-) -> StepRecord:
-    """Return the record of a step."""
-    return await record_of(
-        workflow, done_at, kept.name, codec.encode(kept.value, "result"), kept.error, seconds
-    )
-
-
 async def record_of(
     workflow: str, done_at: datetime, name: str, result: bytes, error: str | None, seconds: float | None
 ) -> StepRecord:
@@ -131,9 +122,10 @@ async def record_of(
     )
 
 
-async def encode_step(workflow: str, done_at: datetime, kept: Kept) -> bytes:
+async def encode_step(workflow: str, done_at: datetime, step: StepResult) -> bytes:
     """Encode a step as one row. Raises InvalidArgumentError if it is too large."""
-    record = await step_record(workflow, done_at, kept)
+    result = codec.encode(step.value, "result")
+    record = await record_of(workflow, done_at, step.name, result, step.error, None)
     return step_row(record, record.payload)
 
 
@@ -160,7 +152,7 @@ async def put_step(rows: CheckpointRows, record: StepRecord, timeout: float | No
     async def plan() -> Planned:
         return Planned(record.payload, partial(step_row, record))
 
-    await RowWriter(rows.chunks, key, _named(record), timeout).commit(plan)
+    await RowWriter(rows.chunks, key, _display_name(record), timeout).commit(plan)
 
 
 async def get_step(rows: CheckpointRows, key: bytes, timeout: float | None) -> StepRecord | None:
@@ -172,27 +164,27 @@ async def whole_step(rows: CheckpointRows, row: Row | None, timeout: float | Non
     """Return the step in a row that was read; see `get_step`."""
     while row is not None:
         record = _decode(row.value)
-        payload = await whole_payload(rows.chunks, row, record.payload, _named(record), timeout)
+        payload = await whole_payload(rows.chunks, row, record.payload, _display_name(record), timeout)
         if payload is not None:
             return msgspec.structs.replace(record, payload=payload)
         row = await rows.store.get(row.key, timeout=timeout)
     return None
 
 
-def decode_step(value: bytes) -> Kept:
+def decode_step(value: bytes) -> StepResult:
     """Decode a row that `encode_step` has made, and verify it. Raises DataLossError."""
-    return kept_in(_decode(value))
+    return result_in(_decode(value))
 
 
-def kept_in(record: StepRecord) -> Kept:
+def result_in(record: StepRecord) -> StepResult:
     """Return the result in a record, verified. Raises DataLossError."""
     encoded = delta.decompress(record.payload, record.size)
     if checksum(encoded) != record.checksum:
-        raise DataLossError(f"{_named(record)} is damaged: its checksum differs")
-    return Kept(record.name, codec.decode(encoded), record.error)
+        raise DataLossError(f"{_display_name(record)} is damaged: its checksum differs")
+    return StepResult(record.name, codec.decode(encoded), record.error)
 
 
-def _named(record: StepRecord) -> str:
+def _display_name(record: StepRecord) -> str:
     return f"step {record.name!r} of {record.workflow!r}"
 
 
@@ -231,8 +223,8 @@ async def list_attempts(rows: CheckpointRows, timeout: float | None) -> list[Fai
 def _attempt_of(row: Row) -> FailedAttempt:
     record = codec.decode_row(row.value, _AttemptRecord, "a failed attempt of a step")
     times = time_of(record.ended_ms - int(record.seconds * 1_000)), time_of(record.ended_ms)
-    told = record.failure.text, record.failure.traceback
-    return FailedAttempt(record.step, record.number, row.create_revision, *times, *told)
+    details = record.failure.text, record.failure.traceback
+    return FailedAttempt(record.step, record.number, row.create_revision, *times, *details)
 
 
 async def last_done_at(rows: CheckpointRows) -> datetime | None:
@@ -247,12 +239,12 @@ async def copy_steps(
 ) -> None:
     """Copy the results of all steps done up to this revision of the store to another workflow."""
     async for row in scan(source.store, *prefix_range((*source.prefix, "step")), timeout=timeout):
-        if row.create_revision <= revision:
-            record: StepRecord | None = _decode(row.value)
-            if record is not None and bytes_in_chunks(record.payload):
-                record = await get_step(source, row.key, timeout)
-            if record is not None:
-                await put_step(target, msgspec.structs.replace(record, workflow=target.workflow), timeout)
+        if row.create_revision > revision:
+            continue
+        stored = _decode(row.value)
+        record = await get_step(source, row.key, timeout) if bytes_in_chunks(stored.payload) else stored
+        if record is not None:
+            await put_step(target, msgspec.structs.replace(record, workflow=target.workflow), timeout)
 
 
 def _decode(value: bytes) -> StepRecord:

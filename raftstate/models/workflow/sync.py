@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any, ParamSpec, TypeVar, overload
 
-from raftstate._util.sync_wrapper import Run, SyncWrapper, blocking, opening
+from raftstate._util.sync_wrapper import Run, SyncWrapper, blocking, opening, same_arguments
 from raftstate.models.base.follow import Follower
 from raftstate.models.base.sigterm import SyncBlock
-from raftstate.models.base.steps.options import ErrorClasses, RetryOn, RetryWait
 from raftstate.models.base.steps.sync import run_step
 from raftstate.models.codec.codec import Key
 from raftstate.models.workflow.autosave import Autosave
 from raftstate.models.workflow.events import Events
 from raftstate.models.workflow.run import AsyncWorkflowRun
-from raftstate.models.workflow.workflow import CLAIM_S, AsyncWorkflow, Restored
+from raftstate.models.workflow.workflow import AsyncWorkflow, Restored
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -106,18 +105,10 @@ class Workflow(SyncWrapper[AsyncWorkflow]):
         """Create another workflow that continues from a checkpoint of this one. See `AsyncWorkflow.fork`."""
         return Workflow(self._run(self._async.fork(name, id, tag=tag, timeout=timeout)), self._run)
 
-    def claim(
-        self,
-        *,
-        ttl: float | timedelta = CLAIM_S,
-        timeout: float | timedelta | None = None,
-        strict: bool = False,
-        record: bool = True,
-    ) -> WorkflowRun:
+    @same_arguments(AsyncWorkflow.claim)
+    def claim(self, **options: Any) -> WorkflowRun:
         """Claim this workflow for one worker at a time; see `AsyncWorkflow.claim`."""
-        return WorkflowRun(
-            self._async.claim(ttl=ttl, timeout=timeout, strict=strict, record=record), self._run
-        )
+        return WorkflowRun(self._async.claim(**options), self._run)
 
 
 class WorkflowRun(SyncBlock[AsyncWorkflowRun], Workflow):
@@ -138,31 +129,15 @@ class WorkflowRun(SyncBlock[AsyncWorkflowRun], Workflow):
         """The fencing token; see `AsyncWorkflowRun.token`."""
         return self._async.token
 
-    def with_options(
-        self,
-        *,
-        retries: int = 0,
-        wait: RetryWait = 1.0,
-        timeout: float | timedelta | None = None,
-        keep_errors: ErrorClasses = (),
-        with_checkpoint: bool = False,
-        retry_on: RetryOn = Exception,
-    ) -> WorkflowRun:
+    @same_arguments(AsyncWorkflowRun.with_options)
+    def with_options(self, **options: Any) -> WorkflowRun:
         """Return this run with other options for its steps; see `AsyncWorkflowRun.with_options`.
 
         With a timeout, each function runs on a thread of its own. A function that takes longer can't be
         stopped. So `StepTimeoutError` is raised at once, and the function is not called again while the old
         call may still be running.
         """
-        changed = self._async.with_options(
-            retries=retries,
-            wait=wait,
-            timeout=timeout,
-            keep_errors=keep_errors,
-            with_checkpoint=with_checkpoint,
-            retry_on=retry_on,
-        )
-        return WorkflowRun(changed, self._run)
+        return WorkflowRun(self._async.with_options(**options), self._run)
 
     def step(self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Run a step once and return its stored result; see `AsyncWorkflowRun.step`."""

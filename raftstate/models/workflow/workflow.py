@@ -31,7 +31,6 @@ from raftstate.models.base.change import Change
 from raftstate.models.base.filters import Period, wanted_metadata
 from raftstate.models.base.follow import AsyncFollower
 from raftstate.models.base.store import Store
-from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import Key
 from raftstate.models.codec.diff import Difference, Undecided, differences, merge
@@ -49,7 +48,7 @@ from raftstate.models.workflow.owner import WorkflowOwner
 from raftstate.models.workflow.pruning import Retention, prune
 from raftstate.models.workflow.reports import Listener, Reporter
 from raftstate.models.workflow.rows import CheckpointRows, Damaged, Loaded
-from raftstate.models.workflow.runs import Run, read_runs
+from raftstate.models.workflow.runs import Run, claim_key, read_runs
 from raftstate.models.workflow.saving import Saver, encode_state
 from raftstate.models.workflow.steps import FailedAttempt, Step, copy_steps, list_attempts, list_steps
 from raftstate.protocol.limits import as_seconds
@@ -123,7 +122,7 @@ class AsyncWorkflow:
         self._store = store
         self._clock = now
         self._expiry = expiry or WorkflowExpiry(store, name)
-        self._now = now = self._expiry.noting(now)
+        self._now = now = self._expiry.recording_clock(now)
         self._rows = CheckpointRows(self._expiry.stamping(store), name)
         self._migrations = migrations
         writer = writer or secrets.token_bytes(8)
@@ -421,7 +420,7 @@ class AsyncWorkflow:
 
     async def owner(self, *, timeout: float | None = None) -> str | None:
         """Return who has claimed the workflow, as readable text: process and machine. None: nobody."""
-        row = await self._store.get(pack((*self._rows.prefix, "owner")), timeout=timeout)
+        row = await self._store.get(claim_key(self._rows), timeout=timeout)
         return None if row is None else row.value.decode(errors="replace")
 
     async def prune(
@@ -449,9 +448,8 @@ class AsyncWorkflow:
         Raises:
             InvalidArgumentError: neither `keep` nor `older_than` was given, or one of them is malformed.
         """
-        retention = Retention(
-            keep, None if older_than is None else duration_s(older_than, "older_than"), keep_tagged
-        ).checked()
+        older_than_s = None if older_than is None else duration_s(older_than, "older_than")
+        retention = Retention(keep, older_than_s, keep_tagged).checked()
         async with self._lock.here():
             await self._expiry.clear(timeout)
             count = await prune(self._rows, retention, self._clock(), timeout)
@@ -552,16 +550,15 @@ class AsyncWorkflow:
         """
         if other is None and id is None:
             raise InvalidArgumentError("name the workflow, or the id of the checkpoint, to merge", field="id")
-        theirs_in = self._rows if other is None else CheckpointRows(self._store, other)
+        their_rows = self._rows if other is None else CheckpointRows(self._store, other)
         ours = CheckpointRef(self._rows, await self._id_of(Choice(), timeout))
-        await WorkflowOwner(self._store, theirs_in.workflow, self._expiry.owner.given).check(timeout)
-        theirs = CheckpointRef(
-            theirs_in, id or await self._open(theirs_in.workflow)._id_of(Choice(), timeout)
-        )
+        await WorkflowOwner(self._store, their_rows.workflow, self._expiry.owner.given).check(timeout)
+        their_id = id or await self._open(their_rows.workflow)._id_of(Choice(), timeout)
+        theirs = CheckpointRef(their_rows, their_id)
         base = await common_ancestor(ours, theirs, timeout)
         sides = [await place.rows.load(place.id, timeout) for place in (ours, theirs)]
-        before, here, there = (state_in(each, self._migrations) for each in (base, *sides))
-        state, undecided = merge(before, here, there, combine)
+        base_state, our_state, their_state = (state_in(each, self._migrations) for each in (base, *sides))
+        state, undecided = merge(base_state, our_state, their_state, combine)
         return Merged(state, tuple(undecided))
 
     def _open(self, name: str, store: Store | None = None, owner: str | None = None) -> AsyncWorkflow:

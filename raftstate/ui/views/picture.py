@@ -22,7 +22,7 @@ from raftstate.models.queue.diagnosis.overview import Items, overview
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.workflow.rows import CheckpointRows
-from raftstate.models.workflow.steps import Step, kept_in, whole_step
+from raftstate.models.workflow.steps import Step, result_in, whole_step
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import span_of
 
@@ -217,7 +217,7 @@ async def _step_track(rows: CheckpointRows, step: Step, row: Row) -> Track:
     bar, result, is_large = Bar("done", began, step.done_at), None, step.size > _RESULT_BYTES_MAX
     try:
         if not is_large and (record := await whole_step(rows, row, None)) is not None:
-            result = kept_in(record).value
+            result = result_in(record).value
     except DataLossError as error:
         bar = replace(bar, status="failed", error=f"this can't be read: {error}")
     if step.error is not None:

@@ -23,7 +23,7 @@ from raftstate.models.workflow.expiry import WorkflowExpiry, workflow_index
 from raftstate.models.workflow.lists import Status, Wanted, WorkflowSummary, newest_of, summary_of
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.runs import Outcome, claim_key
-from raftstate.models.workflow.steps import get_step, kept_in, step_key, steps_with_rows
+from raftstate.models.workflow.steps import get_step, result_in, step_key, steps_with_rows
 from raftstate.ui.arguments import Input
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
@@ -294,7 +294,7 @@ async def step(visitor: Visitor, *, name: Name, step: Name) -> StepResult:
     record = await get_step(rows, step_key(rows, step), None)
     if record is None or await WorkflowExpiry(visitor.store, name).has_expired(None):
         raise NotFoundError(f"workflow {name!r:.80} has no result of a step {step!r:.80}", field="step")
-    return StepResult(record.done_at, kept_in(record).value, record.error)
+    return StepResult(record.done_at, result_in(record).value, record.error)
 
 
 async def _restore(workflow: AsyncWorkflow, which: str) -> Restored[Any]:

@@ -222,7 +222,7 @@ WRITES: dict[str, tuple[Callable[[Store], Awaitable[object]], Callable[[Store], 
 def count(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Any:
     """The number of parts. Five take several steps to delete."""
     for module in (scan, langgraph_expiry):
-        monkeypatch.setattr(module, "PART_KEYS", 4)
+        monkeypatch.setattr(module, "DELETED_KEYS_MAX", 4)
     return request.param
 
 
@@ -291,8 +291,8 @@ async def test_only_the_first_keys_of_a_large_thing_are_compared(monkeypatch: py
     store = Store()
     for key in (b"a", b"b", b"c", b"d"):
         await store.put(key, b"")
-    assert await ttl.untouched(store, [(b"a", b"z")], store.revision, None) == [(b"a", b"c")]
-    assert await ttl.untouched(store, [(b"a", b"z")], store.revision - 1, None) is None
+    assert await ttl.unchanged_ranges(store, [(b"a", b"z")], store.revision, None) == [(b"a", b"c")]
+    assert await ttl.unchanged_ranges(store, [(b"a", b"z")], store.revision - 1, None) is None
 
 
 async def test_new_things_clear_old_ones_without_any_upkeep(clock: Clock) -> None:

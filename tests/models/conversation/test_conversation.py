@@ -106,7 +106,7 @@ async def test_large_deletes_are_split_into_several_transactions(
 ) -> None:
     monkeypatch.setattr(budget, "RANGE_DELETE_KEYS_MAX", 20)
     chat = store.conversation("c")
-    monkeypatch.setattr(scan, "PART_KEYS", 5)
+    monkeypatch.setattr(scan, "DELETED_KEYS_MAX", 5)
     for number in range(30):
         await chat.append(number)
     await chat.erase()

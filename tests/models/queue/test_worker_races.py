@@ -221,7 +221,7 @@ async def test_data_that_can_t_be_read_fail_their_job_and_not_the_worker(
 async def test_a_long_log_is_deleted_in_portions(
     store: raftstate.AsyncClient, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rows, "PART_KEYS", 10)
+    monkeypatch.setattr(rows, "DELETED_KEYS_MAX", 10)
     queue = store.queue("q", keep=1)
     await queue.add(bytes(2_000))
     await queue.work(lambda job: asyncio.gather(*(job.log("line") for _ in range(35))), until_empty=True)

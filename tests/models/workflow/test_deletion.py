@@ -13,7 +13,7 @@ import pytest
 import raftstate
 from raftstate.models import AsyncWorkflow
 from raftstate.models.base import scan
-from raftstate.models.base.steps.kept import Kept
+from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.tuples import pack
 from raftstate.models.workflow.deletion import finish_delete
 from raftstate.models.workflow.rows import CheckpointRows
@@ -25,7 +25,7 @@ async def full_store(steps: int) -> MemoryStore:
     store = MemoryStore()
     rows, workflow = CheckpointRows(store, "w"), AsyncWorkflow(store, "w")
     for number in range(steps):
-        row = await encode_step("w", datetime.now(UTC), Kept(f"{number}", number, None))
+        row = await encode_step("w", datetime.now(UTC), StepResult(f"{number}", number, None))
         await store.put(step_key(rows, f"{number}"), row)
         await workflow.checkpoint({"steps": number, "files": [*range(100)]}, tag=f"{number}")
     return store
@@ -36,7 +36,7 @@ async def full_store(steps: int) -> MemoryStore:
 async def test_a_delete_that_dies_at_any_request_leaves_nothing_half_alive(
     events: int, steps: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scan, "PART_KEYS", 4)
+    monkeypatch.setattr(scan, "DELETED_KEYS_MAX", 4)
     full = await full_store(steps)
     for number in range(events):
         await AsyncWorkflow(full, "w").events.append("done", number)
@@ -62,7 +62,7 @@ async def test_a_delete_that_dies_at_any_request_leaves_nothing_half_alive(
 
 
 async def test_events_that_came_after_an_interrupted_delete_stay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scan, "PART_KEYS", 4)
+    monkeypatch.setattr(scan, "DELETED_KEYS_MAX", 4)
     full = await full_store(steps=5)
     await AsyncWorkflow(full, "w").events.append("old")
     ended = 0

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
+
+from raftstate._util.sync_wrapper import same_arguments
 
 if TYPE_CHECKING:
     from raftstate.client.async_client import AsyncClient
@@ -34,19 +36,8 @@ class WorkerCalls:
         serving = Serving(cast("AsyncClient", self), definitions, (on_start, on_stop, on_end))
         return serving.worker(serving.pool(tasks, processes, renew_after), ttl, grace, until_empty)
 
-    async def work(
-        self,
-        *definitions: Definition,
-        tasks: int = 8,
-        processes: int | None = None,
-        renew_after: int | None = None,
-        ttl: float | timedelta = 10.0,
-        grace: float | timedelta = 5.0,
-        until_empty: bool = False,
-        on_start: Callable[[], object] | None = None,
-        on_stop: Callable[[], object] | None = None,
-        on_end: Callable[[AsyncJob], object] | None = None,
-    ) -> None:
+    @same_arguments(worker)
+    async def work(self, *definitions: Definition, **options: Any) -> None:
         """Run the jobs of some definitions until this call is cancelled, or the process gets SIGTERM.
 
         The worker first stores the definitions' limits and schedules. Their queues take turns.
@@ -60,18 +51,7 @@ class WorkerCalls:
             InvalidArgumentError: an argument is wrong, or an annotation names a type that can't be stored.
             RaftstateError: the store can't be used at the beginning, or refuses this worker for good.
         """
-        async with self.worker(
-            *definitions,
-            tasks=tasks,
-            processes=processes,
-            renew_after=renew_after,
-            ttl=ttl,
-            grace=grace,
-            until_empty=until_empty,
-            on_start=on_start,
-            on_stop=on_stop,
-            on_end=on_end,
-        ) as worker:
+        async with self.worker(*definitions, **options) as worker:
             await worker.wait()
 
 
@@ -100,32 +80,10 @@ class SyncWorkerCalls:
         pool = serving.pool(threads, processes, renew_after)
         return Worker(serving.worker(pool, ttl, grace, until_empty), client._run)
 
-    def work(
-        self,
-        *definitions: Definition,
-        threads: int = 1,
-        processes: int | None = None,
-        renew_after: int | None = None,
-        ttl: float | timedelta = 10.0,
-        grace: float | timedelta = 5.0,
-        until_empty: bool = False,
-        on_start: Callable[[], object] | None = None,
-        on_stop: Callable[[], object] | None = None,
-        on_end: Callable[[Job], object] | None = None,
-    ) -> None:
+    @same_arguments(worker)
+    def work(self, *definitions: Definition, **options: Any) -> None:
         """Run the jobs of some definitions until Ctrl-C or SIGTERM; see `AsyncClient.work`. `threads`: how
         many run at once. Coroutine functions need `processes`, or a client of `raftstate.connect_async`.
         """
-        with self.worker(
-            *definitions,
-            threads=threads,
-            processes=processes,
-            renew_after=renew_after,
-            ttl=ttl,
-            grace=grace,
-            until_empty=until_empty,
-            on_start=on_start,
-            on_stop=on_stop,
-            on_end=on_end,
-        ) as worker:
+        with self.worker(*definitions, **options) as worker:
             worker.wait()

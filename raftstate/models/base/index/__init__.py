@@ -1,1 +1,5 @@
-"""The index of things that have all their rows under one prefix: workflows, and threads of LangGraph."""
+"""A secondary index over workflows or LangGraph threads, for listing them by time, owner or outcome.
+
+In this package, a *thing* is one workflow or thread. It has all its rows under one key prefix, and one
+*entry* in the index.
+"""

@@ -1,4 +1,4 @@
-"""Reads the lists of an index, and keeps it complete.
+"""Reads the index of workflows or threads, and keeps it complete. A *thing* is one workflow or thread.
 
 Earlier releases don't know the index, and some roles may not write to it. A *check* finds what they wrote. It
 reads the keys of all things, and repairs each entry that is older than a row of its thing.
@@ -7,7 +7,7 @@ reads the keys of all things, and repairs each entry that is older than a row of
 - So is a large one, until no write has bypassed the index for a day. That covers an upgrade.
 - After that, lists trust the index for a day, and `upkeep` checks it twice a day.
 
-A list may still name a thing that an earlier release has changed or deleted, so readers look at each thing.
+A list may still name a thing that an earlier release has changed or deleted, so readers verify each thing.
 """
 
 from __future__ import annotations
@@ -54,8 +54,8 @@ class Checked(msgspec.Struct, array_like=True, frozen=True, tag=1):
     swept_ms: int = 0
 
 
-_unsaved: WeakKeyDictionary[Store, dict[str, Checked]] = WeakKeyDictionary()
-"""The last checks of clients that may only read."""
+_read_only_checks: WeakKeyDictionary[Store, dict[str, Checked]] = WeakKeyDictionary()
+"""The last checks of clients that have no right to store them."""
 
 
 class _LastWrite(NamedTuple):
@@ -71,7 +71,7 @@ class Index:
         place: the first element of the index's keys.
         kinds: the first elements of the things' keys. A thing exists while it has rows of the first kind.
         open: returns the thing with a name.
-        counts: whether a write of a row moves the entry. It gets the rest of the key, after the name.
+        is_indexed_row: whether a write of a row moves the entry. It gets the rest of the key, after the name.
     """
 
     def __init__(
@@ -80,13 +80,13 @@ class Index:
         place: str,
         kinds: tuple[str, ...],
         open: Callable[[Store, str], Indexed],
-        counts: Callable[[bytes], bool] = lambda _: True,
+        is_indexed_row: Callable[[bytes], bool] = lambda _: True,
     ) -> None:
         self._store = store
         self.rows = IndexRows(store, place)
         self._kinds = kinds
         self._open = open
-        self._is_indexed_row = counts
+        self._is_indexed_row = is_indexed_row
 
     async def is_usable(self, stale_ms: int = 0) -> bool:
         """Check the index if that is due. Return False if a list must look at all things instead.
@@ -98,7 +98,7 @@ class Index:
         try:
             checked = await self._last_check(None)
             if not _is_trusted(checked, stale_ms):
-                await self._check(checked, None, sweeps=False)
+                await self._check(checked, None, checks_lists=False)
         except PermissionDeniedError:
             return False
         return True
@@ -134,7 +134,7 @@ class Index:
             start, limit = page.kvs[-1].key + b"\x00", _PAGE_ROWS
 
     async def _entry_of(self, row: Row) -> IndexEntry | None:
-        """Return the entry that a row of a list stands for. None: the row is left over, and is dropped."""
+        """Return the entry that a list row refers to. None: the row is stale, and is deleted."""
         name = row.value.decode(errors="replace")
         entry = entry_in(await self._store.get(self.rows.entry_key(name)))
         if row.key in self.rows.list_keys(entry):
@@ -149,7 +149,7 @@ class Index:
         """Delete the things that have expired, and return their number. `checks`: even if no check is due."""
         checked = await self._last_check(timeout)
         if checks or not _is_trusted(checked, 0) or records.now_ms() - checked.swept_ms > DAY_MS // 2:
-            await self._check(checked, timeout, sweeps=True)
+            await self._check(checked, timeout, checks_lists=True)
         due: dict[str, list[bytes]] = {}
         end = self.rows.key(DUE, records.now_ms() + 1)
         async for row in scan(self._store, self.rows.key(DUE), end, timeout=timeout):
@@ -171,11 +171,11 @@ class Index:
         if row is not None:
             with suppress(msgspec.DecodeError):
                 stored = msgspec.msgpack.decode(row.value, type=Checked)
-        own = _unsaved.get(self._store.outside, {}).get(self.rows.place, stored)
-        return max(stored, own, key=lambda each: each.at_ms)
+        in_memory = _read_only_checks.get(self._store.outside, {}).get(self.rows.place, stored)
+        return max(stored, in_memory, key=lambda each: each.at_ms)
 
-    async def _check(self, last: Checked, timeout: float | None, *, sweeps: bool) -> None:
-        """Repair outdated entries. `sweeps`: also repair the rows of lists that match no entry."""
+    async def _check(self, last: Checked, timeout: float | None, *, checks_lists: bool) -> None:
+        """Repair outdated entries. `checks_lists`: also repair the rows of lists that match no entry."""
         begun_ms = records.now_ms()
         things, count = await self._last_writes(timeout)
         to_repair: dict[Element, list[bytes]] = {id: [] for id in things}
@@ -185,7 +185,7 @@ class Index:
                 del to_repair[id]
             else:
                 to_repair[id] = []
-        if sweeps:
+        if checks_lists:
             to_repair |= await self._stale_rows(timeout)
 
         async def repair(id: Element) -> int:
@@ -198,40 +198,38 @@ class Index:
         log.debug(
             "checked %d keys for the %s, and repaired %d entries", count, self.rows.place, len(to_repair)
         )
-        checked = Checked(begun_ms, min(unlisted_ms, begun_ms), begun_ms if sweeps else last.swept_ms)
+        checked = Checked(begun_ms, min(unlisted_ms, begun_ms), begun_ms if checks_lists else last.swept_ms)
         try:
             if count > SMALL_KEYS_MAX:
                 await self._store.put(self.rows.key(CHECKED), encode_row(checked), timeout=timeout)
             elif last.at_ms:
                 await send(self._store, Change((), (Delete(self.rows.key(CHECKED)),)), timeout)
         except PermissionDeniedError:
-            _unsaved.setdefault(self._store.outside, {})[self.rows.place] = checked
+            _read_only_checks.setdefault(self._store.outside, {})[self.rows.place] = checked
 
     async def _last_writes(self, timeout: float | None) -> tuple[dict[Element, _LastWrite], int]:
         """Return all things by their ids in the index, each with its last write; and the number of keys."""
         things: dict[Element, _LastWrite] = {}
         count = 0
         for kind in self._kinds:
-            prefix = after_thing = b""
+            prefix = end_of_thing = b""
             id: Element = None
             async for row in scan(self._store, *prefix_range((kind,)), keys_only=True, timeout=timeout):
                 count += 1
-                if row.key >= after_thing:
+                if row.key >= end_of_thing:
                     try:
                         _, name = unpack(row.key)[:2]
                     except (InvalidArgumentError, ValueError):
                         continue  # a program's own key with the same prefix
                     prefix = pack((kind, name))
-                    id, after_thing = id_of(name) if isinstance(name, str) else name, prefix + b"\xff"
+                    id = id_of(name) if isinstance(name, str) else name
+                    end_of_thing = prefix + b"\xff"
                     if kind == self._kinds[0]:
                         things[id] = _LastWrite(prefix, 0)
                 found = things.get(id)
-                if (
-                    found
-                    and found.revision < row.mod_revision
-                    and self._is_indexed_row(row.key[len(prefix) :])
-                ):
-                    things[id] = _LastWrite(found.prefix, row.mod_revision)
+                is_newer = found is not None and found.revision < row.mod_revision
+                if is_newer and self._is_indexed_row(row.key[len(prefix) :]):
+                    things[id] = _LastWrite(things[id].prefix, row.mod_revision)
         return things, count
 
     async def _stale_rows(self, timeout: float | None) -> dict[Element, list[bytes]]:
@@ -239,9 +237,9 @@ class Index:
         await load_keys(self._store, timeout)
         # A correct key occurs twice: once in its entry, and once as a row. So only the others remain.
         keys: set[bytes] = set()
-        entries = self.rows.span(ENTRY)
+        entries_start, entries_end = self.rows.span(ENTRY)
         async for row in scan(self._store, *self.rows.span(), timeout=timeout):
-            if entries[0] <= row.key < entries[1]:
+            if entries_start <= row.key < entries_end:
                 keys.symmetric_difference_update(self.rows.list_keys(entry_in(row)))
             elif row.key != self.rows.key(CHECKED):
                 keys.symmetric_difference_update([row.key])
@@ -263,9 +261,8 @@ class Index:
         if entry := entry_in(await self._store.get(self.rows.key(ENTRY, id), timeout=timeout)):
             return entry.name
         if (found := things.get(id)) is not None:
-            async with aclosing(
-                names_in(self._store, found.prefix, found.prefix + b"\xff", timeout)
-            ) as names:
+            end = found.prefix + b"\xff"
+            async with aclosing(names_in(self._store, found.prefix, end, timeout)) as names:
                 async for name, _ in names:
                     return name
         for key in keys:

@@ -1,4 +1,4 @@
-"""The rows of an index.
+"""The key layout of the index of workflows or threads. A *thing* is one workflow or thread.
 
     (place, "entry", id)                       what the index knows about a thing
     (place, "time", -at, id)                   all things, the newest first
@@ -9,7 +9,7 @@
     (place, "checked")                         see `lists`
 
 The rows of the lists follow from the entry, and hold the thing's name. All of it can be rebuilt from the
-things. It stands apart from them, because a new row among a thing's own would restart its `keep`.
+things. It is stored apart from them, because a new row among a thing's own would restart its `keep`.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class IndexRows:
 
 def id_of(name: str) -> Element:
     """Return a thing's name as it appears in the keys of an index. A thread's name may be empty."""
-    return name and id_component(name, "workflow")
+    return id_component(name, "workflow") if name else name
 
 
 @lru_cache(maxsize=1_024)

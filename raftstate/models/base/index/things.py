@@ -1,12 +1,12 @@
-"""Keeps the entry of one thing up to date.
+"""Keeps the index entry of one workflow or thread (a *thing*) up to date.
 
-A write moves the entry in its own transaction. It compares nothing for that, so writers don't refuse each
-other. Instead, the answer tells which entry was replaced. If another writer had moved it, a second
-transaction deletes that writer's rows. Should the process die first, readers drop those rows, because they
-don't fit the entry.
+Each write updates the entry in the same transaction. It adds no compare for that, so writers don't conflict.
+Instead, the response shows which entry was replaced. If another writer had changed it, a second transaction
+deletes that writer's list rows. If the process dies first, readers delete those rows, because they don't
+match the entry.
 
 A role may have the rights to a thing, but not to the index. Such a client writes as earlier releases do, and
-`lists` finds its things.
+the checks in `lists` find its things.
 """
 
 from __future__ import annotations
@@ -23,8 +23,9 @@ from raftstate.errors import PermissionDeniedError, RaftstateError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.index.rows import IndexEntry, IndexRows, entry_in
 from raftstate.models.base.middleware import send
+from raftstate.models.base.scan import get_with_revision, read_keys
 from raftstate.models.base.store import Committed, Store, load_keys
-from raftstate.models.base.ttl import Expiry, Interval, Stamp, not_after, untouched
+from raftstate.models.base.ttl import Expiry, Interval, Stamp, not_after, unchanged_ranges
 from raftstate.models.base.tuples import Element, prefix_range
 from raftstate.models.codec.codec import encode_row
 from raftstate.protocol.compare import where
@@ -55,15 +56,15 @@ class Indexed(Expiry):
         """Return the entry of the thing, from its own rows."""
         raise NotImplementedError
 
-    async def _described_by(self, timeout: float | None) -> list[Interval]:
-        """Return where a write can change what `describe` returns."""
+    async def _source_intervals(self, timeout: float | None) -> list[Interval]:
+        """Return the key ranges that the result of `describe` depends on."""
         raise NotImplementedError
 
     @property
     def _rights(self) -> dict[str, bool]:
         return _may_write.setdefault(self._store.outside, {})
 
-    async def look(self, timeout: float | None) -> bool:
+    async def prepare_write(self, timeout: float | None) -> bool:
         """Prepare for a write: `clear` and `read_entry`, in one round trip. Return whether it had expired."""
         was_expired, _ = await asyncio.gather(self.clear(timeout), self.read_entry(timeout))
         return was_expired
@@ -83,7 +84,8 @@ class Indexed(Expiry):
         if (known := self._rights.get(self.PLACE)) is not None:
             return known
         if self._store.is_one_commit and getattr(self._store.outside, "_has_users", True):
-            # A refusal would come only with the commit of everything, so ask with a delete of nothing.
+            # Within `together`, a refusal would come only with the final commit. So probe with a no-op
+            # delete.
             try:
                 await send(self._store.outside, Change((), (Delete(self._index.key()),)), timeout)
             except PermissionDeniedError:
@@ -111,29 +113,32 @@ class Indexed(Expiry):
         old, self.entry = self.entry, entry  # a write that is sent meanwhile replaces the new one
         before, after = self._index.list_keys(old), self._index.list_keys(entry)
         own = self._index.entry_key(self._name)
-        moves = (
+        index_operations = (
             Delete(own, prev_kv=True) if entry is None else Put(own, encode_row(entry), prev_kv=True),
             *(Delete(key) for key in before if key not in after),
             *(Put(key, self._name.encode()) for key in after if key not in before),
         )
         done = None
         try:
-            done = await send(store, change + Change((), moves), timeout, otherwise)
+            done = await send(store, change + Change((), index_operations), timeout, otherwise)
         except PermissionDeniedError:
-            without = await send(store, change, timeout, otherwise)
+            unindexed = await send(store, change, timeout, otherwise)
             self._rights[self.PLACE] = False
-            return without
+            return unindexed
         finally:
             if self.entry is entry and not (done and done.succeeded):
                 self.entry = old
-        if done.succeeded and (found := _replaced(done.responses[len(change.operations)])) != old:
+        if not done.succeeded:
+            return done
+        found = _replaced_entry(done.responses[len(change.operations)])
+        if found != old:
             try:
-                await self._after_another(found, before, entry, done.revision, timeout)
+                await self._clean_up_after_race(found, before, entry, done.revision, timeout)
             except RaftstateError as error:  # the write itself is done, and must not look as if it had failed
                 log.warning("the index of %r is repaired later: %s", self._name, error)
         return done
 
-    async def _after_another(
+    async def _clean_up_after_race(
         self,
         found: IndexEntry | None,
         expected: list[bytes],
@@ -141,21 +146,24 @@ class Indexed(Expiry):
         revision: int,
         timeout: float | None,
     ) -> None:
-        """Clean up after a write that has replaced the entry `found`. It had `expected` other rows."""
-        there, wanted = self._index.list_keys(found), self._index.list_keys(entry)
-        left = [key for key in there if key not in wanted]
+        """Clean up after a write that has replaced another writer's entry, `found`.
+
+        `expected`: the list keys of the entry that this writer had expected to replace.
+        """
+        found_keys, wanted = self._index.list_keys(found), self._index.list_keys(entry)
+        stale = [key for key in found_keys if key not in wanted]
         is_only_newer = (
             found is not None
             and entry is not None
             and msgspec.structs.replace(found, at_us=entry.at_us, due_ms=entry.due_ms) == entry
             and bool(found.due_ms) == bool(entry.due_ms)
-            and all(key in there for key in wanted if key in expected)
+            and all(key in found_keys for key in wanted if key in expected)
         )
-        unused = tuple(where(key).mod_revision < revision for key in left)
-        if left and (await send(self._store, _deletes(left, unused), timeout)).succeeded:
-            left = []
-        if left or not is_only_newer:
-            await self.repair(timeout, left, always=True)
+        not_rewritten = tuple(where(key).mod_revision < revision for key in stale)
+        if stale and (await send(self._store, _deletes(stale, not_rewritten), timeout)).succeeded:
+            stale = []
+        if stale or not is_only_newer:
+            await self.repair(timeout, stale, always=True)
 
     async def update_entry(self, timeout: float | None) -> None:
         """Rebuild the entry after a change that `commit` has not seen, if this client keeps the index."""
@@ -166,36 +174,37 @@ class Indexed(Expiry):
                 self._rights[self.PLACE] = False
 
     async def repair(
-        self, timeout: float | None, strays: Collection[bytes] = (), *, always: bool = False
+        self, timeout: float | None, stale_keys: Collection[bytes] = (), *, always: bool = False
     ) -> tuple[IndexEntry | None, IndexEntry | None]:
         """Rebuild the entry and its rows from the thing. Return the old entry and the new one.
 
-        `strays`: further rows to delete, unless they are right. `always`: write an entry that is right, too.
+        `stale_keys`: further rows to delete, unless they are right. `always`: write an entry that is right,
+        too.
         """
         store, key, attempts = self._store, self._index.entry_key(self._name), 0
         while True:
             attempts += 1
-            page = await store.range(key, key + b"\x00", limit=1, skip_count=True, timeout=timeout)
-            row = page.kvs[0] if page.kvs else None
-            first = await store.range(
-                *prefix_range(self._prefix), limit=1, keys_only=True, skip_count=True, timeout=timeout
-            )
-            old, new = entry_in(row), await self.describe(timeout) if first.kvs else None
+            row, revision = await get_with_revision(store, key, timeout)
+            first = await read_keys(store, *prefix_range(self._prefix), 1, timeout)
+            old = entry_in(row)
+            new = await self.describe(timeout) if first.kvs else None
             self.entry = new
-            if old == new and not strays and not (always and new):
+            if old == new and not stale_keys and not (always and new):
                 return old, new
             await load_keys(store, timeout)
             after = self._index.list_keys(new)
-            gone = {*self._index.list_keys(old), *strays, key} - {*after, *([key] if new else [])}
-            change = _deletes(gone, (unmoved(key, row),))
+            wanted = set() if new is None else {key, *after}
+            obsolete = {key, *self._index.list_keys(old), *stale_keys} - wanted
+            change = _deletes(obsolete, (unmoved(key, row),))
             if new is not None:
                 puts = Put(key, encode_row(new)), *(Put(each, self._name.encode()) for each in after)
                 change += Change((where(first.kvs[0].key).exists(),), puts)
             if attempts <= _GUARDED_ATTEMPTS:  # otherwise the entry could hide a write of an earlier release
-                intervals = await untouched(store, await self._described_by(timeout), page.revision, timeout)
+                sources = await self._source_intervals(timeout)
+                intervals = await unchanged_ranges(store, sources, revision, timeout)
                 if intervals is None:
                     continue
-                change += Change(tuple(not_after(page.revision, intervals)))
+                change += Change(tuple(not_after(revision, intervals)))
             if (await send(store, change, timeout)).succeeded or attempts == _ATTEMPTS_MAX:
                 return old, new
 
@@ -206,10 +215,10 @@ class Indexed(Expiry):
         return was_expired
 
 
-def _replaced(response: PutResult | DeleteResult) -> IndexEntry | None:
-    return entry_in(
-        response.prev_kv if isinstance(response, PutResult) else next(iter(response.prev_kvs), None)
-    )
+def _replaced_entry(response: PutResult | DeleteResult) -> IndexEntry | None:
+    if isinstance(response, PutResult):
+        return entry_in(response.prev_kv)
+    return entry_in(response.prev_kvs[0]) if response.prev_kvs else None
 
 
 def _deletes(keys: Collection[bytes], compares: tuple[Any, ...]) -> Change:

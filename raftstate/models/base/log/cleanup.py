@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.log.rows import LogHead, Span
+from raftstate.models.base.scan import read_keys
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import unpack
 from raftstate.protocol.compare import where
@@ -24,25 +25,16 @@ async def delete_entries(store: Store, head: LogHead, span: Span, timeout: float
 
     async def delete(part: Sequence[Row]) -> None:
         async def prepare() -> Change:
-            rows = await store.range(
-                part[0].key,
-                part[-1].key + b"\x00",
-                limit=_DELETED_AT_ONCE,
-                keys_only=True,
-                skip_count=True,
-                timeout=timeout,
-            )
+            rows = await read_keys(store, part[0].key, part[-1].key + b"\x00", _DELETED_AT_ONCE, timeout)
             keys = [row.key for row in rows.kvs]
             ids = [head.key("id", span.branch, unpack(key)[-1]) for key in keys]
-            there = tuple(where(key).exists() for key in keys)
-            return Change(there, tuple(map(Delete, keys + ids)))
+            still_exist = tuple(where(key).exists() for key in keys)
+            return Change(still_exist, tuple(map(Delete, keys + ids)))
 
         await commit(store, prepare, timeout=timeout)
 
     while True:
-        found = await store.range(
-            start, end, limit=_DELETED_TOGETHER, keys_only=True, skip_count=True, timeout=timeout
-        )
+        found = await read_keys(store, start, end, _DELETED_TOGETHER, timeout)
         if not found.kvs:
             return
         parts = range(0, len(found.kvs), _DELETED_AT_ONCE)

@@ -1,4 +1,4 @@
-"""Follows a log; see `base.follow`. A position is that of an entry, and a mark of the log's branch."""
+"""Follows a log; see `base.follow`. A position has the number of an entry, and a mark of the log's branch."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from raftstate.models.base.store import Store
 
 PAGE = 100
 DELETED = News([FoundUpdate("0", "deleted")], more=True)
-"""The reader's position belongs to something that is gone. It goes on with whatever gets the same name."""
+"""The object that the reader has followed was deleted. It goes on with the next one of the same name."""
 
 
 def mark_of(branch: bytes) -> int:
-    """Return a short number that tells a thing from an earlier one of the same name. It is never 0."""
+    """Return a short number that distinguishes a log from an earlier one of the same name. It is never 0."""
     return int.from_bytes(branch[:4]) + 1
 
 
@@ -44,7 +44,7 @@ def follow_log(
     log: Log,
     after: str | int | None,
     kind: str,
-    shown: Callable[[LogEntry], Any],
+    to_data: Callable[[LogEntry], Any],
     has_expired: Callable[[], Awaitable[bool]],
     owner: str | None = None,
 ) -> AsyncFollower:
@@ -55,12 +55,12 @@ def follow_log(
         log: the log.
         after: the id of an update, or the position of an entry; None: from the first entry.
         kind: the kind of the updates.
-        shown: makes their data of an entry.
-        has_expired: returns whether readers must take the log for deleted.
-        owner: the owner that `has_expired` insists on. Readers that name another one share no reads.
+        to_data: converts an entry to the data of its update.
+        has_expired: returns whether readers must treat the log as deleted.
+        owner: the owner that `has_expired` requires. Readers that name another one share no reads.
     """
 
-    async def look(at: str, revision: int) -> News:
+    async def read_news(at: str, revision: int) -> News:
         position, mark = numbers_in(at, 2)
         head = None if await has_expired() else await log.head()
         if is_gone(head, position, mark):
@@ -70,8 +70,8 @@ def follow_log(
         entries, more = await entries_after(log, head, position)
         mark = mark_of(head.branch)
         return News(
-            [FoundUpdate(f"{each.position}-{mark}", kind, partial(shown, each)) for each in entries], more
+            [FoundUpdate(f"{each.position}-{mark}", kind, partial(to_data, each)) for each in entries], more
         )
 
     position = position_of(after, partial(numbers_in, count=2))
-    return AsyncFollower(store, [log.head_key], look, position, owner)
+    return AsyncFollower(store, [log.head_key], read_news, position, owner)

@@ -37,7 +37,7 @@ from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import Change, claim_ended, commit
 from raftstate.models.base.log.cleanup import delete_entries
 from raftstate.models.base.log.rows import OPEN, LogHead, overlap, unread
-from raftstate.models.base.scan import scan
+from raftstate.models.base.scan import get_with_revision, scan
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row, encode_row
@@ -79,7 +79,7 @@ class LogEntry(NamedTuple):
 class Append(NamedTuple):
     """Entries to be added to a log; see `Log.prepare_append`.
 
-    `change`: stores them. `length`: the log's length before. `begins`: whether this creates the log.
+    `change`: stores the entries. `length`: the log's length before. `begins`: whether this creates the log.
     `entries`, `head`: their values after the change.
     """
 
@@ -202,10 +202,11 @@ class Log:
         is_fresh = seen is None
         seen = seen or fresh or await self._read_head(timeout)
         head = seen.head or LogHead(self._label, 1, 0, token_bytes(8))
-        asked = [id for id, _ in items if id is not None and not are_new]
-        entries = await self._find(asked, head, head.branches if is_fresh else head.past, timeout)
-        # If nothing has changed, the next attempt has the same compares, which tells `commit` why it fails.
-        ids_compared = () if is_fresh else asked
+        given_ids = [id for id, _ in items if id is not None and not are_new]
+        entries = await self._find(given_ids, head, head.branches if is_fresh else head.past, timeout)
+        # If nothing has changed, the next attempt has the same compares. `commit` detects a lost claim by
+        # that.
+        ids_compared = () if is_fresh else given_ids
         missing = (where(self._id_key(head, head.branch, id)).missing() for id in ids_compared)
         change = Change((self.unmoved(seen), *missing))
         ids = [token_hex(8) if id is None else id for id, _ in items]
@@ -216,7 +217,7 @@ class Log:
                 entries[id] = LogEntry(id, length, data, self._entry_key(head, head.branch, length, id), 0)
                 place = Put(self._id_key(head, head.branch, id), encode_row(length))
                 change += Change((), (place, self._put(entries[id])))
-        longer = msgspec.structs.replace(head, length=length)
+        new_head = msgspec.structs.replace(head, length=length)
         if length > head.length:
             if after not in (None, head.length):
                 if not is_fresh:
@@ -225,10 +226,10 @@ class Log:
                     f"the last {self._unit} of {self._what} is now number {head.length}, not {after}; nothing"
                     " was stored"
                 )
-            change += Change((), (Put(self.head_key, encode_row(longer)),))
+            change += Change((), (Put(self.head_key, encode_row(new_head)),))
             if seen.head is None:
                 change += Change((), (Put(*head.reads()),))
-        return Append(change, head.length, seen.head is None, tuple(entries[id] for id in ids), longer)
+        return Append(change, head.length, seen.head is None, tuple(entries[id] for id in ids), new_head)
 
     def appended(self, append: Append, revision: int) -> tuple[LogEntry, ...]:
         """Return the appended entries, in the given order.
@@ -267,14 +268,8 @@ class Log:
 
     async def head_now(self, *, timeout: float | None = None) -> tuple[LogHead | None, int]:
         """Return the log's head, and the store's revision at which it was read."""
-        rows = await self._store.range(
-            self.head_key, self.head_key + b"\x00", limit=1, skip_count=True, timeout=timeout
-        )
-        head = None
-        for row in rows.kvs:
-            head = self._decode(row, LogHead, "the head")
-            self._check(head)
-        return head, rows.revision
+        row, revision = await get_with_revision(self._store, self.head_key, timeout)
+        return self._checked(self._seen_in(row)).head, revision
 
     async def page(
         self, *, after: int = 0, before: int | None = None, limit: int, timeout: float | None = None
@@ -341,9 +336,10 @@ class Log:
     async def find(self, id: str, *, timeout: float | None = None) -> LogEntry | None:
         """Return the entry with this id, or None."""
         head = await self.head(timeout=timeout)
-        entries = {} if head is None else await self._find([id], head, head.branches, timeout)
-        entry = entries.get(id)
-        return entry if entry and head and entry.position >= head.first else None
+        if head is None:
+            return None
+        entry = (await self._find([id], head, head.branches, timeout)).get(id)
+        return entry if entry is not None and entry.position >= head.first else None
 
     async def prepare_fork(
         self,
@@ -363,19 +359,19 @@ class Log:
         """
         head = await self.head(timeout=timeout)
         if head is None or not head.first <= position <= head.length:
-            there = "it is empty" if head is None else f"it has {head.first} to {head.length}"
-            raise NotFoundError(f"{self._what} has no {self._unit} {position}: {there}", field="after")
-        made = LogHead(fork._label, head.first, position, token_bytes(8), head.past_until(position))
+            extent = "it is empty" if head is None else f"it has {head.first} to {head.length}"
+            raise NotFoundError(f"{self._what} has no {self._unit} {position}: {extent}", field="after")
+        fork_head = LogHead(fork._label, head.first, position, token_bytes(8), head.past_until(position))
         seen = await fork.stored(timeout)
         if seen.head is not None:
-            if seen.head.past == made.past:
+            if seen.head.past == fork_head.past:
                 fork._check(seen.head)
                 return Change()
             raise ConflictError(f"{fork._what} exists, but is not a fork of {self._what} after {position}")
         key, reads = head.reads()
-        return extra(made) + Change(
+        return extra(fork_head) + Change(
             (where(key).value == reads, fork.unmoved(seen)),
-            (Put(fork.head_key, encode_row(made)), Put(*made.reads())),
+            (Put(fork.head_key, encode_row(fork_head)), Put(*fork_head.reads())),
         )
 
     async def forks(self, *, timeout: float | None = None) -> list[bytes]:
@@ -402,9 +398,9 @@ class Log:
         if head is None or parent is None or parent.branch not in dict(head.branches):
             return Change()
         key, reads = head.reads()
-        left = msgspec.structs.replace(head, label=parent.label, length=OPEN)
+        released = msgspec.structs.replace(head, label=parent.label, length=OPEN)
         place = pack((*(of or self)._place, "left", head.branch, head.first))
-        note = Put(place, encode_row(left))
+        note = Put(place, encode_row(released))
         deletes = (Delete(self.head_key), Delete(key))
         return Change((where(key).value == reads,), (*deletes, note))
 
@@ -418,9 +414,12 @@ class Log:
             first = 0 if seen.head is None else min(before, seen.head.length + 1)
             if seen.head is None or first <= seen.head.first:
                 return Change()
-            left = msgspec.structs.replace(seen.head, length=first - 1)
+            released = msgspec.structs.replace(seen.head, length=first - 1)
             head = msgspec.structs.replace(seen.head, first=first)
-            note = pack((*self._place, "left", left.branch, left.first)), encode_row(left)
+            note = (
+                pack((*self._place, "left", released.branch, released.first)),
+                encode_row(released),
+            )
             rows = (self.head_key, encode_row(head)), head.reads(), note
             return Change((self.unmoved(seen),), tuple(Put(*row) for row in rows))
 
@@ -437,11 +436,11 @@ class Log:
         labels: set[bytes] = set()
         start, end = prefix_range((*self._place, "left"))
         async for note in scan(self._store, start, end, timeout=timeout):
-            left = self._decode(note, LogHead, "a note")
-            readers = await self._readers(left, timeout)
-            for part in (part for span in left.spans() for part in unread(span, readers)):
-                await delete_entries(self._store, left, part, timeout)
-            labels |= {reader.label for reader in readers if overlap(left, reader)}
+            released = self._decode(note, LogHead, "a note")
+            readers = await self._readers(released, timeout)
+            for part in (part for span in released.spans() for part in unread(span, readers)):
+                await delete_entries(self._store, released, part, timeout)
+            labels |= {reader.label for reader in readers if overlap(released, reader)}
             done = await self._store.txn().then(Delete(note.key)).commit(timeout=timeout)
             if not done.succeeded:
                 raise claim_ended()
@@ -458,6 +457,9 @@ class Log:
     async def stored(self, timeout: float | None, revision: int | None = None) -> Seen:
         """Return the head with its revision, unchecked."""
         row = await self._store.get(self.head_key, revision=revision, timeout=timeout)
+        return self._seen_in(row)
+
+    def _seen_in(self, row: Row | None) -> Seen:
         if row is None:
             return Seen(None, 0)
         return Seen(self._decode(row, LogHead, "the head"), row.mod_revision)
@@ -480,8 +482,9 @@ class Log:
         found = [entry for entry in found if entry.data != LOST]
         if not missing:
             return found
-        keys = self._store.encryption
-        is_forgotten = keys and keys.has_forgotten and head.past and max(missing) <= head.past[-1][1]
+        encryption = self._store.encryption
+        is_inherited = bool(head.past) and max(missing) <= head.inherited_length
+        is_forgotten = is_inherited and encryption is not None and encryption.has_forgotten
         now = await self.head(timeout=timeout)
         if now is not None and (now.branch, now.first) == (head.branch, head.first):
             if is_forgotten:
@@ -496,10 +499,10 @@ class Log:
 
         async def find(id: str, branch: bytes, last: int) -> LogEntry | None:
             row = await self._store.get(self._id_key(head, branch, id), timeout=timeout)
-            position = (
-                None if row is None else self._decode(row, int, f"the place of {self._unit} {id!r:.80}")
-            )
-            if position is None or position > last:
+            if row is None:
+                return None
+            position = self._decode(row, int, f"the place of {self._unit} {id!r:.80}")
+            if position > last:
                 return None
             row = await self._store.get(self._entry_key(head, branch, position, id), timeout=timeout)
             return None if row is None else self._entry(row)
@@ -509,7 +512,7 @@ class Log:
 
     async def _readers(self, head: LogHead, timeout: float | None) -> list[LogHead]:
         """Return the heads of all logs of a family, at one revision."""
-        start, end = prefix_range(("log", head.branches[0][0], "reads"))
+        start, end = prefix_range(("log", head.family, "reads"))
         while True:
             try:
                 rows = scan(self._store, start, end, at_once=True, timeout=timeout)

@@ -41,13 +41,24 @@ class LogHead(msgspec.Struct, array_like=True, frozen=True, tag=1):
         """All branches that it reads, each with its last position."""
         return (*self.past, (self.branch, OPEN))
 
+    @property
+    def family(self) -> bytes:
+        """The name of the log's family of forks, which is its first branch."""
+        return self.past[0][0] if self.past else self.branch
+
+    @property
+    def inherited_length(self) -> int:
+        """The last position that it reads from the branches of other logs; 0: it is no fork."""
+        return self.past[-1][1] if self.past else 0
+
     def key(self, *elements: Element) -> bytes:
         """Return a key that belongs to the family."""
-        return pack(("log", self.branches[0][0], *elements))
+        return pack(("log", self.family, *elements))
 
     def reads(self) -> tuple[bytes, bytes]:
-        """Return the row that tells the family what this log reads. It includes everything ever written to
-        its branch.
+        """Return the key and value of the row that shows the family which entries this log reads.
+
+        It covers all future entries of its own branch, too.
         """
         return self.key("reads", self.branch), encode_row(msgspec.structs.replace(self, length=OPEN))
 

@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 from raftstate.errors import InvalidArgumentError, NonRetryableError, RaftstateError, StepFailedError
 
 UNSTORABLE = "unstorable result"
-"""Stands in place of an error's class if the function has returned something that can't be stored."""
+"""Stored as the error's class if the function has returned something that can't be stored."""
 
 
-class Kept(NamedTuple):
+class StepResult(NamedTuple):
     """The stored result of a step, or the message of its error."""
 
     name: str

@@ -1,4 +1,4 @@
-"""The options for steps, and what they say about a failed attempt."""
+"""The options for steps: retries, timeouts, and the wait after a failed attempt."""
 
 from __future__ import annotations
 
@@ -66,14 +66,15 @@ class Options(NamedTuple):
         """Return the wait before the next attempt; None: no more attempts."""
         if attempt > self.retries or isinstance(error, self.keep_errors) or not self._is_retried(error):
             return None
-        if callable(self.wait) and (given := self.wait(error, attempt)) is not None:
-            if isinstance(given, timedelta):
-                given = given.total_seconds()
-            is_past = isinstance(given, int | float) and given < 0  # such as the date of a Retry-After
-            return 0.0 if is_past else duration_s(given, "the result of wait")
+        if callable(self.wait) and (custom_wait := self.wait(error, attempt)) is not None:
+            if isinstance(custom_wait, timedelta):
+                custom_wait = custom_wait.total_seconds()
+            if isinstance(custom_wait, int | float) and custom_wait < 0:
+                return 0.0  # such as a Retry-After whose date has passed
+            return duration_s(custom_wait, "the result of wait")
         first_s = _WAIT_S if callable(self.wait) else self.wait
-        most_s = _PAUSE_S_MAX if self.suspend_after_s is None else max(first_s, _SUSPENDED_PAUSE_S_MAX)
-        return min(first_s * 2.0 ** min(attempt - 1, 60), most_s)
+        limit_s = _PAUSE_S_MAX if self.suspend_after_s is None else max(first_s, _SUSPENDED_PAUSE_S_MAX)
+        return min(first_s * 2.0 ** min(attempt - 1, 60), limit_s)
 
     def _is_retried(self, error: Exception) -> bool:
         if is_final(error):
@@ -92,6 +93,6 @@ class Options(NamedTuple):
         return StepTimeoutError(f"step {name!r} took longer than {self.timeout_s:g} s")
 
 
-def _are_classes(given: object) -> bool:
-    classes = given if isinstance(given, tuple) else (given,)
+def _are_classes(value: object) -> bool:
+    classes = value if isinstance(value, tuple) else (value,)
     return all(isinstance(each, type) and issubclass(each, BaseException) for each in classes)

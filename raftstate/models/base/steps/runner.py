@@ -1,4 +1,4 @@
-"""Runs steps: finds the stored result, or calls the function with retries and stores what came of it."""
+"""Runs the steps of workflows and jobs: returns the stored result, or calls the function and stores that."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from typing import Any, ParamSpec
 
 from raftstate.errors import ConflictError, InvalidArgumentError, JobCancelledError, RaftstateError
 from raftstate.models.base import telemetry
-from raftstate.models.base.arguments import plain_name
-from raftstate.models.base.failures import Failure, failure_of
+from raftstate.models.base.arguments import plain_name, unwrap_partial
+from raftstate.models.base.failures import Failure, escape_surrogates, failure_of
 from raftstate.models.base.steps.blocks import KeepingError
-from raftstate.models.base.steps.kept import UNSTORABLE, Kept
 from raftstate.models.base.steps.options import Options
 from raftstate.models.base.steps.running import FINISH_S, OpenStep, RunningSteps, log, open_steps
+from raftstate.models.base.steps.stored import UNSTORABLE, StepResult
 from raftstate.models.codec import codec
 
 P = ParamSpec("P")
 Arguments = tuple[tuple[object, ...], dict[str, object]]
-"""What a step's function is called with."""
+"""The positional and keyword arguments of a step's function."""
 
 last_step: ContextVar[str] = ContextVar("raftstate_last_step", default="")
 """The last step that the current task has done, or else the last one of the task that started it. Steps of
@@ -32,7 +32,7 @@ the task that holds the claim are not recorded.
 
 
 class StepRunner:
-    """The steps of one run. A subclass has the rows and the claim; its copies share the names that are used.
+    """Runs the steps of one run. A subclass provides storage and the claim. Copies share the used step names.
 
     Args:
         what: the name of the workflow or job in messages.
@@ -50,10 +50,11 @@ class StepRunner:
         self.task: asyncio.Task[Any] | None = None
         """The task that holds the claim."""
         self._begun: dict[str, float] = {}
-        self._attempt_begun: dict[str, float] = {}
-        self._within: dict[str, list[str]] = {}
+        """The names that this run has used, each with the time at which its step began."""
+        self._attempt_started_s: dict[str, float] = {}
+        self._inner_names: dict[str, list[str]] = {}
         """The names that the last attempt of a step has used. Its next attempt may use them again."""
-        self._under_way: set[str] = set()
+        self._active: set[str] = set()
         """The steps that have begun and not ended, also between their attempts."""
         self._code: dict[str, object] = {}
         """The code of the steps that this run has asked for, and that have no result."""
@@ -67,7 +68,7 @@ class StepRunner:
         """Raise `ConflictError` if the claim is known to be lost."""
         raise NotImplementedError
 
-    async def _find_result(self, name: str) -> Kept | None:
+    async def _find_result(self, name: str) -> StepResult | None:
         raise NotImplementedError
 
     async def _store_result(
@@ -80,7 +81,7 @@ class StepRunner:
         raise NotImplementedError
 
     async def _before_attempt(self, name: str) -> None:
-        """Raise if no step may begin any more. Steps within others don't ask."""
+        """Raise if no step may begin any more. This is not called for nested steps."""
         raise NotImplementedError
 
     def _calling(self, name: str) -> AbstractContextManager[None]:
@@ -95,10 +96,10 @@ class StepRunner:
         """Wait after a failed attempt."""
         await asyncio.sleep(pause_s)
 
-    def _result_of(self, kept: Kept) -> Any:
-        if kept.error == UNSTORABLE:
-            self.forget_step(kept.name)  # as in the run that has stored it
-        return kept.result()
+    def _result_of(self, stored: StepResult) -> Any:
+        if stored.error == UNSTORABLE:
+            self.forget_step(stored.name)  # as in the run that has stored it
+        return stored.result()
 
     # ---- a step
 
@@ -133,7 +134,7 @@ class StepRunner:
         name = plain_name(name)
         with KeepingError(self._calling(name)):
             found = await self._begin(name, function)
-            if not isinstance(found, Kept):
+            if not isinstance(found, StepResult):
                 attempting = self._attempting(name, (args, kwargs))
                 with KeepingError(attempting), KeepingError(telemetry.stepping(name, function)):
                     result = await self._attempt(name, found, partial(function, *args, **kwargs))
@@ -142,56 +143,56 @@ class StepRunner:
                 last_step.set(name)
             return self._result_of(found)
 
-    async def _begin(self, name: str, function: object) -> Kept | int:
+    async def _begin(self, name: str, function: object) -> StepResult | int:
         """Return the stored result. Otherwise begin an attempt, and return how many came before it."""
-        kept = await self.begin_step(name, function)
-        if kept is not None and kept.error != UNSTORABLE:
-            return kept
+        stored = await self.begin_step(name, function)
+        if stored is not None and stored.error != UNSTORABLE:
+            return stored
         # A program that has caught the error of an unstorable result may try another function under the name.
         code = _code_of(function)
-        if self._code.setdefault(name, code) == code and kept is not None:
-            return kept
+        if self._code.setdefault(name, code) == code and stored is not None:
+            return stored
         self._code[name] = code
         try:
-            made = await self._resume_attempts(name)
+            attempts_made = await self._resume_attempts(name)
             await self._begin_attempt(name)
         except BaseException:
             self.forget_step(name)
             raise
-        return made
+        return attempts_made
 
     async def _begin_attempt(self, name: str) -> None:
-        if name in self._within:
+        if name in self._inner_names:
             await self._free_inner_names(name)
         if not self._running.is_in_step(other_than=name):
             await self._before_attempt(name)
         self._require_claim()  # don't start work whose result can't be stored
         self._running.attempts[name] = self.options.timeout_s is not None
-        self._attempt_begun[name] = time.monotonic()
+        self._attempt_started_s[name] = time.monotonic()
 
     async def _free_inner_names(self, name: str) -> None:
         """Let a step's next attempt use the names of its inner steps again, once those have ended."""
         end_s = time.monotonic() + FINISH_S
-        while self._under_way.intersection(self._within[name]) and time.monotonic() < end_s:  # noqa: ASYNC110
+        while self._active.intersection(self._inner_names[name]) and time.monotonic() < end_s:  # noqa: ASYNC110
             await asyncio.sleep(0.01)  # they may end on threads, which can't set an event of this loop
-        for inner in set(self._within.pop(name)) - self._under_way:
+        for inner in set(self._inner_names.pop(name)) - self._active:
             self.forget_step(inner)
 
     @contextmanager
     def _attempting(self, name: str, arguments: Arguments) -> Iterator[None]:
         """Return the block around the attempts of a step that has no result, on the caller's thread."""
         outer = open_steps.set((*open_steps.get(), OpenStep(self._running, name)))
-        self._under_way.add(name)
+        self._active.add(name)
         try:
             yield
         except BaseException:
             self.forget_step(name)
             raise
         finally:
-            self._under_way.discard(name)
+            self._active.discard(name)
             open_steps.reset(outer)
             self._running.attempts.pop(name, None)
-            self._attempt_begun.pop(name, None)
+            self._attempt_started_s.pop(name, None)
 
     async def _attempt(self, name: str, attempt: int, function: Callable[[], Any]) -> Any:
         """Call a function, with retries, and return its result. `attempt`: how many came before."""
@@ -217,14 +218,14 @@ class StepRunner:
         if isinstance(error, JobCancelledError):  # from a step within this one
             raise error
         if isinstance(error, self.options.keep_errors):
-            message, kind = str(error).encode(errors="backslashreplace").decode(), type(error).__qualname__
+            message, kind = escape_surrogates(str(error)), type(error).__qualname__
 
-            async def note_and_store(seconds: float | None) -> Kept:
+            async def note_and_store(seconds: float | None) -> StepResult:
                 await self._note_attempt(name, attempt, error)
                 return await self._store_error(name, message, kind, seconds)
 
-            kept = await self._running.store(name, partial(note_and_store, self._took_s(name)))
-            raise kept.failure() from error
+            stored = await self._running.store(name, partial(note_and_store, self._elapsed_s(name)))
+            raise stored.failure() from error
         await self._note_attempt(name, attempt, error)
         if (pause_s := self.options.pause_s(attempt, error)) is None:
             raise error
@@ -232,22 +233,24 @@ class StepRunner:
         return pause_s
 
     async def _note_attempt(self, name: str, attempt: int, error: Exception) -> None:
-        """Store a failed attempt. The caller must get the step's own error, whatever the store says."""
+        """Store a failed attempt. An error of the store is only logged, so that the caller gets the
+        step's.
+        """
         telemetry.attempt_failed(name, attempt, error)
         now_s = time.monotonic()
-        seconds = max(0.0, now_s - self._attempt_begun.get(name, self._begun.get(name, now_s)))
+        seconds = max(0.0, now_s - self._attempt_started_s.get(name, self._begun.get(name, now_s)))
         try:
             await self._store_attempt(name, attempt, seconds, failure_of(error))
         except ConflictError:
             pass  # the claim has ended, and the next write says so
-        except RaftstateError as refusal:
-            log.warning("a failed attempt of step %.200r of %s is not stored: %s", name, self._what, refusal)
+        except RaftstateError as failed:
+            log.warning("a failed attempt of step %.200r of %s is not stored: %s", name, self._what, failed)
 
     def forget_step(self, name: str) -> None:
         """Allow this run to repeat a failed step."""
         self._begun.pop(name, None)
 
-    def _took_s(self, name: str) -> float | None:
+    def _elapsed_s(self, name: str) -> float | None:
         return time.monotonic() - self._begun[name] if name in self._begun else None
 
     def _use_name(self, name: str) -> None:
@@ -260,10 +263,10 @@ class StepRunner:
             )
         self._begun[name] = time.monotonic()
         for outer in open_steps.get():
-            if outer.of is self._running:
-                self._within.setdefault(outer.name, []).append(name)
+            if outer.run is self._running:
+                self._inner_names.setdefault(outer.name, []).append(name)
 
-    async def begin_step(self, name: str, function: object) -> Kept | None:
+    async def begin_step(self, name: str, function: object) -> StepResult | None:
         """Return the step's stored result. None: call the function now."""
         if not callable(function):
             self._check_name(name)
@@ -274,26 +277,27 @@ class StepRunner:
             )
         self._use_name(name)
         try:
-            if (kept := await self._running.store_again(name) or await self._find_result(name)) is None:
+            stored = await self._running.store_again(name) or await self._find_result(name)
+            if stored is None:
                 self._require_claim()  # don't start work whose result can't be stored
         except BaseException:
             self.forget_step(name)
             raise
-        return kept
+        return stored
 
-    async def end_step(self, name: str, result: object) -> Kept:
+    async def end_step(self, name: str, result: object) -> StepResult:
         """Store the result of a step, and return it as it will be restored."""
         name = plain_name(name)
         try:
             encoded = codec.encode(result, "result")  # at once, before another task can change it
         except InvalidArgumentError as error:
-            storing = partial(self._store_refusal, name, error, self._took_s(name))
+            storing = partial(self._store_unstorable, name, error, self._elapsed_s(name))
         else:
-            storing = partial(self._store_encoded, name, encoded, self._took_s(name))
-        kept = await self._running.store(name, storing)
-        if kept.error is not None:
-            raise kept.failure()
-        return kept
+            storing = partial(self._store_encoded, name, encoded, self._elapsed_s(name))
+        stored = await self._running.store(name, storing)
+        if stored.error is not None:
+            raise stored.failure()
+        return stored
 
     async def _end_late(self, name: str, result: object) -> None:
         """Store what a thread has returned after its timeout, unless the step has begun again."""
@@ -304,15 +308,17 @@ class StepRunner:
         except RaftstateError as error:
             log.warning("step %.200r of %s has returned after its timeout: %s", name, self._what, error)
 
-    async def _store_encoded(self, name: str, encoded: bytes, seconds: float | None) -> Kept:
+    async def _store_encoded(self, name: str, encoded: bytes, seconds: float | None) -> StepResult:
         try:
             await self._store_result(name, encoded, None, seconds)
         except InvalidArgumentError as error:  # too large for the store
-            return await self._store_refusal(name, error, seconds)
+            return await self._store_unstorable(name, error, seconds)
         self._code.pop(name, None)
-        return Kept(name, codec.decode(encoded), None)
+        return StepResult(name, codec.decode(encoded), None)
 
-    async def _store_refusal(self, name: str, error: InvalidArgumentError, seconds: float | None) -> Kept:
+    async def _store_unstorable(
+        self, name: str, error: InvalidArgumentError, seconds: float | None
+    ) -> StepResult:
         """Store that a step has done its work, although its result can't be stored."""
         if self.options.with_checkpoint:  # such a step runs again unless a checkpoint follows
             raise error
@@ -322,13 +328,12 @@ class StepRunner:
         )
         return await self._store_error(name, message, UNSTORABLE, seconds)
 
-    async def _store_error(self, name: str, message: str, kind: str, seconds: float | None) -> Kept:
+    async def _store_error(self, name: str, message: str, kind: str, seconds: float | None) -> StepResult:
         await self._store_result(name, codec.encode(message, "result"), kind, seconds)
-        return Kept(name, message, kind)
+        return StepResult(name, message, kind)
 
 
 def _code_of(function: object) -> object:
-    """Return what tells a function from others, but not from another closure or `partial` of itself."""
-    while isinstance(function, partial):
-        function = function.func
+    """Return a value that identifies a function. All its closures and `partial`s have the same."""
+    function = unwrap_partial(function)
     return getattr(function, "__code__", None) or getattr(function, "__qualname__", type(function))

@@ -1,4 +1,4 @@
-"""The steps of a run that are under way: their functions run, or their results are being stored."""
+"""Tracks the steps of a run whose functions are running or whose results are being stored."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from uuid import UUID
 
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.base.outages import OUTAGES
-from raftstate.models.base.steps.kept import Kept
+from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.tuples import Element, pack
 
 log = logging.getLogger("raftstate.models.steps")
@@ -23,13 +23,13 @@ FINISH_S = 60.0
 """How long steps without a timeout may go on after the code that has begun them has ended."""
 _POLL_S = 0.01
 
-Storing = Callable[[], Coroutine[Any, Any, Kept]]
+Storing = Callable[[], Coroutine[Any, Any, StepResult]]
 
 
 class OpenStep(NamedTuple):
     """A step whose function has been called."""
 
-    of: RunningSteps
+    run: RunningSteps
     name: str
 
 
@@ -56,9 +56,9 @@ def idempotency_key() -> str:
             " arguments. A thread that the step starts needs a copy of its contextvars"
         )
     # Services remember these keys while releases change, so this formula must stay.
-    of, name = steps[-1]
-    retry = [of.dropped_by[name]] if name in of.dropped_by else []
-    digest = hashlib.blake2b(pack((*of.identity, name, *retry)), digest_size=16).digest()
+    run, name = steps[-1]
+    retry = [run.dropped_by[name]] if name in run.dropped_by else []
+    digest = hashlib.blake2b(pack((*run.identity, name, *retry)), digest_size=16).digest()
     return str(UUID(bytes=digest, version=4))
 
 
@@ -67,7 +67,7 @@ class RunningSteps:
 
     Args:
         what: the name of the workflow or job in messages.
-        identity: tells the workflow or job from all others, and is the same in all its runs.
+        identity: identifies the workflow or job, and is the same in all its runs.
     """
 
     def __init__(self, what: str, identity: tuple[Element, ...]) -> None:
@@ -82,15 +82,15 @@ class RunningSteps:
         self.overdue: list[Thread] = []
         """The threads of steps that have passed their timeouts."""
         self._unstored: dict[str, Storing] = {}
-        self._storing: dict[str, asyncio.Task[Kept]] = {}
+        self._storing: dict[str, asyncio.Task[StepResult]] = {}
 
     def is_in_step(self, other_than: str | None = None) -> bool:
         """Return whether the current code runs within one of these steps."""
-        return any(each.of is self and each.name != other_than for each in open_steps.get())
+        return any(each.run is self and each.name != other_than for each in open_steps.get())
 
     def innermost(self) -> str | None:
         """Return the name of the step that the current code runs in; None: it runs in none."""
-        return next((each.name for each in reversed(open_steps.get()) if each.of is self), None)
+        return next((each.name for each in reversed(open_steps.get()) if each.run is self), None)
 
     @property
     def has_any(self) -> bool:
@@ -99,17 +99,17 @@ class RunningSteps:
 
     # ---- results
 
-    async def store(self, name: str, storing: Storing) -> Kept:
+    async def store(self, name: str, storing: Storing) -> StepResult:
         """Store a result. That goes on if the caller is cancelled, because the step has done its work."""
         self._unstored[name] = storing
         return await asyncio.shield(self._begin_storing(name))
 
-    async def store_again(self, name: str) -> Kept | None:
+    async def store_again(self, name: str) -> StepResult | None:
         """Store a result whose caller was cancelled, or has met an outage. None: there is no such result."""
         return await asyncio.shield(self._begin_storing(name)) if name in self._unstored else None
 
-    def _begin_storing(self, name: str) -> asyncio.Task[Kept]:
-        def ended(task: asyncio.Task[Kept]) -> None:
+    def _begin_storing(self, name: str) -> asyncio.Task[StepResult]:
+        def ended(task: asyncio.Task[StepResult]) -> None:
             del self._storing[name]
             if task.cancelled() or not isinstance(task.exception(), OUTAGES):
                 del self._unstored[name]
@@ -130,10 +130,11 @@ class RunningSteps:
         """
         self.is_closed = True
         end_s = time.monotonic() + FINISH_S
+        # A copy, because threads remove their own entries.
         while (attempts := self.attempts.copy()) and is_held():
             if not has_timeout and not any(attempts.values()) and time.monotonic() > end_s:
-                told = self._what, FINISH_S, sorted(attempts)
-                log.warning("%s has ended %g s ago, and gives up its steps that still run: %.200s", *told)
+                details = self._what, FINISH_S, sorted(attempts)
+                log.warning("%s has ended %g s ago, and gives up its steps that still run: %.200s", *details)
                 return
             await asyncio.sleep(_POLL_S)
 

@@ -14,7 +14,9 @@ _PAGE_BYTES, _HELD_BYTES_MAX = 4 << 20, 32 << 20
 
 
 class StoredRows:
-    """The rows of an interval, read ahead at the first `get`. Each answers one call; later calls read again.
+    """A read-ahead cache for a range of keys, which the first `get` fills.
+
+    Each cached row is returned only once. A later `get` of the same key reads from the store.
 
     Args:
         span: the interval.
@@ -26,15 +28,15 @@ class StoredRows:
         self._is_only_writer = is_only_writer
         self._lock = LoopLock()
         self._rows: dict[bytes, Row] | None = None
-        self._is_whole = False
-        self._asked: set[bytes] = set()
+        self._has_read_all = False
+        self._requested: set[bytes] = set()
 
     async def get(self, store: Store, key: bytes) -> Row | None:
         """Return a row, or None."""
         row = (await self.ahead(store)).pop(key, None)
-        is_known = row is not None or (self._is_whole and self._is_only_writer and key not in self._asked)
-        self._asked.add(key)
-        return row if is_known else await store.get(key)
+        is_known_missing = self._has_read_all and self._is_only_writer and key not in self._requested
+        self._requested.add(key)
+        return row if row is not None or is_known_missing else await store.get(key)
 
     async def ahead(self, store: Store) -> dict[bytes, Row]:
         """Return the rows that were read ahead, and that no `get` has taken."""
@@ -52,7 +54,7 @@ class StoredRows:
                 page = await store.range(start, end, limit=limit, skip_count=True)
                 rows |= {row.key: row for row in page.kvs}
                 if not page.more:
-                    self._is_whole = True
+                    self._has_read_all = True
                     break
                 start, size = page.kvs[-1].key + b"\x00", size + sum(len(row.value) for row in page.kvs)
                 limit = max(1, min(_ROWS_MAX, _PAGE_BYTES * len(rows) // size))
@@ -60,4 +62,4 @@ class StoredRows:
 
     def clear(self) -> None:
         """Forget what was read, because the rows were deleted."""
-        self._rows, self._is_whole = {}, False
+        self._rows, self._has_read_all = {}, False

@@ -1,4 +1,4 @@
-"""Runs a step on the calling thread; `runner` has the rules."""
+"""Runs a step of a sync client on the calling thread. It mirrors `StepRunner.step`, which has the rules."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import plain_name
 from raftstate.models.base.steps.blocks import KeepingError
-from raftstate.models.base.steps.kept import Kept
+from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.steps.runner import StepRunner
 
 P = ParamSpec("P")
@@ -26,10 +26,10 @@ def run_step(
     steps: StepRunner, run: Run, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
 ) -> Any:
     """Run a step once and return its stored result; see `StepRunner.step`."""
-    name, run = plain_name(name), partial(_keeping_stop_iteration, run)
+    name, run = plain_name(name), partial(_run_unwrapping_stop_iteration, run)
     with KeepingError(steps._calling(name)):
         found = run(steps._begin(name, function))
-        if not isinstance(found, Kept):
+        if not isinstance(found, StepResult):
             attempting = steps._attempting(name, (args, kwargs))
             with KeepingError(attempting), KeepingError(telemetry.stepping(name, function)):
                 result = _attempt(steps, run, name, found, partial(function, *args, **kwargs))
@@ -44,7 +44,7 @@ def run_step(
         return steps._result_of(found)
 
 
-def _keeping_stop_iteration(run: Run, coroutine: Coroutine[Any, Any, T], /) -> T:
+def _run_unwrapping_stop_iteration(run: Run, coroutine: Coroutine[Any, Any, T], /) -> T:
     """Run a coroutine that may raise a step's error. Python wraps a StopIteration that leaves one."""
     try:
         return run(coroutine)
@@ -60,13 +60,14 @@ def _attempt(steps: StepRunner, run: Run, name: str, attempt: int, function: Cal
     limit_s = steps.options.timeout_s
     while True:
         attempt += 1
-        outcome = (
-            _outcome(function) if limit_s is None else _outcome_within(limit_s, steps, run, name, function)
-        )
+        if limit_s is None:
+            outcome = _call(function)
+        else:
+            outcome = _call_with_timeout(limit_s, steps, run, name, function)
         if outcome.is_late:  # the old call may still be running, so there is no retry
             overdue = steps.options.overdue(name)
-            note = steps.next_attempt if steps.options.keeps_timeouts else steps._note_attempt
-            run(note(name, attempt, overdue))
+            record_failure = steps.next_attempt if steps.options.keeps_timeouts else steps._note_attempt
+            run(record_failure(name, attempt, overdue))
             raise overdue
         if outcome.error is None:
             return outcome.result
@@ -81,25 +82,25 @@ class _Outcome(NamedTuple):
     is_late: bool = False
 
 
-def _outcome(function: Callable[[], Any]) -> _Outcome:
+def _call(function: Callable[[], Any]) -> _Outcome:
     try:
         return _Outcome(function(), None)
     except BaseException as error:  # noqa: BLE001 - raised again on the caller's thread
         return _Outcome(None, error)
 
 
-def _outcome_within(
+def _call_with_timeout(
     limit_s: float, steps: StepRunner, run: Run, name: str, function: Callable[[], Any]
 ) -> _Outcome:
     """Call a function on a thread. If it returns only after the limit, its result is still stored."""
     ended: SimpleQueue[_Outcome] = SimpleQueue()
-    is_given_up: SimpleQueue[bool] = SimpleQueue()
+    should_store_late: SimpleQueue[bool] = SimpleQueue()
 
     def call() -> None:
-        ended.put(outcome := _outcome(function))
-        if is_given_up.get() and outcome.error is None:
+        ended.put(outcome := _call(function))
+        if should_store_late.get() and outcome.error is None:
             # The job or the client may have ended, and nobody waits for this thread.
-            _outcome(lambda: run(steps._end_late(name, outcome.result)))
+            _call(lambda: run(steps._end_late(name, outcome.result)))
 
     thread = threading.Thread(target=contextvars.copy_context().run, args=(call,), daemon=True)
     thread.start()
@@ -111,5 +112,5 @@ def _outcome_within(
         steps._running.overdue.append(thread)
         steps.forget_step(name)
     finally:
-        is_given_up.put(is_late and not steps.options.keeps_timeouts)
+        should_store_late.put(is_late and not steps.options.keeps_timeouts)
     return _Outcome(None, None, is_late=True)

@@ -1,4 +1,4 @@
-"""Puts a model's message together from the chunks of its stream.
+"""Assembles an LLM's message from the chunks of its stream.
 
 Chunks are read by their fields, as objects or as dicts, so no provider's package is imported. Providers add
 fields and events all the time, and want many of them back. So unknown fields, items and blocks are kept, and
@@ -29,15 +29,16 @@ class Streamed:
         self._before = self._after = ""
         """The text that the program has written itself, before the first chunk and after it."""
         self._failure: str | None = None
-        self._half = ""
+        self._surrogate = ""
         """Servers in JavaScript may end a chunk in the middle of an emoji."""
 
     def add(self, chunk: Any) -> str:
         """Take the next chunk, and return the text that it adds. Raises InvalidArgumentError."""
         if chunk is None or isinstance(chunk, str):
-            return self._own(chunk or "")
+            return self._add_plain_text(chunk or "")
         if isinstance(chunk, tuple) and len(chunk) == 2 and get(chunk[0], "content") is not None:
-            return self._own(self.whole(langchain.text_of(chunk[0])))  # LangGraph runs the tools itself
+            # Only the text is kept, because LangGraph runs the tools itself.
+            return self._add_plain_text(self.whole(langchain.text_of(chunk[0])))
         kind = get(chunk, "type")
         kind = kind if isinstance(kind, str) else ""
         if kind == "messages":
@@ -47,13 +48,12 @@ class Streamed:
         if (failure := _failure_in(kind, chunk)) is not None:
             self._failure = failure
             self._check_not_failed()
-        if (form := _form_of(kind, chunk)) is not None:
-            if form not in self._assemblers:
-                self._assemblers[form] = form()
-            return self.whole(self._assemblers[form].add(kind, chunk))
-        if kind in _HEARTBEATS or (
-            self._assemblers and (kind or get(chunk, "usage") or get(chunk, "object"))
-        ):
+        if (assembler_class := _assembler_for(kind, chunk)) is not None:
+            if assembler_class not in self._assemblers:
+                self._assemblers[assembler_class] = assembler_class()
+            return self.whole(self._assemblers[assembler_class].add(kind, chunk))
+        is_unknown_event = kind or get(chunk, "usage") or get(chunk, "object")
+        if kind in _HEARTBEATS or (self._assemblers and is_unknown_event):
             return ""
         raise InvalidArgumentError(
             "a part must be a str, or a chunk of a stream of OpenAI, Anthropic, LangChain or LangGraph"
@@ -84,12 +84,12 @@ class Streamed:
 
     def whole(self, text: str) -> str:
         """Return the whole characters of a chunk's text, and keep half of one for the next."""
-        text = self._half + text
-        self._half = text[-1] if "\ud800" <= text[-1:] <= "\udbff" else ""
-        whole: str = well_formed(text.removesuffix(self._half))
+        text = self._surrogate + text
+        self._surrogate = text[-1] if "\ud800" <= text[-1:] <= "\udbff" else ""
+        whole: str = well_formed(text.removesuffix(self._surrogate))
         return whole
 
-    def _own(self, text: str) -> str:
+    def _add_plain_text(self, text: str) -> str:
         if self._assemblers:
             self._after += text
         else:
@@ -103,7 +103,7 @@ class Streamed:
             )
 
 
-def _form_of(kind: str, chunk: Any) -> type[Assembler] | None:
+def _assembler_for(kind: str, chunk: Any) -> type[Assembler] | None:
     if isinstance(get(chunk, "choices"), list):
         return Completion
     if kind.startswith("response."):

@@ -17,7 +17,7 @@ from raftstate.models.base.streams.chunks import (
 EVENTS = frozenset(
     {"message_start", "message_delta", "message_stop"}
     | {"content_block_start", "content_block_delta", "content_block_stop"}
-    | {"text", "input_json", "thinking", "signature", "citation"}  # the SDK's own repeat what deltas said
+    | {"text", "input_json", "thinking", "signature", "citation"}  # the SDK's events repeat the deltas
 )
 
 
@@ -33,11 +33,12 @@ class Blocks(Assembler):
         """See `Assembler.add`."""
         if kind == "message_start":
             self.is_open, self._by_index = True, {}
-            return "".join(self._begin(*each) for each in enumerate(get(chunk, "message", "content") or ()))
+            blocks = get(chunk, "message", "content") or ()
+            return "".join(self._begin_block(index, block) for index, block in enumerate(blocks))
         if kind == "content_block_start":
-            return self._begin(get(chunk, "index"), get(chunk, "content_block"))
+            return self._begin_block(get(chunk, "index"), get(chunk, "content_block"))
         if kind == "content_block_delta":
-            return self._grow(get(chunk, "index"), plain(get(chunk, "delta")))
+            return self._apply_delta(get(chunk, "index"), plain(get(chunk, "delta")))
         if kind == "message_delta" and (reason := get(chunk, "delta", "stop_reason")):
             self.is_open = False
             self._is_cut = reason in ("max_tokens", "model_context_window_exceeded", "refusal")
@@ -45,15 +46,15 @@ class Blocks(Assembler):
             self.is_open = False
         return ""
 
-    def _begin(self, index: Any, begun: Any) -> str:
-        block = {field: value for field, value in plain(begun).items() if value is not None}
+    def _begin_block(self, index: Any, start: Any) -> str:
+        block = {field: value for field, value in plain(start).items() if value is not None}
         self._by_index[index] = block
         self._blocks.append(block)
         return block.get("text") or ""
 
-    def _grow(self, index: Any, delta: dict[str, Any]) -> str:
+    def _apply_delta(self, index: Any, delta: dict[str, Any]) -> str:
         if index not in self._by_index:
-            self._begin(index, {"type": "text"})
+            self._begin_block(index, {"type": "text"})
         block = self._by_index[index]
         delta.pop("type", None)
         if (citation := delta.pop("citation", None)) is not None:

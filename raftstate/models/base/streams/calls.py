@@ -17,8 +17,8 @@ class _Call:
     def __init__(self) -> None:
         self.id = self.name = ""
         self.parts: list[str] = []
-        """Of the arguments."""
-        self.others: dict[str, Any] = {}
+        """The fragments of the arguments' JSON."""
+        self.extras: dict[str, Any] = {}
 
     def arguments(self) -> str:
         """Return the parts joined. If that is no JSON, leave out what the server has sent in excess."""
@@ -32,17 +32,21 @@ class _Call:
             return parts[-1]
         return joined.removeprefix("{}")
 
-    def goes_on_with(self, id: str, name: str, part: str, *, has_index: bool) -> bool:
+    def is_continued_by(self, id: str, name: str, part: str, *, has_index: bool) -> bool:
         """Return whether a delta that has a name belongs to this call."""
-        is_other = bool(id) and self.id not in ("", id)
+        has_other_id = bool(id) and self.id not in ("", id)
         if name != self.name:  # the name may come late, or in parts
-            return not is_other and (not self.name or bool(self.id and has_index and not self.parts))
-        if part.lstrip()[:1] not in ("", "{"):
-            return not (is_other and (not self.parts or _is_json(self.arguments())))
-        if is_other or not (self.id or has_index):
+            is_name_incomplete = bool(self.id and has_index and not self.parts)
+            return not has_other_id and (not self.name or is_name_incomplete)
+        if part.lstrip()[:1] not in ("", "{"):  # this can't be the start of new arguments
+            return not has_other_id or (bool(self.parts) and not _is_json(self.arguments()))
+        if has_other_id or not (self.id or has_index):
             return False
         so_far = self.arguments()
-        return not _is_json(so_far) or (bool(self.id) and (so_far == "{}" or part in ("", "{}", so_far)))
+        if not _is_json(so_far):
+            return True
+        # The arguments are complete. So only a repetition, or a replacement for "{}", belongs to this call.
+        return bool(self.id) and (so_far == "{}" or part in ("", "{}", so_far))
 
 
 class Calls:
@@ -61,8 +65,8 @@ class Calls:
         part = part if isinstance(part, str) else json.dumps(part)
         call = self._last.get(index)
         if not name:
-            call = self._meant(call, id, part)
-        elif call is not None and not call.goes_on_with(id, name, part, has_index=index is not None):
+            call = self._find_continued(call, id, part)
+        elif call is not None and not call.is_continued_by(id, name, part, has_index=index is not None):
             call = None
         if call is None:
             call = self._last[index] = _Call()
@@ -70,9 +74,9 @@ class Calls:
         call.id = call.id or id
         call.name = name if name.startswith(call.name) else call.name + name
         call.parts += [part] if part else []
-        merge(call.others, delta)
+        merge(call.extras, delta)
 
-    def _meant(self, at_index: _Call | None, id: str, part: str) -> _Call | None:
+    def _find_continued(self, at_index: _Call | None, id: str, part: str) -> _Call | None:
         """Return the call that a delta without a name continues."""
         if id and (at_index is None or at_index.id != id):
             return next((each for each in reversed(self._calls) if each.id == id), at_index)
@@ -84,23 +88,23 @@ class Calls:
     def fields(self, text: str, *, has_ended: bool, is_cut: bool = False) -> dict[str, Any]:
         """Return the fields of a message with these calls. Raises InvalidArgumentError.
 
-        `has_ended`: the model has finished its calls, so broken arguments are its own mistake, of which the
-        program may tell it. `is_cut`: the model was stopped.
+        `has_ended`: the model has finished its calls, so broken arguments are its own mistake, which the
+        program may report to it. `is_cut`: the model was stopped.
         """
         calls = []
         for call in self._calls:
-            if "custom" in call.others:
+            if "custom" in call.extras:
                 if is_cut:
                     raise half_call()
-                calls.append({"id": call.id, **call.others, "type": "custom"})
+                calls.append({"id": call.id, **call.extras, "type": "custom"})
                 continue
             arguments = "".join(call.parts) if is_cut else call.arguments()
             if is_cut and not arguments and call is self._calls[-1]:
                 raise half_call()
-            function = {"name": call.name, "arguments": arguments or "{}"} | call.others.get("function", {})
+            function = {"name": call.name, "arguments": arguments or "{}"} | call.extras.get("function", {})
             if is_cut or not has_ended:
                 parsed_input(function["arguments"])
-            whole = {"id": call.id, "type": "", **call.others}
+            whole = {"id": call.id, "type": "", **call.extras}
             calls.append(whole | {"type": "function", "function": function})
         return {"content": text or None, "tool_calls": calls} if calls else {}
 

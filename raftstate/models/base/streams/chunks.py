@@ -1,4 +1,4 @@
-"""What all providers' streams need: reading chunks, and merging their fields."""
+"""Helpers for all providers' streams: reading the fields of chunks, and merging deltas."""
 
 from __future__ import annotations
 
@@ -64,31 +64,31 @@ def well_formed(value: Any) -> Any:
 
 def merge(whole: dict[str, Any], delta: dict[str, Any]) -> None:
     """Add the fields of a delta to what came before it."""
-    for field, more in delta.items():
+    for field, addition in delta.items():
         old = whole.get(field)
-        if more is None or (old and more == ""):
+        if addition is None or (old and addition == ""):
             continue
-        if isinstance(old, dict) and isinstance(more, dict):
-            merge(old, more)
-        elif isinstance(old, list) and isinstance(more, list):
-            extend(old, more)
-        elif isinstance(old, str) and isinstance(more, str) and field not in _LABELS:
-            whole[field] = _joined(field, old, more)
+        if isinstance(old, dict) and isinstance(addition, dict):
+            merge(old, addition)
+        elif isinstance(old, list) and isinstance(addition, list):
+            extend(old, addition)
+        elif isinstance(old, str) and isinstance(addition, str) and field not in _LABELS:
+            whole[field] = _join_text(field, old, addition)
         else:
-            whole[field] = more
+            whole[field] = addition
 
 
-def _joined(field: str, old: str, more: str) -> str:
-    if "signature" in field and old == more:
+def _join_text(field: str, old: str, addition: str) -> str:
+    if "signature" in field and old == addition:
         return old
     if field == "data" and old.endswith("="):  # each part of a sound is base64 with its own padding
-        return old[:-4] + b64encode(b64decode(old[-4:]) + b64decode(more)).decode()
-    return old + more
+        return old[:-4] + b64encode(b64decode(old[-4:]) + b64decode(addition)).decode()
+    return old + addition
 
 
-def extend(entries: list[Any], more: list[Any]) -> None:
+def extend(entries: list[Any], addition: list[Any]) -> None:
     """Add the entries of a delta to a list."""
-    for entry in more:
+    for entry in addition:
         if entries and _continues(entries[-1], entry):
             # LiteLLM repeats all the thoughts of a block with its signature.
             repeats = entry.get("signature") and entry.get("thinking") == entries[-1].get("thinking")
@@ -111,20 +111,22 @@ def text_block(text: str) -> list[dict[str, Any]]:
     return [{"type": "text", "text": text}] if text else []
 
 
+def blocks_in(content: Any) -> list[dict[str, Any]]:
+    """Return a content as a list of blocks. It is a text, a block, or a list of these."""
+    parts = content if isinstance(content, list) else [content]
+    return [block for part in parts for block in (text_block(part) if isinstance(part, str) else [part])]
+
+
 def content_of(blocks: list[dict[str, Any]], before: str, after: str) -> dict[str, Any]:
-    """Return the field "content" as a list of blocks; nothing if the plain text says it all."""
-    filled = [{field for field, value in each.items() if value} for each in blocks]
-    if all(
-        each.get("type") == "text" and fields <= {"type", "text"}
-        for each, fields in zip(blocks, filled, strict=True)
-    ):
-        return {}
-    kept = [
-        each
-        for each, fields in zip(blocks, filled, strict=True)
-        if each.get("type") != "text" or len(fields) > 1
-    ]
-    return {"content": text_block(before) + kept + text_block(after)}
+    """Return the field "content" as a list of blocks, or an empty dict if the blocks hold only plain text."""
+    kept, is_plain = [], True
+    for block in blocks:
+        filled = {field for field, value in block.items() if value}
+        is_text = block.get("type") == "text"
+        is_plain = is_plain and is_text and filled <= {"type", "text"}
+        if not is_text or len(filled) > 1:
+            kept.append(block)
+    return {} if is_plain else {"content": text_block(before) + kept + text_block(after)}
 
 
 def parsed_input(text: str) -> Any:

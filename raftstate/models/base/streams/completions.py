@@ -6,17 +6,9 @@ from typing import Any
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.streams.calls import Calls
-from raftstate.models.base.streams.chunks import (
-    Assembler,
-    content_of,
-    extend,
-    get,
-    merge,
-    plain,
-    text_block,
-)
+from raftstate.models.base.streams.chunks import Assembler, blocks_in, content_of, extend, get, merge, plain
 
-_OF_THE_CHUNK = ("role", "index", "channel", "token_id", "token_ids")
+_CHUNK_FIELDS = ("role", "index", "channel", "token_id", "token_ids")
 """These fields of a delta describe the chunk, not the message."""
 
 
@@ -26,7 +18,7 @@ class Completion(Assembler):
     def __init__(self) -> None:
         self._calls = Calls()
         self._blocks: list[dict[str, Any]] = []
-        self._others: dict[str, Any] = {}
+        self._extras: dict[str, Any] = {}
         self._reason: str | None = None
         self._id: str | None = None
         self._has_begun = False
@@ -48,7 +40,7 @@ class Completion(Assembler):
         if begins and not follows_end:
             self._has_begun, self._reason = True, None
         self._id = get(chunk, "id")
-        text = self._take(delta)
+        text = self._add_delta(delta)
         # A program may write only the chunks that have text. It then passes over the end, too.
         self.is_open = self.is_open or (self._has_begun and not text)
         if reason := choice.get("finish_reason"):
@@ -56,17 +48,14 @@ class Completion(Assembler):
             self._calls.next_stream()
         return text
 
-    def _take(self, delta: dict[str, Any]) -> str:
+    def _add_delta(self, delta: dict[str, Any]) -> str:
         for call in delta.pop("tool_calls", None) or ():
             self._calls.add(call)
         content, refusal = delta.pop("content", None), delta.pop("refusal", None)
-        parts = content if isinstance(content, list) else [content or refusal or ""]
-        blocks = [
-            block for part in parts for block in (text_block(part) if isinstance(part, str) else [part])
-        ]
+        blocks = blocks_in(content if isinstance(content, list) else content or refusal or "")
         text = "".join(each.get("text") or "" for each in blocks if each.get("type") == "text")
         extend(self._blocks, blocks)
-        merge(self._others, {field: value for field, value in delta.items() if field not in _OF_THE_CHUNK})
+        merge(self._extras, {field: value for field, value in delta.items() if field not in _CHUNK_FIELDS})
         return text
 
     def fields(self, text: str, before: str, after: str) -> dict[str, Any]:
@@ -76,7 +65,7 @@ class Completion(Assembler):
         # DeepSeek wants its reasoning back with a call, even if that is empty.
         others = {
             field: value
-            for field, value in self._others.items()
+            for field, value in self._extras.items()
             if value or (calls and field == "reasoning_content")
         }
         return calls | content_of(self._blocks, before, after) | others

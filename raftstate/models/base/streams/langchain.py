@@ -7,15 +7,7 @@ from typing import Any
 
 from raftstate.models.base.streams.anthropic import with_input
 from raftstate.models.base.streams.calls import Calls
-from raftstate.models.base.streams.chunks import (
-    Assembler,
-    content_of,
-    extend,
-    get,
-    merge,
-    plain,
-    text_block,
-)
+from raftstate.models.base.streams.chunks import Assembler, blocks_in, content_of, extend, get, merge, plain
 
 ANSWERS = frozenset({"AIMessageChunk", "ai"})
 _CALLS = ("tool_use", "function_call", "tool_call", "tool_call_chunk", "tool_calls")
@@ -27,11 +19,11 @@ class LangChain(Assembler):
 
     def __init__(self) -> None:
         self._calls = Calls()
-        self._named: set[Any] = set()
+        self._call_indexes: set[Any] = set()
         """The indexes of the calls. The input of a provider's own tool comes as a call without a name."""
         self._blocks: list[dict[str, Any]] = []
         self._by_index: dict[Any, dict[str, Any]] = {}
-        self._others: dict[str, Any] = {}
+        self._extras: dict[str, Any] = {}
         self._reason: str | None = None
 
     def add(self, kind: str, chunk: Any) -> str:
@@ -40,22 +32,20 @@ class LangChain(Assembler):
         for call in get(chunk, "tool_call_chunks") or get(chunk, "tool_calls") or ():
             index, name, arguments = (get(call, field) for field in ("index", "name", "args"))
             if name or get(call, "id"):
-                self._named.add(index)
-            if index in self._named:
+                self._call_indexes.add(index)
+            if index in self._call_indexes:
                 arguments = arguments if isinstance(arguments, str | None) else json.dumps(arguments)
                 function = {"name": name, "arguments": arguments}
                 function = {field: value for field, value in function.items() if value}
                 self._calls.add({"index": index, "id": get(call, "id"), "function": function})
-        content = plain(get(chunk, "content")) or ""
-        for part in content if isinstance(content, list) else [content]:
-            for block in text_block(part) if isinstance(part, str) else [part]:
-                self._take(block)
-        merge(self._others, plain(get(chunk, "additional_kwargs")) or {})
+        for block in blocks_in(plain(get(chunk, "content")) or ""):
+            self._add_block(block)
+        merge(self._extras, plain(get(chunk, "additional_kwargs")) or {})
         metadata = get(chunk, "response_metadata")
         self._reason = get(metadata, "finish_reason") or get(metadata, "stop_reason") or self._reason
         return text_of(chunk)
 
-    def _take(self, block: dict[str, Any]) -> None:
+    def _add_block(self, block: dict[str, Any]) -> None:
         index = block.pop("index", None)
         known = self._by_index.get(index)
         if index is None:
@@ -73,7 +63,7 @@ class LangChain(Assembler):
         blocks = [with_input(each) for each in self._blocks if each.get("type") not in _CALLS]
         if all(each.get("type") == "text" for each in blocks):  # only reasoning refers to the ids of texts
             blocks = [each | {"id": None} if "id" in each else each for each in blocks]
-        others = {field: value for field, value in self._others.items() if value and field not in _CALLS}
+        others = {field: value for field, value in self._extras.items() if value and field not in _CALLS}
         return others | calls | content_of(blocks, before, after)
 
 

@@ -15,7 +15,7 @@ ITEMS = "response_items"
 """The field of a streamed answer that has the items of its response."""
 
 _ENDS = ("response.completed", "response.incomplete", "response.done")
-_OF_A_PLAIN_CALL = frozenset({"type", "id", "status", "call_id", "name", "arguments"})
+_PLAIN_CALL_FIELDS = frozenset({"type", "id", "status", "call_id", "name", "arguments"})
 
 
 class Response(Assembler):
@@ -52,20 +52,19 @@ class Response(Assembler):
         """Take what some servers send only with the last event, and return its text."""
         if len(output) > len(self._items) - self._first:
             self._items[self._first :], self._unfinished = map(_item, output), 0
-        said = "".join(map(_text_of, self._items[self._first :]))
-        if self._text and not said:
+        item_text = "".join(map(_text_of, self._items[self._first :]))
+        if self._text and not item_text:
             self._items += _message(self._text)
-        missed = "" if self._text else said
+        unseen_text = "" if self._text else item_text
         self.is_open, self._has_ended = False, kind != "response.incomplete"
         self._first, self._text = len(self._items), ""
-        return missed
+        return unseen_text
 
     def fields(self, text: str, before: str, after: str) -> dict[str, Any]:
         """See `Assembler.fields`."""
         items = self._items
-        if self._unfinished or any(
-            each.get("call_id") and each.get("status") == "incomplete" for each in items
-        ):
+        is_incomplete = any(each.get("call_id") and each.get("status") == "incomplete" for each in items)
+        if self._unfinished or is_incomplete:
             raise half_call()
         calls = Calls()
         for index, item in enumerate(items):
@@ -75,8 +74,8 @@ class Response(Assembler):
         fields = calls.fields(text, has_ended=self._has_ended)
         if all(_is_plain(each, has_calls=bool(fields)) for each in items):
             return fields
-        unsaid = "" if any(map(_text_of, items[self._first :])) else self._text
-        return fields | {ITEMS: _message(before) + items + _message(unsaid + after)}
+        trailing_text = "" if any(map(_text_of, items[self._first :])) else self._text
+        return fields | {ITEMS: _message(before) + items + _message(trailing_text + after)}
 
 
 def _item(item: Any) -> dict[str, Any]:
@@ -102,11 +101,11 @@ def _message(text: str) -> list[dict[str, Any]]:
 
 
 def _is_plain(item: dict[str, Any], *, has_calls: bool) -> bool:
-    """Return whether the text and the function calls of the message say all that an item says."""
+    """Return whether the message's text and function calls already hold everything that is in an item."""
     filled = {field for field, value in item.items() if value}
     match item.get("type", "message"):
         case "function_call":
-            return filled <= _OF_A_PLAIN_CALL
+            return filled <= _PLAIN_CALL_FIELDS
         case "reasoning":
             return filled <= {"type", "id", "status"} and not has_calls
         case "message":

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections import defaultdict
 from collections.abc import Sequence
@@ -13,6 +12,7 @@ import msgspec
 
 from raftstate.errors import DataLossError
 from raftstate.models.base.filters import time_of
+from raftstate.models.base.names import gather_in_batches
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.waits.retrying import causes_of
@@ -37,7 +37,7 @@ class DeadGroup(msgspec.Struct, frozen=True):
 
 
 class Signature(NamedTuple):
-    """What the jobs of a group share."""
+    """The properties that the jobs of a group share."""
 
     error_type: str
     text: str
@@ -71,10 +71,7 @@ async def _failed_steps(rows: JobRows, jobs: Sequence[JobRecord]) -> list[str | 
             return None  # a damaged row must not cost the whole list
         return causes[-1].name if causes else None
 
-    steps: list[str | None] = []
-    for at in range(0, len(jobs), NEWEST):
-        steps += await asyncio.gather(*map(failed_step, jobs[at : at + NEWEST]))
-    return steps
+    return await gather_in_batches(failed_step, jobs, NEWEST)
 
 
 def _signature(job: JobRecord, step: str | None) -> Signature:
@@ -82,7 +79,7 @@ def _signature(job: JobRecord, step: str | None) -> Signature:
         return Signature("", "", step)
     failure = job.failure
     text = _without_ids(failure.text.removeprefix(failure.name).replace(f"job {job.id!r}", "job"))
-    return Signature(f"{failure.module}.{failure.name}", text, step and _without_ids(step))
+    return Signature(f"{failure.module}.{failure.name}", text, _without_ids(step) if step else step)
 
 
 def _without_ids(text: str) -> str:

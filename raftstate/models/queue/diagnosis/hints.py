@@ -1,7 +1,8 @@
-"""Finds why jobs don't move: a queue without a worker, a paused queue, or messages that nobody reads.
+"""Finds out why jobs make no progress: their queue has no worker or is paused, or nobody reads their
+messages.
 
-A search reads a sample of a large tree or queue, so it may miss something. It never raises: a missing right,
-an outage or the end of its time costs only the hints that it has not found yet.
+A search reads only a sample of a large tree or queue, so it may miss something. It never raises: after a
+missing permission, an outage or its time limit, it returns the hints that it has found so far.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import msgspec
 
 from raftstate.errors import RaftstateError
 from raftstate.models.base.records import now_ms
+from raftstate.models.base.scan import has_keys, read_keys
 from raftstate.models.base.tuples import Element
 from raftstate.models.queue.stored.parents import link_in
 from raftstate.models.queue.stored.record import ENDED, JobRecord
@@ -59,19 +61,19 @@ class Hint(msgspec.Struct, frozen=True):
 
 
 async def hints_for_job(rows: JobRows, job: JobRecord, limit_s: float) -> list[Hint]:
-    """Return what holds up a job or the jobs below it, and their unread messages. Takes `limit_s` at most."""
+    """Return hints about a job and its descendants: stalls and unread messages. Takes `limit_s` at most."""
     search = _Search()
-    return await search.within(limit_s, search.tree(rows, job, "it"))
+    return await search.run(limit_s, search.tree(rows, job, "it"))
 
 
 async def hints_for_queue(rows: JobRows, sample: int, limit_s: float) -> list[Hint]:
-    """Return what holds up the jobs of a queue. Takes `limit_s` at most.
+    """Return hints about the jobs of a queue. Takes `limit_s` at most.
 
     `sample`: how many jobs to search for unread messages: of those that have waited longest for a message,
     and of those that were done last.
     """
     search = _Search()
-    return await search.within(limit_s, search.queue(rows, sample))
+    return await search.run(limit_s, search.queue(rows, sample))
 
 
 def distinct(hints: Iterable[Hint]) -> list[Hint]:
@@ -85,30 +87,27 @@ def distinct(hints: Iterable[Hint]) -> list[Hint]:
 class _Search:
     def __init__(self) -> None:
         self._hints: list[Hint] = []
-        self._queues: set[tuple[Element, bool]] = set()
-        """Those that were checked for a stall. One hint for each is enough."""
+        self._checked_queues: set[tuple[Element, bool]] = set()
+        """The queues that were checked for a stall. One hint for each is enough."""
         self._jobs_left = _JOBS_MAX
 
-    async def within(self, limit_s: float, work: Awaitable[None]) -> list[Hint]:
+    async def run(self, limit_s: float, work: Awaitable[None]) -> list[Hint]:
         with suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
-                await _each([work])
+                await _run_all([work])
         return distinct(self._hints)
 
     # ---- a queue
 
     async def queue(self, rows: JobRows, sample: int) -> None:
-        await _each([self._due_jobs(rows)])  # first, because its hint covers the children in this queue
-        await _each(
-            [
-                self._inboxes(rows, rows.span("parked", "message"), sample),
-                self._inboxes(rows, rows.kept("done"), sample),
-                self._parents(rows),
-            ]
-        )
+        # This comes first, because its hint covers the children in this queue.
+        await _run_all([self._check_due_jobs(rows)])
+        spans = rows.span("parked", "message"), rows.kept("done")
+        inboxes = [self._check_inboxes(rows, span, sample) for span in spans]
+        await _run_all([*inboxes, self._check_parents(rows)])
 
-    async def _due_jobs(self, rows: JobRows) -> None:
-        if (stall := await self._stall(rows)) is None:
+    async def _check_due_jobs(self, rows: JobRows) -> None:
+        if (stall := await self._find_stall(rows)) is None:
             return
         spans = [rows.span(name, "now") for name in WAITING]
         for name in WAITING:
@@ -119,61 +118,64 @@ class _Search:
         if count := sum(page.count for page in pages):
             self._add_stall(stall, rows, None, "1 job is" if count == 1 else f"{count:,} jobs are")
 
-    async def _inboxes(self, rows: JobRows, span: tuple[bytes, bytes], sample: int) -> None:
+    async def _check_inboxes(self, rows: JobRows, span: tuple[bytes, bytes], sample: int) -> None:
         async def inbox(key: bytes) -> None:
             id = rows.elements(key)[-1]
-            start, end = rows.span("of", id, "message")
             # Few jobs have messages, so their records are read last.
-            if not (await rows.store.range(start, end, limit=1, keys_only=True, skip_count=True)).kvs:
+            if not await has_keys(rows.store, *rows.span("of", id, "message")):
                 return
             if (row := await rows.store.get(rows.key("record", id))) is not None:
                 job = rows.decode(row.value, row.mod_revision)
-                await self._unread(rows, job, _named(rows, job))
+                await self._check_unread(rows, job, rows.name_of(job.id))
 
-        page = await rows.store.range(*span, limit=sample, keys_only=True, skip_count=True)
-        await _each(inbox(row.key) for row in page.kvs)
+        page = await read_keys(rows.store, *span, sample)
+        await _run_all(inbox(row.key) for row in page.kvs)
 
-    async def _parents(self, rows: JobRows) -> None:
+    async def _check_parents(self, rows: JobRows) -> None:
         page = await rows.store.range(*rows.span("parked", "children"), limit=_PARENTS_MAX, skip_count=True)
-        await _each(self._children(rows, job, _named(rows, job)) for job in await rows.of(page.kvs))
+        parents = await rows.of(page.kvs)
+        await _run_all(self._check_children(rows, job, rows.name_of(job.id)) for job in parents)
 
     # ---- a job
 
     async def tree(self, rows: JobRows, job: JobRecord, subject: str) -> None:
         """`subject`: the job's name in the hints."""
-        await _each(check(rows, job, subject) for check in (self._due_job, self._unread, self._children))
+        checks = self._check_due_job, self._check_unread, self._check_children
+        await _run_all(check(rows, job, subject) for check in checks)
 
-    async def _due_job(self, rows: JobRows, job: JobRecord, subject: str) -> None:
+    async def _check_due_job(self, rows: JobRows, job: JobRecord, subject: str) -> None:
         if job.status in ENDED or (job.status != "running" and job.due_ms > now_ms()):
             return
-        stall = await self._stall(rows, may_be_paused=job.status != "running")
+        stall = await self._find_stall(rows, may_be_paused=job.status != "running")
         if stall is not None:
             self._add_stall(stall, rows, job.id, f"{subject} is")
 
-    async def _children(self, rows: JobRows, job: JobRecord, subject: str) -> None:
+    async def _check_children(self, rows: JobRows, job: JobRecord, subject: str) -> None:
         async def child(link: JobLink) -> None:
-            its = rows.of_queue(link.queue)
-            if (found := await its.get(link.id)) is not None and found.is_under_way:
+            child_rows = rows.of_queue(link.queue)
+            if (found := await child_rows.get(link.id)) is not None and found.is_under_way:
                 name = f"child {link.name!r:.80}"
-                await self.tree(its, found, f"its {name}" if subject == "it" else f"{name} of {subject}")
+                child_subject = f"its {name}" if subject == "it" else f"{name} of {subject}"
+                await self.tree(child_rows, found, child_subject)
 
         if self._jobs_left and any(each.kind == "children" for each in job.waits):
             links = (await _open_children(rows, job))[: self._jobs_left]
             self._jobs_left -= len(links)
-            await _each(map(child, links))
+            await _run_all(map(child, links))
 
-    async def _unread(self, rows: JobRows, job: JobRecord, subject: str) -> None:
+    async def _check_unread(self, rows: JobRows, job: JobRecord, subject: str) -> None:
         wanted = sorted({each.topic for each in job.waits if each.topic is not None})
         if not wanted and job.status not in ENDED:
             return  # a message may come before the job waits for it
         span = below(rows.keys_of(job).messages)
-        page = await rows.store.range(*span, limit=_MESSAGES_MAX, keys_only=True, skip_count=True)
+        page = await read_keys(rows.store, *span, _MESSAGES_MAX)
         names = (rows.elements(row.key)[-2] for row in page.kvs)
         topics = Counter(each if isinstance(each, str) else "(a long topic)" for each in names)
         if not topics:
             return
         counts = [f"{count:,} on {topic!r:.80}" for topic, count in topics.most_common(_TOPICS_MAX)]
-        listed = ", ".join(counts + ["and more"] * (page.more or len(topics) > _TOPICS_MAX))
+        has_more = page.more or len(topics) > _TOPICS_MAX
+        listed = ", ".join(counts) + (", and more" if has_more else "")
         if wanted:
             waited = " and ".join(f"{each!r:.80}" for each in wanted[:_TOPICS_MAX])
             found = f"{subject} waits for {waited}, and has unread messages: {listed}"
@@ -186,15 +188,14 @@ class _Search:
 
     # ---- stalls
 
-    async def _stall(self, rows: JobRows, *, may_be_paused: bool = True) -> Stall | None:
+    async def _find_stall(self, rows: JobRows, *, may_be_paused: bool = True) -> Stall | None:
         """Return why no job of a queue begins. None: they can, or this search has asked before."""
-        if (rows.name, may_be_paused) in self._queues:
+        if (rows.name, may_be_paused) in self._checked_queues:
             return None
-        self._queues.add((rows.name, may_be_paused))
-        alive = rows.key("workers", 0), rows.span("workers")[1]  # numbers sort after names
+        self._checked_queues.add((rows.name, may_be_paused))
         if may_be_paused and (await rows.read_limits()).paused:
             return "paused"
-        return None if (await rows.store.range(*alive, limit=1, keys_only=True)).kvs else "no worker"
+        return None if await has_keys(rows.store, *rows.live_workers) else "no worker"
 
     def _add_stall(self, stall: Stall, rows: JobRows, id: str | None, subject: str) -> None:
         state, advice = _STALLS[stall]
@@ -223,15 +224,11 @@ async def _open_children(rows: JobRows, job: JobRecord) -> list[JobLink]:
     return list(dict.fromkeys(links))
 
 
-def _named(rows: JobRows, job: JobRecord) -> str:
-    return f"job {job.id!r:.80} of queue {rows.name!r:.80}"
+async def _run_all(parts: Iterable[Awaitable[None]]) -> None:
+    """Run parts of a search concurrently. An error of the store ends only the part that gets it."""
 
-
-async def _each(works: Iterable[Awaitable[None]]) -> None:
-    """Do parts of a search at once. One that the store refuses costs only its own hints."""
-
-    async def tolerated(work: Awaitable[None]) -> None:
+    async def ignoring_errors(work: Awaitable[None]) -> None:
         with suppress(RaftstateError):
             await work
 
-    await asyncio.gather(*map(tolerated, works))
+    await asyncio.gather(*map(ignoring_errors, parts))

@@ -1,4 +1,4 @@
-"""The end of a job's timeline, for a page. The many children of a `map` count as one event."""
+"""Builds the short timeline that the web UI shows for a job. All children of a `map` count as one event."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from raftstate.errors import DataLossError
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.stored.parents import outcome_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
-from raftstate.models.queue.stored.wait_record import ChildOutcome
 from raftstate.models.queue.waits.timeline import JobEvent, TimelineRow, event_in, tries_of, unread_of
 
 _ITEM = re.compile(r"(.+)\[\d+\]", re.DOTALL)
@@ -90,14 +90,15 @@ async def _outcomes(rows: JobRows, job: JobRecord) -> dict[bytes, bool]:
     """Return the keys of the children's outcomes, and whether each is known to be a failure."""
     start, end = below(rows.keys_of(job).of_run("step outcome"))
     found = {row.key: False async for row in scan(rows.store, start, end, keys_only=True)}
-    room = 0 if job.failure is None else _OUTCOME_BYTES_MAX  # the rows hold the children's results
+    bytes_left = 0 if job.failure is None else _OUTCOME_BYTES_MAX  # the rows hold the children's results
     with suppress(DataLossError):
-        while room > 0:
+        while bytes_left > 0:
             page = await rows.store.range(start, end, limit=_OUTCOMES_AT_ONCE, skip_count=True)
             for row in page.kvs:
-                found[row.key] = decode_row(row.value, ChildOutcome, "the end of a child").status != "done"
-                start, room = row.key + b"\x00", room - len(row.value)
-            room *= page.more
+                found[row.key] = outcome_in(row).status != "done"
+                start, bytes_left = row.key + b"\x00", bytes_left - len(row.value)
+            if not page.more:
+                break
     return found
 
 
@@ -109,14 +110,20 @@ async def _add_map(
     items: list[tuple[Row, TimelineRow]],
     outcomes: dict[bytes, bool],
 ) -> None:
+    """Add one event for all children of a `map`, and a few of those that have failed or not ended."""
     assert first.child is not None
-    keys = rows.keys_of(job)
-    ends = [(row, outcomes.get(keys.named("step outcome", entry.name))) for row, entry in items]
-    ends = [] if first.is_dropped else ends
-    failed, left = [row for row, end in ends if end], [row for row, end in ends if end is None]
-    status = "failed" if failed else "running" if left else "done"
-    whole = replace(first, id=f"{first.id}-map", name=map_of(first.name) or "", status=status)
-    found.events.append(replace(whole, result=None, error=None, traceback=None, child=None))
-    found.maps[whole.id] = Items(first.child.queue, len(items), len(left), len(failed))
-    examples = [*failed[:_EXAMPLES], *left[:_EXAMPLES]]
+    keys, failed, unfinished = rows.keys_of(job), [], []
+    for row, entry in () if first.is_dropped else items:
+        has_failed = outcomes.get(keys.named("step outcome", entry.name))
+        if has_failed is None:
+            unfinished.append(row)
+        elif has_failed:
+            failed.append(row)
+    status = "running" if unfinished else "done"
+    if failed:
+        status = "failed"
+    summary = replace(first, id=f"{first.id}-map", name=map_of(first.name) or "", status=status)
+    found.events.append(replace(summary, result=None, error=None, traceback=None, child=None))
+    found.maps[summary.id] = Items(first.child.queue, len(items), len(unfinished), len(failed))
+    examples = [*failed[:_EXAMPLES], *unfinished[:_EXAMPLES]]
     found.events.extend(await asyncio.gather(*(event_in(rows, job, row, None) for row in examples)))

@@ -1,4 +1,4 @@
-"""The program of a worker's child process; see `processes`."""
+"""The main program of a worker's child process. It runs the jobs that the parent sends; see `processes`."""
 
 from __future__ import annotations
 
@@ -51,12 +51,12 @@ class _Parent:
     def __init__(self, descriptor: int) -> None:
         os.set_inheritable(descriptor, False)
         self._socket = socket.socket(fileno=descriptor)
-        leave_to_parent(self._socket)  # the parent notices this process's end by the socket's
+        leave_to_parent(self._socket)  # the parent notices this process's end when the socket closes
         self.lock = threading.RLock()
         self.job: AsyncJob | None = None
         """The job that may use the socket. A thread that an earlier job has started may not."""
         self.orders: SimpleQueue[Order | None] = SimpleQueue()
-        self._asked: dict[int, Outcome[Any]] = {}
+        self._pending: dict[int, Outcome[Any]] = {}
         self._numbers = count()
 
     def send(self, message: object) -> None:
@@ -66,7 +66,7 @@ class _Parent:
     def ask(self, method: str, args: tuple[Any, ...], named: dict[str, Any]) -> Outcome[Any]:
         """Send a request. A slow store must hold up neither the job's other tasks nor their results."""
         number = next(self._numbers)
-        outcome = self._asked[number] = Outcome[Any]()
+        outcome = self._pending[number] = Outcome[Any]()
         self.send(Request(number, method, args, named))
         return outcome
 
@@ -76,13 +76,14 @@ class _Parent:
             if not isinstance(message, Answer):
                 self.orders.put(message)
             elif isinstance(message.value, RaftstateError):
-                self._asked.pop(message.number).fail(message.value)
+                self._pending.pop(message.number).fail(message.value)
             else:
-                self._asked.pop(message.number).succeed(message.value)
+                self._pending.pop(message.number).succeed(message.value)
         self.orders.put(None)
 
     def receive(self) -> Any:
-        return pickle.loads(self._read(LENGTH.unpack(self._read(LENGTH.size))[0]))
+        (length,) = LENGTH.unpack(self._read(LENGTH.size))
+        return pickle.loads(self._read(length))
 
     def keep_open(self) -> None:
         """Let the socket last as long as this process, which the parent kills when the socket ends."""
@@ -98,7 +99,7 @@ class _Parent:
 
 
 class _ParentStore(MiddlewareStore):
-    """The parent's store and worker, as far as the methods of one job use it."""
+    """The store of a job in a child process. It forwards each request to the parent."""
 
     def __init__(self, parent: _Parent) -> None:
         self._parent = parent
@@ -156,7 +157,10 @@ def _leave_stopping_to_parent() -> None:
     """Ignore SIGTERM and SIGINT: systemd sends its signal to all processes, and the parent decides how long a
     job may still run. A job's own processes must not ignore them, or it could not end those.
     """
-    usual: dict[int, Any] = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
+    defaults: dict[int, Any] = {
+        signal.SIGTERM: signal.SIG_DFL,
+        signal.SIGINT: signal.default_int_handler,
+    }
     forking = threading.local()
 
     def ignore(*_: object) -> None:
@@ -164,25 +168,25 @@ def _leave_stopping_to_parent() -> None:
 
     def hold() -> None:  # a fork may get a signal before it has run any code
         if sys.platform != "win32":
-            forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, usual)
+            forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, defaults)
 
     def release() -> None:
         if sys.platform != "win32":
             signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
 
     def begin_fork() -> None:
-        for number, handler in usual.items():
+        for number, handler in defaults.items():
             if signal.getsignal(number) is ignore:
                 signal.signal(number, handler)
         release()
 
-    for number in usual:
+    for number in defaults:
         signal.signal(number, ignore)
     if sys.platform != "win32":
         os.register_at_fork(before=hold, after_in_parent=release, after_in_child=begin_fork)
 
 
-def _awaited(runner: asyncio.Runner, result: object) -> object:
+def _run_if_coroutine(runner: asyncio.Runner, result: object) -> object:
     return runner.run(result, context=copy_context()) if inspect.iscoroutine(result) else result
 
 
@@ -196,37 +200,40 @@ def _load(setup: Setup, runner: asyncio.Runner) -> Calls:
     job_process.is_loading = False
     # `on_start` comes first, because the function's module may need what it sets up, as with Django.
     if (on_start := pickle.loads(setup.calls[1])) is not None:
-        _awaited(runner, on_start())
+        _run_if_coroutine(runner, on_start())
     job_process.is_loading = True
     calls = Calls(*map(pickle.loads, setup.calls))
     job_process.is_loading = False
     return calls
 
 
-def _do(
+def _run_order(
     order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runner
 ) -> bytes | Failure | Ending | Last:
     store = _ParentStore(parent)
-    job = store.job = parent.job = AsyncJob(
-        JobRows(store, order.rules.name), order.rules, order.record, order.data
-    )
+    job = AsyncJob(JobRows(store, order.rules.name), order.rules, order.record, order.data)
+    store.job = parent.job = job
     job.token, job._run.worker = order.token, store
     acting_for.set(order.record.sealed_for)
     is_async = inspect.iscoroutinefunction(calls.on_end) if order.has_ended else calls.is_async(job.queue)
     run = job._run
     run.thread = 0 if is_async else threading.get_ident()
     try:
-        given = job if is_async else Job(job, _run_here)
+        job_argument = job if is_async else Job(job, _run_on_job_loop)
         with ForksEnd(), observed(job, order.has_ended):
-            result = calls.for_job(given, order.has_ended)
+            result = calls.for_job(job_argument, order.has_ended)
             if inspect.iscoroutine(result):
-                result = _awaited(runner, _as_task_of(job, result))
+                result = _run_if_coroutine(runner, _as_task_of(job, result))
             outcome = encoded_result(result)
     except BaseException as error:  # noqa: BLE001 - it is recorded
         outcome = raised(run.left_with(error))
     if run.has_calls and run.calls.steps.attempts:
         parent.send(Early(run.outcome(outcome)))
-    has_step = (runner.run if is_async else _run_here)(_finish(job)) if run.has_calls or is_async else False
+    has_step = False
+    if is_async:
+        has_step = runner.run(_finish(job))
+    elif run.has_calls:
+        has_step = _run_on_job_loop(_finish(job))
     with parent.lock:
         parent.job = None
     flush()
@@ -246,7 +253,7 @@ async def _as_task_of(job: AsyncJob, function: Coroutine[Any, Any, T]) -> T:
     return await function
 
 
-def _run_here(coroutine: Coroutine[Any, Any, T], /) -> T:
+def _run_on_job_loop(coroutine: Coroutine[Any, Any, T], /) -> T:
     """Run a method of a job on a thread of the store, because the function may run a loop of its own."""
     with _starting:
         loop = _loop_of(os.getpid())
@@ -278,8 +285,8 @@ def main() -> None:
         parent.send(b"")
         threading.Thread(target=parent.listen, name="raftstate-parent", daemon=True).start()
         while (order := parent.orders.get()) is not None:
-            parent.send(copy_context().run(_do, order, calls, parent, runner))
+            parent.send(copy_context().run(_run_order, order, calls, parent, runner))
         parent.keep_open()
         if calls.on_stop is not None:
-            _awaited(runner, calls.on_stop())
+            _run_if_coroutine(runner, calls.on_stop())
     flush()

@@ -29,7 +29,7 @@ STOP_S = 5.0
 """How long a worker that ends waits for `on_stop`."""
 
 Late = Callable[[bytes], Coroutine[Any, Any, None]]
-"""Gets the result of a call that was cancelled, and has returned nevertheless."""
+"""A callback for the result of a call that was cancelled, but has returned anyway."""
 
 
 class ByQueue(dict[str, Callable[[Any], object]]):
@@ -82,7 +82,7 @@ class Pool(ABC):
         self.left_behind: list[tuple[str, str]] = []
         """The queues and ids of jobs whose calls were cancelled, and still run."""
         self.left_at_s: dict[tuple[str, str], float] = {}
-        """Since when each of these has kept its job from running here, on the loop's clock."""
+        """Since when each of these calls has blocked its job in this worker, on the loop's clock."""
         self.is_stopping = False
         """Whether no new job or step may begin. A signal's handler sets it."""
         self.error: Exception | None = None
@@ -125,7 +125,7 @@ class Pool(ABC):
                 task.cancel()
             await self._stop()
 
-    async def tell_end(self, job: AsyncJob, timeout_s: float | None) -> None:
+    async def report_end(self, job: AsyncJob, timeout_s: float | None) -> None:
         """Call `on_end`. The job is recorded, so a failure is only logged."""
         await self.ready()
         try:
@@ -154,9 +154,9 @@ class Pool(ABC):
 
 def observed(job: AsyncJob, has_ended: bool) -> telemetry.Block:
     """Return the block around `Calls.for_job`, in the task, thread or process that makes the call."""
-    return (
-        nullcontext() if has_ended else telemetry.processing(job.queue, job.id, job.tries, job._record.trace)
-    )
+    if has_ended:
+        return nullcontext()
+    return telemetry.processing(job.queue, job.id, job.tries, job._record.trace)
 
 
 def cannot_start(what: str, failure: Failure) -> FailedPreconditionError:
@@ -180,12 +180,12 @@ class TaskPool(Pool):
     async def start(self) -> None:
         """See `Pool.start`."""
         if self._calls.on_start is not None:
-            await _awaited(self._calls.on_start())
+            await _await_if_needed(self._calls.on_start())
         self._has_started = True
 
     async def _stop(self) -> None:
         if self._has_started and self._calls.on_stop is not None:
-            await _awaited(self._calls.on_stop())
+            await _await_if_needed(self._calls.on_stop())
 
     async def call(self, job: AsyncJob, late: Late | None, *, has_ended: bool = False) -> bytes | Failure:
         """See `Pool.call`."""
@@ -193,7 +193,7 @@ class TaskPool(Pool):
         job._run.begin_task()
         try:
             with ForksEnd(), observed(job, has_ended):
-                return encoded_result(await _awaited(self._calls.for_job(job, has_ended)))
+                return encoded_result(await _await_if_needed(self._calls.for_job(job, has_ended)))
         except (KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:
@@ -205,8 +205,8 @@ class TaskPool(Pool):
             return raised(job._run.left_with(error))
 
 
-async def _awaited(result: object) -> object:
-    # A plain function has done its work by now. It must not be done again for that reason.
+async def _await_if_needed(result: object) -> object:
+    # A plain function has done its work by now, so refusing its result would only repeat that work.
     return await result if inspect.isawaitable(result) else result
 
 

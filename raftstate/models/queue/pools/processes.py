@@ -35,7 +35,7 @@ from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_record import Ending
 
 LENGTH = struct.Struct("!I")
-"""Stands before each pickle."""
+"""The length prefix of each pickle."""
 _PROGRAM = "from raftstate.models.queue.pools.child import main; main()"
 _POLL_S, _AGAIN_S = 0.005, 1.0
 
@@ -124,12 +124,12 @@ class _Child:
     _writer: asyncio.StreamWriter | None = None
 
     def __init__(self) -> None:
-        self._socket, theirs = socket.socketpair()
-        with theirs:
+        self._socket, child_socket = socket.socketpair()
+        with child_socket:
             self._process = subprocess.Popen(
-                [sys.executable, *_options(), "-P", "-c", _PROGRAM, str(theirs.fileno())],
+                [sys.executable, *_options(), "-P", "-c", _PROGRAM, str(child_socket.fileno())],
                 stdin=subprocess.PIPE,
-                pass_fds=[theirs.fileno()],
+                pass_fds=[child_socket.fileno()],
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
                 start_new_session=True,
             )
@@ -139,7 +139,7 @@ class _Child:
         self.calls = 0
         self.is_gone = False
         self.outcome: asyncio.Future[bytes | Failure | Ending] = asyncio.get_running_loop().create_future()
-        """That of its start, and then of its present order."""
+        """The outcome of its start, and later that of its current order."""
         self.job: AsyncJob | None = None
         self._answering: set[asyncio.Task[None]] = set()
         self.unconfirmed: dict[bytes, Change] = {}
@@ -177,8 +177,8 @@ class _Child:
         try:
             self.send(Answer(request.number, await self._result_of(request)))
         except Exception as error:  # noqa: BLE001 - the child raises it
-            told = error if isinstance(error, RaftstateError) else FailedPreconditionError(repr(error))
-            self.send(Answer(request.number, told))
+            sent_error = error if isinstance(error, RaftstateError) else FailedPreconditionError(repr(error))
+            self.send(Answer(request.number, sent_error))
 
     async def _result_of(self, request: Request) -> object:
         assert self.job is not None
@@ -222,11 +222,12 @@ class _Child:
         return code
 
 
-def _death(code: int) -> Failure:
+def _exit_failure(code: int) -> Failure:
     if code >= 0:
         return Failure(f"its process exited with code {code}")
     name = next((each.name for each in signal.Signals if each == -code), f"signal {-code}")
-    return Failure(f"its process was killed by {name}" + ", perhaps for lack of memory" * (name == "SIGKILL"))
+    hint = ", perhaps for lack of memory" if name == "SIGKILL" else ""
+    return Failure(f"its process was killed by {name}{hint}")
 
 
 class ProcessPool(Pool):
@@ -247,7 +248,7 @@ class ProcessPool(Pool):
         self._renew_after = renew_after
         self._idle: list[_Child] = []
         self._changed = asyncio.Event()
-        self._keepers: list[asyncio.Task[None]] = []
+        self._tasks: list[asyncio.Task[None]] = []
         self._is_closed = False
 
     @property
@@ -257,7 +258,9 @@ class ProcessPool(Pool):
 
     async def start(self) -> None:
         """See `Pool.start`."""
-        self._keepers = [asyncio.create_task(self._keep(), name="raftstate-worker") for _ in range(self.size)]
+        self._tasks = [
+            asyncio.create_task(self._supervise(), name="raftstate-worker") for _ in range(self.size)
+        ]
         await self._until_idle(self.size)
 
     async def ready(self) -> None:
@@ -271,12 +274,12 @@ class ProcessPool(Pool):
             self._changed.clear()
             await self._changed.wait()
 
-    async def _keep(self) -> None:
-        """Keep one place filled with a child."""
+    async def _supervise(self) -> None:
+        """Start a child process, and replace it whenever it ends."""
         has_worked = False
         while not self._is_closed:
             try:
-                failure = await self._live(_Child())
+                failure = await self._serve_child(_Child())
             except OSError as error:
                 failure = Failure(str(error))
             if failure is None:
@@ -289,7 +292,7 @@ class ProcessPool(Pool):
                 self._changed.set()
                 return
 
-    async def _live(self, child: _Child) -> Failure | None:
+    async def _serve_child(self, child: _Child) -> Failure | None:
         """Serve a child until it ends. Return why it did not start; None: it did."""
         started = child.outcome
         started.add_done_callback(lambda _: self._release(child) if started.result() == b"" else None)
@@ -299,7 +302,7 @@ class ProcessPool(Pool):
             child.is_gone = True
             if child in self._idle:
                 self._idle.remove(child)
-            death = _death(await child.reap())
+            death = _exit_failure(await child.reap())
             if not child.outcome.done():
                 child.outcome.set_result(death)
         outcome = started.result()
@@ -337,10 +340,10 @@ class ProcessPool(Pool):
         self._is_closed = True
         while self._idle:
             self._release(self._idle.pop())
-        if self._keepers:
+        if self._tasks:
             try:
-                await asyncio.wait(self._keepers, timeout=STOP_S)
+                await asyncio.wait(self._tasks, timeout=STOP_S)
             finally:
-                for keeper in self._keepers:
-                    keeper.cancel()
-            await asyncio.wait(self._keepers)
+                for task in self._tasks:
+                    task.cancel()
+            await asyncio.wait(self._tasks)

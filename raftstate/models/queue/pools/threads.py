@@ -46,14 +46,15 @@ class _Thread:
 
     def _serve(self) -> None:
         while (call := self._calls.get()) is not None:
+            function, future = call
             try:
                 with ForksEnd():
-                    outcome = encoded_result(call[0]())
+                    outcome = encoded_result(function())
             except BaseException as error:  # noqa: BLE001 - it is recorded
                 outcome = raised(error)
             with suppress(RuntimeError):  # the loop is closed, so nobody waits
-                self._loop.call_soon_threadsafe(call[1].set_result, outcome)
-            del call, outcome  # an idle thread should not hold a job's data
+                self._loop.call_soon_threadsafe(future.set_result, outcome)
+            del call, function, future, outcome  # an idle thread should not hold a job's data
 
 
 class ThreadPool(Pool):
@@ -85,11 +86,12 @@ class ThreadPool(Pool):
     async def start(self) -> None:
         """See `Pool.start`."""
         self._places = self.size
-        for error in await asyncio.gather(*(self._add() for _ in range(self.size)), return_exceptions=True):
+        starts = [self._add_thread() for _ in range(self.size)]
+        for error in await asyncio.gather(*starts, return_exceptions=True):
             if error is not None:
                 raise error
 
-    async def _add(self) -> None:
+    async def _add_thread(self) -> None:
         thread = _Thread()
         try:
             if (on_start := self._calls.on_start) is not None:
@@ -110,13 +112,14 @@ class ThreadPool(Pool):
         try:
             outcome = await asyncio.shield(running)
         except asyncio.CancelledError:
-            self.left_behind.append(left := (job.queue, job.id))
+            left = job.queue, job.id
+            self.left_behind.append(left)
             self.left_at_s[left] = asyncio.get_running_loop().time()
             self._places -= 1
-            running.add_done_callback(partial(self._came_back, thread, left, late))
+            running.add_done_callback(partial(self._on_late_return, thread, left, late))
             if self._places + len(self.left_behind) < _THREADS_PER_PLACE * self.size:
                 self._places += 1
-                self.in_background(self._add())
+                self.in_background(self._add_thread())
             raise
         self._idle.put_nowait(thread)
         return outcome
@@ -130,7 +133,7 @@ class ThreadPool(Pool):
             job._run.left_with(error)
             raise
 
-    def _came_back(
+    def _on_late_return(
         self, thread: _Thread, left: tuple[str, str], late: Late | None, running: _Outcome
     ) -> None:
         self.left_behind.remove(left)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 
 from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.names import gather_in_batches
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.stored.record import JobRecord
 
@@ -27,10 +27,7 @@ async def chosen(
             )
     jobs = [job for job in jobs if job.cron is None and has_error(job.error, job.error_type, error)]
     if failed_step is not None:
-        names: list[str | None] = []
-        for at in range(0, len(jobs), _READ_AT_ONCE):
-            some = jobs[at : at + _READ_AT_ONCE]
-            names += await asyncio.gather(*(job.failed_step(timeout=timeout) for job in some))
+        names = await gather_in_batches(lambda job: job.failed_step(timeout=timeout), jobs, _READ_AT_ONCE)
         jobs = [job for job, name in zip(jobs, names, strict=True) if name == failed_step]
     return sorted(jobs, key=lambda job: job._record.queued_us)
 
@@ -41,11 +38,11 @@ def has_error(text: str | None, kind: str | None, wanted: str | None) -> bool:
 
 
 async def retry(
-    job: AsyncJob, is_meant: Callable[[JobRecord], bool], from_step: str | None, timeout: float | None
+    job: AsyncJob, should_retry: Callable[[JobRecord], bool], from_step: str | None, timeout: float | None
 ) -> bool:
-    """Retry a job. Return False if it is no longer meant, or has no call with this name."""
+    """Retry a job. Return False if `should_retry` no longer holds, or the job has no call with this name."""
     try:
-        return await job._retry(is_meant, from_step, timeout)
+        return await job._retry(should_retry, from_step, timeout)
     except InvalidArgumentError as error:
         if error.field != "from_step":
             raise

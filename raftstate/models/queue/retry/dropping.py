@@ -1,9 +1,11 @@
-"""Drops calls of a job that has ended. That can take many commits, and the job stays ended until the last.
+"""Carries out `retry(from_step=)`: it *drops* the chosen calls of an ended job, so that they run again.
 
-The first commit stores which retry is under way, and shuts out late results of old threads. Each further one
-compares the job's record. If the caller dies, the next retry of any kind finishes the drop first; two callers
-at once do the same work. The latest calls go first. So a program of an earlier release, which knows nothing
-of this, finds the job as it was at some earlier time.
+A drop can take many commits, and the job stays ended until the last. The first commit records which retry is
+under way, and blocks late results from old threads. Each further commit compares the job's record. If the
+caller dies, the next retry of any kind finishes the drop first; two concurrent callers do the same work.
+
+The latest calls are dropped first. So an earlier release, which knows nothing of drops, finds the job as it
+was at some earlier time.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ async def last_retry(rows: JobRows, job: JobRecord, timeout: float | None) -> La
     return LastRetry(0, "") if row is None else decode_row(row.value, LastRetry, "the last retry of a job")
 
 
-def noting(rows: JobRows, job: JobRecord, retry: LastRetry) -> Change:
+def put_last_retry(rows: JobRows, job: JobRecord, retry: LastRetry) -> Change:
     """Return the change that stores a job's last retry."""
     key = rows.keys_of(job).of_run("step retry")
     return Change((), (Put(key, msgspec.msgpack.encode(retry), owner=job.sealed_for),))
@@ -53,13 +55,12 @@ async def begin(rows: JobRows, job: JobRecord, number: int, from_step: str, time
     from_step = plain_name(from_step)
     retry = LastRetry(number, from_step, job.started_ms, job.ended_ms)
     key = rows.keys_of(job).of_run("timeline", max(now_ms(), job.ended_ms + 1), job.revision, 0)
-    entry = Put(
-        key, msgspec.msgpack.encode(TimelineRow("retry", from_step, number=number)), owner=job.sealed_for
-    )
+    value = msgspec.msgpack.encode(TimelineRow("retry", from_step, number=number))
+    entry = Put(key, value, owner=job.sealed_for)
     # A dead job takes the late results of the try that began at `started_ms`; see `JobRecord.follows`.
-    held = replace(job, started_ms=0) if job.status == "dead" else job
-    held = replace(held, until_ms=max(job.until_ms, now_ms() + _KEEP_MS))
-    change = rows.change(job, held) + noting(rows, job, retry) + Change((), (entry,))
+    marked = replace(job, started_ms=0) if job.status == "dead" else job
+    marked = replace(marked, until_ms=max(job.until_ms, now_ms() + _KEEP_MS))
+    change = rows.change(job, marked) + put_last_retry(rows, job, retry) + Change((), (entry,))
     return bool(await rows.commit(change, timeout))
 
 
@@ -111,11 +112,16 @@ class Dropper:
         if call.is_step:
             operations += [Delete(keys.of_run(kind, part)) for kind in ("step failed", "step cut")]
             operations += [Put(keys.of_run("step dropped", part), msgspec.msgpack.encode(self._retry.number))]
-        left, moved = [it for it in reversed(call.written) if not it.entry.dropped_by], set[bytes]()
-        return [Change((), tuple(operations)), *[await self._drop_entry(call, it, moved) for it in left]]
+        entries = [written for written in reversed(call.written) if not written.entry.dropped_by]
+        moved: set[bytes] = set()
+        changes = [await self._drop_entry(call, written, moved) for written in entries]
+        return [Change((), tuple(operations)), *changes]
 
     async def _drop_entry(self, call: Call, written: Written, moved: set[bytes]) -> Change:
-        """Return the change that marks an entry, and moves its result into it unless that is in `moved`."""
+        """Return the change that marks a timeline entry as dropped, and moves the call's result into it.
+
+        `moved`: the keys of the results that were moved already.
+        """
         keys, entry = self._keys, replace(written.entry, dropped_by=self._retry.number)
         deletes = []
         if (kind := ROW_OF.get(entry.kind)) is not None:
@@ -131,11 +137,11 @@ class Dropper:
         """Apply changes in their order, in few commits. Return False if the job has moved."""
         batches, count, size = list[Change](), _OPERATIONS_MAX, 0
         for change in changes:
-            its_size = sum(len(each.value) for each in change.operations if isinstance(each, Put))
-            count, size = count + len(change.operations), size + its_size
+            change_size = sum(len(each.value) for each in change.operations if isinstance(each, Put))
+            count, size = count + len(change.operations), size + change_size
             if count > _OPERATIONS_MAX or size > _BYTES_MAX:
                 batches.append(Change((self._rows.unmoved(self._job),)))
-                count, size = len(change.operations), its_size
+                count, size = len(change.operations), change_size
             batches[-1] += change
         for batch in batches:
             if not await self._rows.commit(batch.owned_by(self._job.sealed_for), self._timeout):

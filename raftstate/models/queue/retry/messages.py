@@ -1,7 +1,8 @@
-"""A dropped `receive` waits for a new message.
+"""Handles a job's messages when `retry(from_step=)` drops a `receive`, which must then wait for a new one.
 
-Unread messages of its topic go, because they answer the old question, too. The ids of these messages and of
-those that it took are free again. Otherwise the second answer would be ignored as a repetition.
+The unread messages of its topic are dropped, because they answer the old question, too. Their ids become free
+again, as do the ids of the messages that it had taken. Otherwise the second answer would be ignored as a
+duplicate.
 """
 
 from __future__ import annotations
@@ -50,9 +51,9 @@ async def drop_messages(
     Args:
         rows: the job's queue.
         job: the job.
-        topics: those of the dropped waits.
+        topics: the topics of the dropped waits.
         kept: the other waits. The ids of their messages stay taken.
-        number: that of the retry.
+        number: the number of the retry.
         timeout: seconds for each request to the store.
     """
     if not topics:
@@ -62,7 +63,7 @@ async def drop_messages(
         entry = TimelineRow("message", topic, dropped_by=number, dropped_row=row.value)
         key = keys.of_run("timeline", job.ended_ms, 0, cast(int, unpack(row.key)[-1]))
         changes.append(Change((), (Put(key, msgspec.msgpack.encode(entry)), Delete(row.key))))
-    taken = Counter(Sent.of(it.topic, it.value) for it in kept if it.topic and it.value is not None)
+    taken = Counter(Sent.of(wait.topic, wait.value) for wait in kept if wait.topic and wait.value is not None)
     ids = [row async for row in scan(rows.store, *below(keys.message_ids), timeout=timeout)]
     for row in sorted(ids, key=lambda row: row.create_revision):
         # An earlier release did not note the message. A lost answer is worse than one that comes twice.

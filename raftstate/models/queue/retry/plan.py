@@ -1,4 +1,7 @@
-"""Chooses the calls that a retry from a step drops, and says what a retry will do."""
+"""Chooses the calls that `retry(from_step=)` drops, and builds the `RetryPlan`.
+
+A *call* is a step, a wait or a child of the job. Dropping it deletes its result, so that it runs again.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +14,12 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import scan
 from raftstate.models.base.tuples import unpack
-from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.retry.messages import unread_messages
-from raftstate.models.queue.stored.parents import link_in
+from raftstate.models.queue.stored.parents import link_in, outcome_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
-from raftstate.models.queue.stored.wait_record import ChildOutcome, JobLink
+from raftstate.models.queue.stored.wait_record import JobLink
 from raftstate.models.queue.waits.history import NAMES_SHOWN, NEVER, Call, History, Moment, listed
 from raftstate.models.queue.waits.retrying import remedy_for
 
@@ -45,7 +47,7 @@ class RetryPlan(msgspec.Struct, frozen=True):
 
 
 class Drop(NamedTuple):
-    """What a retry from a step drops. `after`: when that step ended."""
+    """The calls that a retry from a step drops. `after`: when that step ended."""
 
     calls: list[Call]
     after: Moment
@@ -53,7 +55,8 @@ class Drop(NamedTuple):
     @property
     def children(self) -> list[JobLink]:
         """The children among the calls."""
-        return [it.entry.child for call in self.calls for it in call.written if it.entry.child is not None]
+        entries = (written.entry for call in self.calls for written in call.written)
+        return [entry.child for entry in entries if entry.child is not None]
 
     @property
     def topics(self) -> set[str]:
@@ -63,26 +66,29 @@ class Drop(NamedTuple):
 
 def drop_from(history: History, name: str, what: str) -> Drop:
     """Return what a retry from a call drops. Raises InvalidArgumentError. `what`: the job, in messages."""
-    calls, own = history.in_order(), history.get(name)
-    named = [call for call in calls if call is own or call.map_name == name]
+    calls, exact = history.in_order(), history.get(name)
+    named = [call for call in calls if call is exact or call.map_name == name]
     if not named:
-        raise InvalidArgumentError(_unknown(name, calls, what), field="from_step")
-    if own is not None and own.last("child") is not None:
-        named += _joins_of(own, history)
+        raise InvalidArgumentError(_unknown_call_message(name, calls, what), field="from_step")
+    if exact is not None and exact.last("child") is not None:
+        named += _joins_of(exact, history)
     after = min(map(history.end_of, named), default=NEVER)
     # The steps around a named one must run again to reach it. Their earlier inner steps stay.
-    around = {outer for call in named for outer in history.outer_steps(call)}
-    whole = set(named)
+    enclosing = {outer for call in named for outer in history.outer_steps(call)}
+    targets = set(named)
 
     def is_dropped(call: Call) -> bool:
-        line = [each for each in (call, *history.outer_steps(call)) if each not in around or each in whole]
-        return call in around or not whole.isdisjoint(line) or history.began_after(line[-1], after)
+        if call in enclosing:
+            return True
+        outer = [step for step in history.outer_steps(call) if step not in enclosing or step in targets]
+        ancestry = [call, *outer]
+        return not targets.isdisjoint(ancestry) or history.began_after(ancestry[-1], after)
 
     return Drop(list(filter(is_dropped, calls)), after)
 
 
 def _joins_of(child: Call, history: History) -> list[Call]:
-    """Return the joins that have waited for a child. One that did not note its children may have."""
+    """Return the joins that have waited for a child. A join that did not record its children may have."""
     for name in filter(None, (child.name, child.map_name)):
         if (join := history.get(name)) is not None and join.is_join:
             return [join]
@@ -90,13 +96,14 @@ def _joins_of(child: Call, history: History) -> list[Call]:
     for call in history.calls.values():
         begun = call.last("wait")
         if begun is not None and begun.moment > child.began:
-            is_join = call.is_join and call.last("child") is None
-            if is_join if begun.entry.joined is None else child.name in begun.entry.joined:
+            joined = begun.entry.joined
+            may_have_joined = joined is None and call.is_join and call.last("child") is None
+            if may_have_joined or child.name in (joined or ()):
                 found.append(call)
     return found
 
 
-def _unknown(name: str, calls: list[Call], what: str) -> str:
+def _unknown_call_message(name: str, calls: list[Call], what: str) -> str:
     names = [call.name for call in calls]
     near = get_close_matches(name[:200], names, NAMES_SHOWN)
     hint = f"did you mean {listed(near)}?" if near else f"it has {listed(names) or 'none'}"
@@ -110,26 +117,27 @@ async def plan_for(
     dropped = {call.name for call in drop.calls}
     remedy = await remedy_for(rows, job, timeout, dropped)
     span = below(rows.keys_of(job).of_run("step outcome"))
-    ends = {
-        unpack(row.key)[-1]: decode_row(row.value, ChildOutcome, "the end of a child").status
-        async for row in scan(rows.store, *span, timeout=timeout)
-    }
+    outcomes = scan(rows.store, *span, timeout=timeout)
+    child_statuses = {unpack(row.key)[-1]: outcome_in(row).status async for row in outcomes}
     span = below(rows.keys_of(job).of_run("step caught"))
     caught = {unpack(row.key)[-2] async for row in scan(rows.store, *span, keys_only=True, timeout=timeout)}
     again, kept = list[Call](), list[Call]()
     for call in history.in_order():
         lacks_result = call.is_step and call.last("step") is None and call.part not in caught
         is_repeated = lacks_result and not any(each.last("step") for each in history.outer_steps(call))
-        (again if call.name in dropped or call.name in remedy.names or is_repeated else kept).append(call)
+        if call.name in dropped or call.name in remedy.names or is_repeated:
+            again.append(call)
+        else:
+            kept.append(call)
     obstacles = [*remedy.obstacles, *await _parent_obstacle(rows, job, timeout)]
-    if cancelled := [call.name for call in kept if ends.get(call.part) == "cancelled"]:
+    if cancelled := [call.name for call in kept if child_statuses.get(call.part) == "cancelled"]:
         obstacles.append(f"these children were cancelled, and stay so: {listed(cancelled)}")
     if unsure := _maybe_nested(history, from_step, kept):
         obstacles.append(
             f"an earlier release has run {listed(unsure)} at the same time as {from_step!r:.80}. They stay,"
             " also if one of these steps ran within the other"
         )
-    running = [link for link in drop.children if id_component(link.name, "step") not in ends]
+    running = [link for link in drop.children if id_component(link.name, "step") not in child_statuses]
     return RetryPlan(
         from_step,
         tuple(call.name for call in again),
@@ -142,11 +150,11 @@ async def plan_for(
 
 
 def _maybe_nested(history: History, from_step: str | None, kept: list[Call]) -> list[str]:
-    """Return the kept steps that overlap the named one, if no note tells whether they are its siblings."""
-    own = None if from_step is None else history.get(from_step)
-    if own is None or not own.is_estimated:
+    """Return the kept steps that overlap the named one, if it is unknown whether they were nested."""
+    exact = None if from_step is None else history.get(from_step)
+    if exact is None or not exact.is_estimated:
         return []
-    return [call.name for call in kept if call.is_estimated and call.latest > own.began]
+    return [call.name for call in kept if call.is_estimated and call.latest > exact.began]
 
 
 async def _parent_obstacle(rows: JobRows, job: JobRecord, timeout: float | None) -> list[str]:
@@ -157,7 +165,7 @@ async def _parent_obstacle(rows: JobRows, job: JobRecord, timeout: float | None)
     if link is None or link_in(link).id != job.id:
         return [f"its parent {parent.id!r:.80} is gone or has dropped it, and won't get its result"]
     row = await get(keys.named("step outcome", parent.name), timeout=timeout)
-    if row is None or decode_row(row.value, ChildOutcome, "the end of a child").status != "done":
+    if row is None or outcome_in(row).status != "done":
         return []
     return [
         f"its parent {parent.id!r:.80} keeps its first result. To use a new one, retry the parent from"

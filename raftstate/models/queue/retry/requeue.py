@@ -1,4 +1,4 @@
-"""Puts a job that has ended back into its queue."""
+"""Runs the retry of a job that has ended: drops calls if asked to, and puts the job back into its queue."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Retry(NamedTuple):
 
     @property
     def _what(self) -> str:
-        return f"job {self.id!r:.80} of queue {self.rows.name!r:.80}"
+        return self.rows.name_of(self.id)
 
     def require_ended(self, job: JobRecord) -> None:
         """Raise FailedPreconditionError unless a job can be retried."""
@@ -50,7 +50,7 @@ class Retry(NamedTuple):
         self.require_ended(job)
         last = await dropping.last_retry(self.rows, job, self.timeout)
         is_open = last.is_open_for(job.ended_ms)
-        history = await History.read(self.rows, job, last.number * is_open, self.timeout)
+        history = await History.read(self.rows, job, last.number if is_open else 0, self.timeout)
         names = filter(None, [from_step, last.from_step if is_open else None])
         drops = [drop_from(history, name, self._what) for name in names]
         drop = Drop(list(dict.fromkeys(call for each in drops for call in each.calls)), NEVER)
@@ -58,26 +58,29 @@ class Retry(NamedTuple):
         return await plan_for(self.rows, job, history, from_step, drop, self.timeout)
 
     async def run(
-        self, read: Read, is_meant: Callable[[JobRecord], bool], from_step: str | None = None
+        self, read: Read, should_retry: Callable[[JobRecord], bool], from_step: str | None = None
     ) -> JobRecord | None:
-        """Retry the job, and return it as it is then. None: it is not meant, or another caller was first."""
+        """Retry the job, and return it as it is then. None: `should_retry` was false, or another caller was
+        first.
+        """
         has_dropped = False
-        while is_meant(job := await read()):
+        while should_retry(job := await read()):
             self.require_ended(job)
             last = await dropping.last_retry(self.rows, job, self.timeout)
             if last.is_open_for(job.ended_ms):
                 has_dropped = True
-                again = await self._finish(job, last, from_step)
+                requeued = await self._finish(job, last, from_step)
             elif has_dropped:
                 return None  # another caller has finished the drop, and the job has ended once more
             elif from_step is None:
-                again = await self._requeue(job, None)
+                requeued = await self._requeue(job, None)
             else:
+                # This only checks the name, before anything is written.
                 drop_from(await History.read(self.rows, job, 0, self.timeout), from_step, self._what)
                 has_dropped = await dropping.begin(self.rows, job, last.number + 1, from_step, self.timeout)
                 continue
-            if again is not None:
-                return again
+            if requeued is not None:
+                return requeued
         return None
 
     async def _finish(self, job: JobRecord, last: LastRetry, from_step: str | None) -> JobRecord | None:
@@ -97,26 +100,25 @@ class Retry(NamedTuple):
 
     async def _commit_end_of_drop(self, job: JobRecord, last: LastRetry, change: Change) -> int:
         """Apply the change that requeues the job. Readers of its stream learn that old events are void."""
-        change += dropping.noting(self.rows, job, LastRetry(last.number, last.from_step))
+        change += dropping.put_last_retry(self.rows, job, LastRetry(last.number, last.from_step))
         stream = await stream_of(self.rows, job, self.timeout)
         if length := await stream.length(self.rows, self.timeout):
-            change += stream.append(
-                length, stream.event("retried", codec.encode({"from_step": last.from_step}))
-            )
+            event = stream.event("retried", codec.encode({"from_step": last.from_step}))
+            change += stream.append(length, event)
         return await self.rows.commit(change, self.timeout)
 
     async def _requeue(self, job: JobRecord, commit: Commit | None) -> JobRecord | None:
         """Let the job wait again, and return it as it is then. None: it has moved. `commit`: see `move`."""
-        again = replace(job, status="waiting", queued_us=queued_us(), tries=0, result=b"", failure=None)
-        again = replace(again, due_ms=0, was_due_ms=0, started_ms=0, ended_ms=0, until_ms=0)
-        again = replace(again, attempts=job.history, excused=0)
+        requeued = replace(job, status="waiting", queued_us=queued_us(), tries=0, result=b"", failure=None)
+        requeued = replace(requeued, due_ms=0, was_due_ms=0, started_ms=0, ended_ms=0, until_ms=0)
+        requeued = replace(requeued, attempts=job.history, excused=0)
         keys = self.rows.keys_of(job)
         # A job that died while it undid its work goes on with that.
         marks = () if job.status == "dead" else (Delete(keys.tidy), Delete(keys.of_run("step cancelled")))
         remedy = await remedy_for(self.rows, job, self.timeout)
         # The children go first, or a worker could let this job die of them again.
         obstacles = [*remedy.obstacles, *[await self._retry_child(link) for link in remedy.children]]
-        if not await self.rows.move(job, again, Change((), marks) + remedy.change, self.timeout, commit):
+        if not await self.rows.move(job, requeued, Change((), marks) + remedy.change, self.timeout, commit):
             return None
         for obstacle in filter(None, obstacles):
             log.warning(
@@ -124,7 +126,7 @@ class Retry(NamedTuple):
                 self._what,
                 obstacle,
             )
-        return again
+        return requeued
 
     async def _retry_child(self, link: JobLink) -> str | None:
         """Retry a child if it is still dead. Return why this job will fail of it again; None: it won't."""

@@ -94,13 +94,16 @@ def new_job(
 
 
 def traced(job: JobRecord, otherwise: str = "") -> JobRecord:
-    """Return a new job as a part of the current trace, or else of another. A schedule would never end it."""
+    """Return a new job with the current trace's context, or else with `otherwise`.
+
+    A schedule gets none, because its trace would never end.
+    """
     trace = telemetry.carried() or otherwise
     return replace(job, trace=trace) if trace and job.cron is None else job
 
 
 async def restricted(rows: JobRows, job: JobRecord, timeout: float | None) -> JobRecord:
-    """Return a job as it stands in the lists that workers of earlier releases don't read."""
+    """Return a job marked as restricted, so that workers of earlier releases don't see it; see `rows`."""
     if not rows.limits_revision:
         await rows.change_limits(lambda same: same, timeout)  # workers look for restricted jobs then
     return replace(job, is_restricted=True)
@@ -115,7 +118,8 @@ async def add(
         if old is not None and old.has_expired:
             await rows.move(old, None, None, timeout)
         elif old is not None and not replaces and not job.cron:
-            _require_same_owner(rows, old, job, job.owner is not None)
+            if job.owner is not None:
+                _require_same_owner(rows, old, job)
             if (found := await rows.data_of(old, timeout)) is not None:
                 return old, found, False
             if await rows.stored(job.id, timeout=timeout) == old:
@@ -126,8 +130,8 @@ async def add(
             if old is None:
                 change += await rows.prepare(None, new, timeout)
             else:
-                new = _in_place_of(rows, old, new)
-                change += await _replacing(rows, old, new, timeout)
+                new = _as_replacement(rows, old, new)
+                change += await _prepare_replace(rows, old, new, timeout)
             if (await send(rows.store, change, timeout)).succeeded:
                 return new, data, old is None or (job.cron is not None and old.status != "scheduled")
         old = await rows.stored(job.id, timeout=timeout)
@@ -135,20 +139,20 @@ async def add(
             await rows.read_limits(timeout)
 
 
-def _require_same_owner(rows: JobRows, old: JobRecord, new: JobRecord, matters: bool = True) -> None:
-    if matters and old.owner != new.owner:
+def _require_same_owner(rows: JobRows, old: JobRecord, new: JobRecord) -> None:
+    if old.owner != new.owner:
         raise InvalidArgumentError(
-            f"job {old.id!r:.80} of queue {rows.name!r} belongs to {_whose(old)}, not to {_whose(new)};"
-            " choose another id, or delete that job",
+            f"job {old.id!r:.80} of queue {rows.name!r} belongs to {_owner_of(old)}, not to"
+            f" {_owner_of(new)}; choose another id, or delete that job",
             field="owner",
         )
 
 
-def _whose(job: JobRecord) -> str:
+def _owner_of(job: JobRecord) -> str:
     return "nobody" if job.owner is None else f"{job.owner!r:.80}"
 
 
-def _in_place_of(rows: JobRows, old: JobRecord, new: JobRecord) -> JobRecord:
+def _as_replacement(rows: JobRows, old: JobRecord, new: JobRecord) -> JobRecord:
     """Return a job or a schedule as it replaces another. Raises if it must not."""
     _require_same_owner(rows, old, new)
     if old.is_under_way and new.cron is not None:
@@ -164,9 +168,9 @@ def _in_place_of(rows: JobRows, old: JobRecord, new: JobRecord) -> JobRecord:
     return replace(new, turn=old.turn)
 
 
-async def _replacing(rows: JobRows, old: JobRecord, new: JobRecord, timeout: float | None) -> Change:
+async def _prepare_replace(rows: JobRows, old: JobRecord, new: JobRecord, timeout: float | None) -> Change:
     """Return the change that replaces a job, and deletes its log, its progress and its steps."""
-    await rows.thin_out(old, timeout)
+    await rows.delete_bulk_rows(old, timeout)
     start = rows.key_in(old.id, "log" if new.data is None else "data")  # large data are written over
     delete = Delete(start, range_end=rows.span("of", id_component(old.id, "job"))[1])
     return await rows.prepare(old, new, timeout) + Change((), (delete,)) + rows.taken_from_worker(old)

@@ -1,5 +1,6 @@
-"""Errors that a job's function has caught. A later run gets each as the same class, with the same data, and
-so takes the same branch.
+"""Stores an exception that a job's function has caught, and rebuilds it in a later run.
+
+The replay then gets the same class with the same data, and so takes the same branch.
 """
 
 from __future__ import annotations
@@ -9,9 +10,10 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 import msgspec
+from msgspec.structs import replace
 
 from raftstate.errors import JobFailedError
-from raftstate.models.base.failures import Failure, add_note, failure_of, loaded_class, made_again
+from raftstate.models.base.failures import Failure, add_note, failure_of, loaded_class, rebuild_exception
 from raftstate.models.codec import codec
 from raftstate.models.queue.stored.http_parts import Headers, HttpPart, StoredHttp, headers_in
 
@@ -19,17 +21,17 @@ _ATTRIBUTE_BYTES_MAX, _ALL_BYTES_MAX, _ATTRIBUTES_MAX = 8_000, 24_000, 30
 _MEMBERS_MAX, _DEPTH_MAX, _HTTP_PARTS_MAX = 8, 2, 3
 _BUILT_IN = "errno", "strerror", "filename", "filename2", "name", "path"
 """Attributes of Python's own exceptions, which `vars` does not show."""
-_AS_THEY_ARE = type(None), bool, int, float, str, bytes, list, dict
+_PLAIN_TYPES = type(None), bool, int, float, str, bytes, list, dict
 
 
 class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An exception."""
+    """A stored exception."""
 
     failure: Failure
     classes: list[str]
     """Its class and its bases."""
     attributes: dict[str, bytes]
-    """Those that are small data."""
+    """The attributes that can be encoded, and are small."""
     types: dict[str, str] = {}
     """The classes of the attributes that are no plain data, such as an enum or a Decimal."""
     http: dict[str, HttpPart] = {}
@@ -40,7 +42,7 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
     order: int = 0
     """Errors come back in this order; 0: an earlier release has stored it."""
     is_held: bool = False
-    """No wait has stored it, but a worker that was stopping. It is for the next run only."""
+    """It was stored by a stopping worker, and not by a wait. So it applies to the next run only."""
 
     @classmethod
     def of(cls, error: Exception, depth: int = 0) -> Caught:
@@ -50,21 +52,17 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         named = {name: value for name, value in built_in.items() if value is not None} | vars(error)
         for name, value in list(named.items())[:_ATTRIBUTES_MAX]:
             with suppress(Exception):  # it is no data, or it refuses to be read
-                caught._add(name, value)
+                caught._add_attribute(name, value)
         if depth:  # the outermost traceback shows them all
-            caught = msgspec.structs.replace(
-                caught, failure=msgspec.structs.replace(caught.failure, traceback="")
-            )
+            caught = replace(caught, failure=replace(caught.failure, traceback=""))
         if depth == _DEPTH_MAX:
             return caught
         members = error.exceptions[:_MEMBERS_MAX] if isinstance(error, ExceptionGroup) and not depth else ()
         cause = cls.of(error.__cause__, depth + 1) if isinstance(error.__cause__, Exception) else None
-        return msgspec.structs.replace(
-            caught, members=[cls.of(each, _DEPTH_MAX) for each in members], cause=cause
-        )
+        return replace(caught, members=[cls.of(each, _DEPTH_MAX) for each in members], cause=cause)
 
-    def _add(self, name: str, value: object) -> None:
-        is_plain = type(value) in _AS_THEY_ARE
+    def _add_attribute(self, name: str, value: object) -> None:
+        is_plain = type(value) in _PLAIN_TYPES
         msgspec.msgpack.encode(name)  # what can't be encoded must fail here, where it costs one attribute
         if not is_plain and (part := HttpPart.of(value)) is not None and not _has_fields(value):
             if len(self.http) < _HTTP_PARTS_MAX and msgspec.msgpack.encode(part):
@@ -76,30 +74,31 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
             room = _ALL_BYTES_MAX - sum(map(len, self.attributes.values()))
             if len(encoded) <= min(room, _ATTRIBUTE_BYTES_MAX):
                 self.attributes[name] = encoded
-                self.types.update({} if is_plain else {name: _path(type(value))})
+                if not is_plain:
+                    self.types[name] = _path(type(value))
 
     def exception(self) -> Exception:
         """Return the exception. If this process has not imported its class, it has the nearest base."""
-        text, is_of_child = self.failure.text.partition(": ")[2], _path(JobFailedError) in self.classes
-        error = made_again(self.failure)
-        if error is not None and is_of_child == isinstance(error, JobFailedError):
+        text, is_from_child = self.failure.text.partition(": ")[2], _path(JobFailedError) in self.classes
+        error = rebuild_exception(self.failure)
+        if error is not None and is_from_child == isinstance(error, JobFailedError):
             return self.completed(error)
-        if not is_of_child:
+        if not is_from_child:
             with suppress(Exception):  # its methods need attributes that are not stored
                 error = self.completed(self._without_constructor(lambda kind: kind))
                 if str(error).startswith(text) and not hasattr(error, "no such attribute"):
                     return error
-        return self.stand_in(text, is_of_child)
+        return self.stand_in(text, is_from_child)
 
-    def stand_in(self, text: str, is_of_child: bool) -> Exception:
+    def stand_in(self, text: str, is_from_child: bool) -> Exception:
         """Return the exception, of a subclass with this text; see `_stand_in_for`."""
-        error = self.completed(self._without_constructor(lambda kind: _stand_in_for(kind, is_of_child)))
+        error = self.completed(self._without_constructor(lambda kind: _stand_in_for(kind, is_from_child)))
         vars(error)["_stored_text"] = text
         return error
 
     def completed(self, error: Exception) -> Exception:
         """Give an exception the stored attributes, and return it."""
-        values: dict[str, Any] = {name: self._value(name) for name in self.attributes}
+        values: dict[str, Any] = {name: self._decode_attribute(name) for name in self.attributes}
         values |= {name: StoredHttp(part) for name, part in self.http.items()}
         values |= {name: Headers(pairs) for name, pairs in self.headers.items()}
         for name, value in values.items():
@@ -111,7 +110,7 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
             object.__setattr__(error, "__cause__", self.cause.exception())
         return error
 
-    def _value(self, name: str) -> Any:
+    def _decode_attribute(self, name: str) -> Any:
         module, _, qualified = self.types.get(name, ":").partition(":")
         if (kind := loaded_class(module, qualified)) is not None:
             with suppress(Exception):  # the class has changed, so plain data are all there is
@@ -125,11 +124,11 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         text = self.failure.text.partition(": ")[2]
         for kind in (known[path] for path in self.classes if path in known):
             with suppress(TypeError):  # it wants other arguments, or has no subclasses; so a base is next
-                made = class_for(kind)
-                if issubclass(made, ExceptionGroup):
+                error_class = class_for(kind)
+                if issubclass(error_class, ExceptionGroup):
                     members = [each.exception() for each in self.members] or [Exception(text)]
-                    return made(text.rpartition(" (")[0], members)
-                error = made.__new__(made)
+                    return error_class(text.rpartition(" (")[0], members)
+                error = error_class.__new__(error_class)
                 arguments = codec.decode(self.failure.arguments) if self.failure.arguments else (text,)
                 Exception.__init__(error, *arguments)  # a frozen dataclass refuses to set `args`
                 return error
@@ -148,15 +147,14 @@ def _is_built_in(error: Exception, name: str) -> bool:
 
 def _has_fields(value: object) -> bool:
     """Return whether this is a program's own data, even if it has a status."""
-    return any(
-        hasattr(type(value), name) for name in ("__dataclass_fields__", "__struct_fields__", "model_dump")
-    )
+    markers = "__dataclass_fields__", "__struct_fields__", "model_dump"
+    return any(hasattr(type(value), name) for name in markers)
 
 
 _stand_ins: dict[tuple[type, bool], type[Exception]] = {}
 
 
-def _stand_in_for(kind: type[Exception], is_of_child: bool) -> type[Exception]:
+def _stand_in_for(kind: type[Exception], is_from_child: bool) -> type[Exception]:
     """Return a subclass whose instances work without a constructor.
 
     For the error of another job it is a JobFailedError, too: earlier releases raise that in its place.
@@ -169,16 +167,16 @@ def _stand_in_for(kind: type[Exception], is_of_child: bool) -> type[Exception]:
         raise AttributeError(f"this {kind.__name__} was stored, and has no attribute {name!r} any more")
 
     def pickled(error: Exception) -> tuple[type, tuple[str]]:
-        return JobFailedError if is_of_child else Exception, (text(error),)
+        return JobFailedError if is_from_child else Exception, (text(error),)
 
-    if (kind, is_of_child) not in _stand_ins:
+    if (kind, is_from_child) not in _stand_ins:
         bases: tuple[type, ...] = (kind,)
-        if is_of_child and not issubclass(kind, JobFailedError):
+        if is_from_child and not issubclass(kind, JobFailedError):
             bases = (JobFailedError,) if issubclass(JobFailedError, kind) else (kind, JobFailedError)
         names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
         methods = {"__str__": text, "__getattr__": missing, "__reduce__": pickled}
-        _stand_ins[kind, is_of_child] = type(kind.__name__, bases, {**names, **methods})
-    return _stand_ins[kind, is_of_child]
+        _stand_ins[kind, is_from_child] = type(kind.__name__, bases, {**names, **methods})
+    return _stand_ins[kind, is_from_child]
 
 
 def _path(kind: type) -> str:

@@ -1,7 +1,8 @@
-"""Keeps a tree of jobs whole when a job in its middle is deleted, so that a cancel still reaches all below.
+"""Keeps a tree of jobs connected when a job in its middle is deleted, so that a cancel still reaches all of
+it.
 
-The job hands its children over to its parent. Each of them notes where it is listed now, in case its own turn
-comes. All these rows belong to jobs, and go with them.
+The deleted job hands its children over to its parent. Each child records which job lists it now, in case it
+is deleted next. All these rows belong to jobs, and are deleted with them.
 """
 
 from __future__ import annotations
@@ -43,36 +44,38 @@ async def _hand_over(rows: JobRows, job: JobRecord, timeout: float | None) -> Ch
     assert job.parent is not None
     keys, store = rows.keys_of(job), rows.store
     start, end = keys.children
+    no_children = Change((where(start, range_end=end).missing(),))
     while True:
-        moved, page = await asyncio.gather(
+        ancestor_row, page = await asyncio.gather(
             store.get(keys.ancestor, timeout=timeout),
             store.range(start, end, limit=_AT_ONCE, skip_count=True, timeout=timeout),
         )
-        same = Change((unmoved(keys.ancestor, moved),))
-        if moved is None and not page.kvs:
-            return same + Change((where(start, range_end=end).missing(),))
-        above = job.parent if moved is None else decode_row(moved.value, Parent, "the ancestor of a job")
-        its = rows.of_queue(above.queue).keys_of(above)
-        key = its.named("step child", above.name) if moved is None else its.descendant(str(rows.name), job.id)
+        same = Change((unmoved(keys.ancestor, ancestor_row),))
+        if ancestor_row is None and not page.kvs:
+            return same + no_children
+        if ancestor_row is None:
+            ancestor = job.parent
+            key = rows.of_queue(ancestor.queue).keys_of(ancestor).named("step child", ancestor.name)
+        else:
+            ancestor = decode_row(ancestor_row.value, Parent, "the ancestor of a job")
+            key = rows.of_queue(ancestor.queue).keys_of(ancestor).descendant(str(rows.name), job.id)
         link = await store.get(key, timeout=timeout)
         if link is None or link_in(link).id != job.id:  # nobody is above it any more
             return same
         if not page.kvs:
             await rows.commit(same + Change((rows.unmoved(job),), (Delete(key),)), timeout)
-            return same + Change((where(start, range_end=end).missing(),))
-        moves = await asyncio.gather(*(_move(rows, row, above, timeout) for row in page.kvs))
+            return same + no_children
+        moves = await asyncio.gather(*(_move(rows, row, ancestor, timeout) for row in page.kvs))
         change = sum(moves, same + Change((rows.unmoved(job), unmoved(key, link))))
         if not await rows.commit(change.owned_by(job.sealed_for), timeout):
-            return Change(
-                (where(start, range_end=end).missing(),)
-            )  # it refuses the delete, which is repeated
+            return no_children  # this refuses the delete, which is then repeated
 
 
-async def _move(rows: JobRows, row: Row, above: Parent, timeout: float | None) -> Change:
+async def _move(rows: JobRows, row: Row, ancestor: Parent, timeout: float | None) -> Change:
     link = link_in(row)
-    its, change = rows.of_queue(link.queue), Change((), (Delete(row.key),))
-    if (child := await its.stored(link.id, timeout=timeout)) is None or child.parent is None:
+    child_rows, change = rows.of_queue(link.queue), Change((), (Delete(row.key),))
+    if (child := await child_rows.stored(link.id, timeout=timeout)) is None or child.parent is None:
         return change
-    listed = rows.of_queue(above.queue).keys_of(above).descendant(link.queue, link.id)
-    puts = Put(listed, row.value), Put(its.keys_of(child).ancestor, msgspec.msgpack.encode(above))
-    return change + Change((where(its.key_of(child.id)).exists(),), puts)
+    listed = rows.of_queue(ancestor.queue).keys_of(ancestor).descendant(link.queue, link.id)
+    puts = Put(listed, row.value), Put(child_rows.keys_of(child).ancestor, msgspec.msgpack.encode(ancestor))
+    return change + Change((where(child_rows.key_of(child.id)).exists(),), puts)

@@ -1,4 +1,4 @@
-"""What is stored of the end of a job's function, and the exception that others get for it."""
+"""Encodes the result or the exception of a job's function, and rebuilds that exception for `job.result()`."""
 
 from __future__ import annotations
 
@@ -7,14 +7,8 @@ from contextlib import suppress
 import msgspec
 
 from raftstate.errors import DataLossError, InvalidArgumentError, JobCancelledError, JobFailedError
-from raftstate.models.base.failures import (
-    Failure,
-    add_note,
-    failure_of,
-    from_the_function,
-    loaded_class,
-    made_again,
-)
+from raftstate.models.base import failures
+from raftstate.models.base.failures import Failure, add_note, failure_of, loaded_class
 from raftstate.models.base.steps.kept import is_final
 from raftstate.models.codec import codec
 from raftstate.models.queue.stored.caught import Caught
@@ -44,14 +38,16 @@ def raised(error: BaseException) -> Failure:
         return raised(error.exceptions[0])  # a task group has wrapped it, and the job must end as cancelled
     if isinstance(error, SystemExit | KeyboardInterrupt | StopIteration):
         # `result` can't raise these again, and their own text, such as "2", says too little.
-        told = JobFailedError(f"the function raised {error!r}")
-        told.__cause__, error = error.with_traceback(from_the_function(error.__traceback__)), told
+        wrapper = JobFailedError(f"the function raised {error!r}")
+        wrapper.__cause__ = error.with_traceback(failures.skip_worker_frames(error.__traceback__))
+        error = wrapper
     if not isinstance(error, Exception):
         return failure_of(error)
     caught = Caught.of(error)
     details = msgspec.msgpack.encode(msgspec.structs.replace(caught, failure=Failure("")))
-    is_small = len(details) <= _DETAILS_BYTES_MAX
-    return msgspec.structs.replace(caught.failure, is_final=is_final(error), details=details * is_small)
+    if len(details) > _DETAILS_BYTES_MAX:
+        details = b""
+    return msgspec.structs.replace(caught.failure, is_final=is_final(error), details=details)
 
 
 def exception_of(failure: Failure, what: str) -> Exception:
@@ -59,14 +55,14 @@ def exception_of(failure: Failure, what: str) -> Exception:
 
     If the class's constructor can't make it again, it is of both classes.
     """
-    error, message = made_again(failure), f"{what} has failed for good: {failure.text}"
+    error, message = failures.rebuild_exception(failure), f"{what} has failed for good: {failure.text}"
     with suppress(DataLossError):  # an earlier release or an import has left the details out
         caught = codec.decode_row(failure.details, Caught, "the error of a job")
         caught = msgspec.structs.replace(caught, failure=failure)
         if error is not None:
             caught.completed(error)
         elif loaded_class(failure.module, failure.name) is not None:
-            error = caught.stand_in(message, is_of_child=True)
+            error = caught.stand_in(message, is_from_child=True)
             for name, value in vars(JobFailedError(message)).items():
                 vars(error).setdefault(name, value)
     if error is None:

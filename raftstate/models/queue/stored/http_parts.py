@@ -12,6 +12,8 @@ from typing import Any
 
 import msgspec
 
+from raftstate.models.base.failures import escape_surrogates
+
 _FIELDS = (
     *("status_code", "status", "reason", "reason_phrase", "method", "encoding"),
     *("ok", "is_success", "is_redirect", "is_error", "is_client_error", "is_server_error"),
@@ -44,8 +46,9 @@ def headers_in(headers: Any) -> dict[str, str] | None:
     if not callable(getattr(type(headers), "items", None)):
         return None
     pairs = [(_text(name).lower(), _text(value)) for name, value in headers.items()]
-    kept = [pair for pair in pairs if pair[0] not in _SECRET_HEADERS]
-    return dict([pair for pair in kept if max(map(len, pair)) <= _HEADER_LENGTH_MAX][:_HEADERS_MAX])
+    public = [(name, value) for name, value in pairs if name not in _SECRET_HEADERS]
+    short = [(name, value) for name, value in public if max(len(name), len(value)) <= _HEADER_LENGTH_MAX]
+    return dict(short[:_HEADERS_MAX])
 
 
 class HttpPart(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -75,7 +78,7 @@ class HttpPart(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def _text(value: object) -> str:
-    return str(value).encode(errors="backslashreplace").decode()
+    return escape_surrogates(str(value))
 
 
 def _read(value: object, name: str) -> Any:

@@ -38,7 +38,7 @@ _MARGIN = 1.02
 """A function begins a moment after its claim, so a start counts for a little more than a period."""
 
 Starts = list[tuple[int, int]]
-"""Until when starts count, in ms since 1970, and how many they are."""
+"""The recent starts of jobs, as pairs: until when they count, in ms since 1970, and their number."""
 
 
 class QueueLimits(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -73,7 +73,7 @@ def starts_in(row: Row | None) -> Starts:
         log.error("a rate begins to count anew: %s", error)
         return []
     now = now_ms()
-    return [each for each in stored if each[0] > now]
+    return [(until_ms, number) for until_ms, number in stored if until_ms > now]
 
 
 class Usage:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import datetime
 
 import msgspec
 
+from raftstate.models.base.filters import time_of
 from raftstate.models.base.records import now_ms
 from raftstate.models.codec import codec
 
@@ -27,5 +28,5 @@ def encode_line(message: str, level: str, type: str, attempt: int) -> bytes:
 
 def line_of(raw: bytes) -> LogLine:
     """Return the line in a row. Raises DataLossError."""
-    line = codec.decode_row(raw, tuple[str, str, str, int, int], "a log")
-    return LogLine(*line[:4], datetime.fromtimestamp(line[4] / 1_000, UTC))
+    message, level, type, attempt, at_ms = codec.decode_row(raw, tuple[str, str, str, int, int], "a log")
+    return LogLine(message, level, type, attempt, time_of(at_ms))

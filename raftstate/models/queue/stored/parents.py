@@ -1,4 +1,4 @@
-"""A child's end reaches its parent, in the same commit. `JobRows.prepare` calls this for every end."""
+"""Delivers a child's outcome to its parent, in the commit that ends the child; see `JobRows.prepare`."""
 
 from __future__ import annotations
 
@@ -28,13 +28,15 @@ def link_in(row: Row) -> JobLink:
     return decode_row(row.value, JobLink, "the child of a job")
 
 
-async def tell_parent(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout: float | None) -> Change:
-    """Return the change that gives a child's outcome to its parent, and wakes that if it waits for it.
+async def notify_parent(
+    rows: JobRows, old: JobRecord, new: JobRecord | None, timeout: float | None
+) -> Change:
+    """Return the change that gives a child's outcome to its parent, and wakes the parent if it waits for it.
 
     `new`: the child as it ends, or the job that replaces it; None: it is deleted.
     """
     try:
-        return await _tell(rows, old, new, timeout)
+        return await _notify(rows, old, new, timeout)
     except DataLossError as error:
         log.error(
             "queue %r: the parent of job %.200r does not learn of its end: %s", rows.name, old.id, error
@@ -52,33 +54,31 @@ async def withdraw_outcome(rows: JobRows, child: JobRecord, timeout: float | Non
             rows.store.get(keys.named("step child", name), timeout=timeout),
             rows.store.get(key, timeout=timeout),
         )
-        if link is not None and link_in(link).id == child.id and row is not None and not _is_done(row):
+        is_linked = link is not None and link_in(link).id == child.id
+        if is_linked and row is not None and outcome_in(row).status != "done":
             return Change((unmoved(key, row),), (Delete(key),))
     return Change()
 
 
-def _is_done(outcome: Row) -> bool:
-    return decode_row(outcome.value, ChildOutcome, "the end of a child").status == "done"
+def outcome_in(row: Row) -> ChildOutcome:
+    """Return the outcome of a child in a parent's row. Raises DataLossError."""
+    return decode_row(row.value, ChildOutcome, "the end of a child")
 
 
-async def _tell(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout: float | None) -> Change:
+async def _notify(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout: float | None) -> Change:
     assert old.parent is not None
-    above, name = rows.of_queue(old.parent.queue), old.parent.name
-    keys = above.keys_of(old.parent)
+    parent_rows, name = rows.of_queue(old.parent.queue), old.parent.name
+    keys = parent_rows.keys_of(old.parent)
     link_key, key = keys.named("step child", name), keys.named("step outcome", name)
     parent, link, earlier = await asyncio.gather(
-        above.stored(old.parent.id, timeout=timeout),
+        parent_rows.stored(old.parent.id, timeout=timeout),
         rows.store.get(link_key, timeout=timeout),
         rows.store.get(key, timeout=timeout),
     )
-    if (
-        parent is None
-        or link is None
-        or parent.generation != old.parent.generation
-        or link_in(link).id != old.id
-    ):
+    has_begun_anew = parent is not None and parent.generation != old.parent.generation
+    if parent is None or link is None or has_begun_anew or link_in(link).id != old.id:
         return Change()  # the parent was deleted or replaced, or has begun anew
-    if earlier is not None and _is_done(earlier):
+    if earlier is not None and outcome_in(earlier).status == "done":
         return Change()  # the child was retried, and its parent may have used the first result
     if new is None or new.parent is None:
         outcome = ChildOutcome("deleted" if new is None else "replaced")
@@ -87,5 +87,5 @@ async def _tell(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout: f
     puts = Put(key, msgspec.msgpack.encode(outcome)), Put(keys.of_run("step outcomes"), b"")
     change = Change((unmoved(link_key, link),), puts).owned_by(parent.sealed_for)
     if any(each.kind == "children" and each.child in (None, name) for each in parent.waits):
-        return change + above.change(parent, parent.made_ready())
-    return change + Change((above.unmoved(parent),))  # it must not park meanwhile
+        return change + parent_rows.change(parent, parent.made_ready())
+    return change + Change((parent_rows.unmoved(parent),))  # it must not park meanwhile

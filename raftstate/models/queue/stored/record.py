@@ -1,4 +1,4 @@
-"""The record of a job, and the lists in which it stands; `rows` has the layout."""
+"""`JobRecord`, the row that holds a job's state, and the lists that index it; `rows` has the key layout."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ ENDED: tuple[Status, ...] = ("done", "dead", "cancelled")
 Outcome = Literal["running", "done", "failed", "lost", "cancelled"]
 
 WHOLE_QUEUE = b""
-"""Stands where the hash of a key would, in the rows that count for the whole queue."""
+"""Takes the place of a key's hash in the rows that count for the whole queue."""
 _ATTEMPTS_KEPT, _ATTEMPT_ERROR_MAX = 20, 300
 """The history is a part of the record, which is written again at each step."""
 
 
 class Types(Protocol):
-    """A definition, as far as it says how data and results come back."""
+    """The part of a `Definition` that says how data and results are decoded."""
 
     @property
     def _data_shape(self) -> Shape: ...
@@ -88,7 +88,7 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
 
     status: Status = "waiting"
     data: bytes | None = None
-    """None: they have a row of their own."""
+    """None: the data are large, and have a row of their own."""
     created_ms: int = 0
     queued_us: int = 0
     """Orders the jobs of one priority."""
@@ -102,12 +102,12 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     zone: str = "UTC"
     tries: int = 0
     worker: int = 0
-    """The id of its lease, while the job runs."""
+    """The id of the worker's lease, while the job runs."""
     started_ms: int = 0
     ended_ms: int = 0
     result: bytes = b""
     failure: Failure | None = None
-    """That of the last try that has failed."""
+    """The failure of the last try that has failed."""
     was_due_ms: int = 0
     """Its `due_ms`, once it has joined the jobs that may run."""
     worker_name: str = ""
@@ -118,7 +118,7 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     excused: int = 0
     """How many tries were lost with a worker that ran other jobs, too. They use up no retries."""
     is_restricted: bool = False
-    """Whether it stands in lists that workers of earlier releases don't read."""
+    """Whether it is in lists that workers of earlier releases don't read."""
     owner: str | None = None
     owner_hash: bytes = b""
     owner_key_id: bytes = b""
@@ -176,9 +176,8 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
 
     def noted(self, outcome: Outcome, failure: Failure | None = None) -> JobRecord:
         """Return the job with its present try in the history."""
-        attempts = self._with_attempt(
-            outcome, now_ms(), failure.text[:_ATTEMPT_ERROR_MAX] if failure else None
-        )
+        error = failure.text[:_ATTEMPT_ERROR_MAX] if failure else None
+        attempts = self._with_attempt(outcome, now_ms(), error)
         return replace(
             self, attempts=attempts, failure=failure or self.failure, resumes_after=None, timed_wait=None
         )
@@ -210,7 +209,9 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
         )
 
     def follows(self, running: JobRecord) -> bool:
-        """Return whether this is the same job, after this try has failed or was lost, and before the next."""
+        """Return whether this is the same job as `running`, after that try has failed or was lost, and before
+        the next.
+        """
         same = self.created_ms, self.generation, self.started_ms
         is_same = same == (running.created_ms, running.generation, running.started_ms)
         return is_same and self.status in ("waiting", "dead")
@@ -222,7 +223,7 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
 
 
 def lists_of(job: JobRecord) -> tuple[ListRow, ...]:
-    """Return the rows of all lists in which a job stands."""
+    """Return the rows of all lists that a job is in."""
     waiting = "restricted" if job.is_restricted else "waiting"
     rows: tuple[ListRow, ...]
     if job.status == "running":
@@ -260,12 +261,14 @@ def group_component(group: str) -> Element:
 
 
 def owner_hash(store: Store | None, owner: str) -> bytes:
-    """Return what stands for an owner in the keys of a queue; see `owner_component`."""
+    """Return the hash of an owner in the keys of a queue; see `owner_component`."""
     return _hashed("owner", owner_component(owner, "job", store))
 
 
 async def owner_hashes(store: Store, owner: str, timeout: float | None) -> list[bytes]:
-    """Return all that may stand for an owner. While a store moves to encryption, older jobs have another."""
+    """Return all hashes that an owner may have. While a store moves to encryption, older jobs have
+    another.
+    """
     await load_keys(store, timeout)
     older = [owner_hash(None, owner)] if await is_moving(store, timeout) else []
     return [*older, owner_hash(store, owner)]

@@ -1,4 +1,4 @@
-"""Tells a program that ends a job how long the queue's workers keep ended jobs.
+"""Publishes the workers' `keep`, so that a program that cancels a job knows how long to keep it.
 
     ("queue", name, "keep", worker)    the `keep` of a worker; the row ends with its lease
 

@@ -1,7 +1,7 @@
 """The rows of a queue, and the steps by which a job moves through them.
 
-All keys begin with ("queue", name). A job is a record (see `records`), and stands in one of these lists. So
-that row is queue, claim and list at once:
+All keys begin with ("queue", name). A job is a record (see `records`), and has a row in one of these lists.
+That row serves as queue entry, claim and index at once:
 
     ("waiting", "cron", due, id)              a schedule, which adds a job each time that it is due
     ("waiting", "later", due, id)             it may run from that time on
@@ -11,8 +11,8 @@ that row is queue, claim and list at once:
     ("ended", status, -deadline, id)          it is done, dead or cancelled; the newest come first
 
 Workers of earlier releases ignore limits, and would drop an owner. So a job with an owner, a key or a limit
-is restricted, and so is a child, and a job that has waited: it stands under "restricted" in place of
-"waiting", and under "restricted with" in place of "with". It can stand in further lists:
+is restricted, and so is a child, and a job that has waited: it is listed under "restricted" in place of
+"waiting", and under "restricted with" in place of "with". It can be in further lists:
 
     ("restricted by key", key, -priority, time, id)   it may run; keys take turns here
     ("slot", key, number, id)                         it runs under a limit; see `limits`
@@ -53,14 +53,14 @@ from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.merging import Commit
 from raftstate.models.base.middleware import send
 from raftstate.models.base.records import Records, id_component, now_ms
-from raftstate.models.base.scan import PART_KEYS, scan
+from raftstate.models.base.scan import DELETED_KEYS_MAX, get_with_revision, has_keys, read_keys, scan
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.stored import cron
 from raftstate.models.queue.stored.descendants import hand_over
 from raftstate.models.queue.stored.limits import NO_LIMITS, QueueLimits, starts_in
-from raftstate.models.queue.stored.parents import tell_parent, withdraw_outcome
+from raftstate.models.queue.stored.parents import notify_parent, withdraw_outcome
 from raftstate.models.queue.stored.record import (
     ENDED,
     JobRecord,
@@ -93,7 +93,7 @@ _COPIED = (*WAITING, "restricted by key")
 _packed = lru_cache(maxsize=256)(pack)
 
 
-class _OfGeneration(Protocol):
+class _JobGeneration(Protocol):
     @property
     def id(self) -> str: ...
     @property
@@ -107,7 +107,7 @@ class JobRows(Records[JobRecord]):
         super().__init__(store, ("queue", key), JobRecord, lists_of, what="job", copied=_COPIED)
         self.store = store
         self.name = key
-        self._of = self.key("of")
+        self._of_prefix = self.key("of")
         self.limits_key = self.key("workers", "limits")
         self.limits = NO_LIMITS
         """As last read. Adds and claims compare `same_limits`, so they notice a change."""
@@ -124,18 +124,24 @@ class JobRows(Records[JobRecord]):
         """Return the key of a row that belongs to a job."""
         return self.key("of", id_component(id, "job"), *elements)
 
-    def keys_of(self, job: _OfGeneration) -> JobKeys:
+    def name_of(self, id: str) -> str:
+        """Return a job's name in messages."""
+        return f"job {id!r:.80} of queue {self.name!r:.80}"
+
+    @property
+    def live_workers(self) -> tuple[bytes, bytes]:
+        """The interval with the rows of the live workers. Their ids sort after the other "workers" rows."""
+        return self.key("workers", 0), self.span("workers")[1]
+
+    def keys_of(self, job: _JobGeneration) -> JobKeys:
         """Return the keys of a job's steps, waits and messages."""
         return JobKeys(self.key_in(job.id), job.generation)
 
     def on(self, store: Store) -> JobRows:
         """Return the same queue in a store that wraps this one."""
         rows = JobRows(store, self.name)
-        rows.limits, rows.limits_revision, rows.same_limits = (
-            self.limits,
-            self.limits_revision,
-            self.same_limits,
-        )
+        rows.limits, rows.limits_revision = self.limits, self.limits_revision
+        rows.same_limits = self.same_limits
         return rows
 
     def of_queue(self, name: Element) -> JobRows:
@@ -161,7 +167,7 @@ class JobRows(Records[JobRecord]):
 
     def has_no_message(self, job: JobRecord) -> Compare:
         """Return a compare that holds until a job's first message. Each end takes one, so it is quick."""
-        return where(self._of + pack((id_component(job.id, "job"),)) + MESSAGE_COUNT).mod_revision == 0
+        return where(self._of_prefix + pack((id_component(job.id, "job"),)) + MESSAGE_COUNT).mod_revision == 0
 
     def change(self, old: JobRecord | None, new: JobRecord | None) -> Change:
         """See `Records.change`."""
@@ -183,24 +189,23 @@ class JobRows(Records[JobRecord]):
     async def read_limits(self, timeout: float | None = None) -> QueueLimits:
         """Read the limits, and return them."""
         key, known_at = self.limits_key, self._limits_read_at
-        page = await self.store.range(key, key + b"\x00", limit=1, skip_count=True, timeout=timeout)
-        row = page.kvs[0] if page.kvs else None
+        row, revision = await get_with_revision(self.store, key, timeout)
         # Answers to concurrent reads can overtake each other. But `together` has no real revisions.
         # And revisions go back when a PostgreSQL loses commits.
-        is_overtaken = page.revision < self._limits_read_at != known_at
+        is_overtaken = self._limits_read_at != known_at and revision < self._limits_read_at
         if not is_overtaken or self.store.outside is not self.store:
-            try:
-                self.limits = (
-                    NO_LIMITS if row is None else decode_row(row.value, QueueLimits, "a queue's limits")
-                )
-            except DataLossError as error:
-                log.error(
-                    "queue %r counts as paused; resume it, and set its limits again: %s", self.name, error
-                )
-                self.limits = QueueLimits(paused=True)
-            self.limits_revision, self._limits_read_at = row.mod_revision if row else 0, page.revision
+            self.limits = NO_LIMITS if row is None else self._decode_limits(row)
+            self.limits_revision = row.mod_revision if row else 0
+            self._limits_read_at = revision
             self.same_limits = Change((unmoved(key, row),))
         return self.limits
+
+    def _decode_limits(self, row: Row) -> QueueLimits:
+        try:
+            return decode_row(row.value, QueueLimits, "a queue's limits")
+        except DataLossError as error:
+            log.error("queue %r counts as paused; resume it, and set its limits again: %s", self.name, error)
+            return QueueLimits(paused=True)
 
     async def change_limits(
         self, changed: Callable[[QueueLimits], QueueLimits], timeout: float | None
@@ -234,20 +239,20 @@ class JobRows(Records[JobRecord]):
             try:
                 return await self.store.range(start, end, limit=limit, skip_count=True)
             except DataLossError:
-                keys = await self.store.range(start, end, limit=limit, keys_only=True, skip_count=True)
+                keys = await read_keys(self.store, start, end, limit)
                 if not await self.repair(row.key for row in keys.kvs):
                     raise
 
     async def repair(self, keys: Iterable[bytes]) -> bool:
         """Make list rows fit their jobs again. Return whether any did not.
 
-        A claim takes the revision of a copy for that of its record, but a restore writes each row by itself.
+        A claim assumes that a copy has the revision of its record, but a restore writes each row by itself.
         And a program of an earlier release that cancels a restricted job leaves its list rows behind.
         """
         return any(await asyncio.gather(*map(self._repair, keys)))
 
     async def _repair(self, key: bytes) -> bool:
-        found = (await self.store.range(key, key + b"\x00", limit=1, keys_only=True, skip_count=True)).kvs
+        found = (await read_keys(self.store, key, key + b"\x00", 1)).kvs
         if not found:
             return False
         names, same = self.elements(key), unmoved(key, found[0])
@@ -260,32 +265,35 @@ class JobRows(Records[JobRecord]):
         if job is None or names[:-1] not in lists_of(job):
             still = where(record_key).mod_revision == (0 if job is None else job.revision)
             return bool(await self.commit(Change((same, still), (Delete(key),))))
-        is_apart = names[0] in _COPIED and found[0].mod_revision != job.revision
-        return is_apart and bool(await self.commit(self.change(job, job)))
+        is_copy_stale = names[0] in _COPIED and found[0].mod_revision != job.revision
+        return is_copy_stale and bool(await self.commit(self.change(job, job)))
 
     # ---- the steps of a job
 
     async def prepare(
         self, old: JobRecord | None, new: JobRecord | None, timeout: float | None = None
     ) -> Change:
-        """Return the change that makes one state of a job into another, moves its group on, and tells its
-        parent of its end.
+        """Return the change that replaces a job's record; None: no record.
+
+        It also advances the job's group, and notifies its parent if the job ends.
         """
-        was, will = (job is not None and job.is_under_way for job in (old, new))
         change = Change()
-        if will and not was and new is not None and new.group is not None:
-            new, change = await self._join_group(new, new.group, timeout)
-        elif was and not will and old is not None and old.group is not None and not old.turn:
-            change = await self._next_turn(old.group, timeout)
-        if was and old is not None and old.parent is not None and not (will and new and new.parent):
-            change += await tell_parent(self, old, new, timeout)
-        elif will and not was and old is not None and new is not None and new.parent is not None:
-            change += await withdraw_outcome(self, new, timeout)
+        if old is not None and old.is_under_way:
+            goes_on = new is not None and new.is_under_way
+            if not goes_on and old.group is not None and not old.turn:
+                change = await self._next_turn(old.group, timeout)
+            if old.parent is not None and not (goes_on and new and new.parent):  # it ends, or is replaced
+                change += await notify_parent(self, old, new, timeout)
+        elif new is not None and new.is_under_way:  # it is added, or retried
+            if new.group is not None:
+                new, change = await self._join_group(new, new.group, timeout)
+            if old is not None and new.parent is not None:
+                change += await withdraw_outcome(self, new, timeout)
         if old is not None and new is None:
             start, end = self.span("of", id_component(old.id, "job"))
             if old.parent is not None:
                 change += await hand_over(self, old, timeout)
-            await self.thin_out(old, timeout)
+            await self.delete_bulk_rows(old, timeout)
             change += Change((), (Delete(start, range_end=end),))
         return self.change(old, new) + change
 
@@ -294,11 +302,11 @@ class JobRows(Records[JobRecord]):
     ) -> tuple[JobRecord, Change]:
         key, owner = self.key("group", group_component(group)), job.owner_hash.hex().encode()
         row = await self.store.get(key, timeout=timeout)
-        turn, _, of_group = (b"0", b"", owner) if row is None else row.value.partition(b" ")
-        if of_group != owner and job.owner is not None:
+        turn, _, group_owner = (b"0", b"", owner) if row is None else row.value.partition(b" ")
+        if group_owner != owner and job.owner is not None:
             hashes = await owner_hashes(self.store, job.owner, timeout)
-            of_group = owner if of_group in [each.hex().encode() for each in hashes] else of_group
-        if of_group != owner:  # a forget would take the job that runs, and the others would wait for ever
+            group_owner = owner if group_owner in [each.hex().encode() for each in hashes] else group_owner
+        if group_owner != owner:  # a forget would take the job that runs, and the others would wait for ever
             raise InvalidArgumentError(
                 f"group {group!r:.80} has jobs of another owner, or of none; the jobs of a group share their"
                 " owner, so choose another group",
@@ -307,14 +315,12 @@ class JobRows(Records[JobRecord]):
         put = Put(key, (b"%d %b" % (int(turn) + 1, owner)).strip(), owner=job.sealed_for)
         return replace(job, turn=int(turn)), Change((unmoved(key, row),), (put,))
 
-    async def thin_out(self, job: JobRecord, timeout: float | None) -> None:
+    async def delete_bulk_rows(self, job: JobRecord, timeout: float | None) -> None:
         """Delete a long log and many steps in batches. The store refuses a transaction with too many."""
         start = self.key_in(job.id, "log")  # the data come before it, and stay to the last
         end = self.span("of", id_component(job.id, "job"))[1]
         while True:
-            page = await self.store.range(
-                start, end, limit=PART_KEYS, keys_only=True, skip_count=True, timeout=timeout
-            )
+            page = await read_keys(self.store, start, end, DELETED_KEYS_MAX, timeout)
             if not page.more:
                 return
             part = Delete(start, range_end=page.kvs[-1].key + b"\x00")
@@ -323,19 +329,17 @@ class JobRows(Records[JobRecord]):
 
     async def _next_turn(self, group: str, timeout: float | None) -> Change:
         """Return the change that lets the next job of a group run, or ends the group."""
-        key, span = (
-            self.key("group", group_component(group)),
-            self.span("waiting turn", group_component(group)),
-        )
+        key = self.key("group", group_component(group))
+        span = self.span("waiting turn", group_component(group))
         while True:
             # Read the group first: a job that is added after that moves its row.
             row = await self.store.get(key, timeout=timeout)
-            behind = await self.store.range(*span, limit=1, skip_count=True, timeout=timeout)
-            if not behind.kvs:
+            next_in_line = await self.store.range(*span, limit=1, skip_count=True, timeout=timeout)
+            if not next_in_line.kvs:
                 return Change((unmoved(key, row),), (Delete(key),))
-            for job in await self.of(behind.kvs, timeout=timeout):
+            for job in await self.of(next_in_line.kvs, timeout=timeout):
                 return self.change(job, replace(job, turn=0))
-            await self.repair([behind.kvs[0].key])
+            await self.repair([next_in_line.kvs[0].key])
 
     async def move(
         self,
@@ -345,10 +349,10 @@ class JobRows(Records[JobRecord]):
         timeout: float | None = None,
         commit: Commit | None = None,
     ) -> bool:
-        """Make one state of a job into another. Return False if the job has moved since it was read.
+        """Commit the change of `prepare`. Return False if the job has moved since it was read.
 
-        `extra`: further operations, and compares that fail only if the job has moved. `commit`: takes the
-        place of this object's.
+        `extra`: further operations, and compares that fail only if the job has moved. `commit`: replaces this
+        object's `commit`.
         """
         commit = commit or partial(self.commit, timeout=timeout)
         while not await commit(await self.prepare(old, new, timeout) + (extra or Change())):
@@ -406,9 +410,7 @@ class JobRows(Records[JobRecord]):
         for status in ENDED:
             start, end, more = self.kept(status)[1], self.span("ended", status)[1], True
             while more:
-                page = await self.store.range(
-                    start, end, limit=_CLEARED_AT_ONCE, keys_only=True, skip_count=True, timeout=timeout
-                )
+                page = await read_keys(self.store, start, end, _CLEARED_AT_ONCE, timeout)
                 parts = (page.kvs[at : at + JOBS_AT_ONCE] for at in range(0, len(page.kvs), JOBS_AT_ONCE))
                 counts = await asyncio.gather(*(self._delete_listed(part, timeout) for part in parts))
                 cleared, more = cleared + sum(counts), page.more and all(counts)
@@ -437,13 +439,13 @@ class JobRows(Records[JobRecord]):
                 await self.repair(row.key for row in held)
         if not (await self.page(*self.span("restricted", "now"), 1)).kvs:  # then these are stale, or new
             await self.repair(row.key for row in (await self.page(*self.span("restricted by key"), 100)).kvs)
-        are_left = False
+        has_starts = False
         async for row in scan(self.store, *self.span("starts"), timeout=timeout):
             delete = Change((unmoved(row.key, row),), (Delete(row.key),))
-            are_left |= bool(starts_in(row)) or not await self.commit(delete, timeout)
+            has_starts |= bool(starts_in(row)) or not await self.commit(delete, timeout)
         start, end = self.span("record")
-        jobs = await self.store.range(start, end, limit=1, keys_only=True, skip_count=True, timeout=timeout)
-        if limits == NO_LIMITS and not are_left and not jobs.kvs:
+        has_jobs = await has_keys(self.store, start, end, timeout)
+        if limits == NO_LIMITS and not has_starts and not has_jobs:
             unused = Change((where(start, range_end=end).missing(),), (Delete(self.limits_key),))
             await self.commit(same + unused, timeout)
 

@@ -8,7 +8,7 @@
     ("under",)                       the job that lists it since its parent was deleted; see `descendants`
 
 The others belong to one generation, and `again` begins the next. From the second on, ("run", generation)
-stands before them. Those that begin with "step" are read as one interval.
+comes before them. Those that begin with "step" are read as one interval.
 
     ("step", name)                   a result, as earlier releases store and read it
     ("step failed", name)            an error of `keep_errors`
@@ -91,7 +91,7 @@ class JobKeys:
         return self._job + pack(("message", id_component(topic, "message", "topic"), *number))
 
     def message_id(self, id: str) -> bytes:
-        """Return the key that tells that a message was sent."""
+        """Return the key which records that a message with this id was sent."""
         return self._job + pack(("message id", id_component(id, "message")))
 
     def running(self, *token_and_number: int) -> bytes:

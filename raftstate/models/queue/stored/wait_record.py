@@ -1,4 +1,4 @@
-"""What is stored of waits and children, and what programs see of it."""
+"""The stored form of a job's waits and children, their public views, and the ways in which a try can end."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ class ChildOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Sent(msgspec.Struct, frozen=True):
-    """The message that was sent with an id. A retry from a step tells by this which ids it frees."""
+    """The message that was sent with an id. A retry from a step uses this to decide which ids it frees."""
 
     topic: str
     digest: bytes
@@ -171,7 +171,7 @@ class Tidied(NamedTuple):
 class Requeued(NamedTuple):
     """The worker is stopping.
 
-    `calls`: the names of those that were open. `not_before_ms`: see `Failure`.
+    `calls`: the names of the calls that were open. `not_before_ms`: see `Failure`.
     """
 
     calls: tuple[str, ...] = ()

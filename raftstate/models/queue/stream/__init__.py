@@ -1,1 +1,3 @@
-"""The stream of a job: what it and the jobs below it tell their readers; see `AsyncJob.events`."""
+"""The event stream of a job and its descendants, which programs and browsers follow; see
+`AsyncJob.events`.
+"""

@@ -17,7 +17,9 @@ from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stream.rows import EventRow, Stream, stream_of
 
 _POLL_S = 0.2
-"""How often the reader of a child looks. Its events are in the rows of a job that it does not watch."""
+"""How often the reader of a child's stream polls. Its events are in the rows of a job that it does not
+watch.
+"""
 
 
 class StreamEvent(Update, frozen=True):
@@ -38,10 +40,10 @@ def events(rows: JobRows, id: str, after: str | None) -> AsyncFollower[StreamEve
     """Return a follower of a job's stream.
 
     A position has the time at which the stream's job was added, the number of the last event, and the
-    revision of the last end that was told.
+    revision at which the job had ended, once the reader has got that.
     """
 
-    async def look(position: str, revision: int) -> News:
+    async def read_news(position: str, revision: int) -> News:
         created_ms, number, end = numbers_in(position, 3)
         # The job is read first, so all events before its end are in the rows that are read next.
         if (job := await rows.get(id)) is None:
@@ -65,7 +67,8 @@ def events(rows: JobRows, id: str, after: str | None) -> AsyncFollower[StreamEve
         return News(found, is_over=True)
 
     position = position_of(after or None, partial(numbers_in, count=3))
-    return AsyncFollower(rows.store, [rows.key_of(id), rows.key_in(id, "stream")], look, position, "stream")
+    prefixes = [rows.key_of(id), rows.key_in(id, "stream")]
+    return AsyncFollower(rows.store, prefixes, read_news, position, "stream")
 
 
 async def _own_events(rows: JobRows, stream: Stream, after: int) -> AsyncIterator[tuple[Row, EventRow]]:

@@ -32,7 +32,8 @@ class EventRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """An event.
 
     `jobs`: the ids of the children from the top job down to its writer. `calls`: the names under which they
-    were started, and then that of a step. `writer`: tells a repeated commit that it was applied before.
+    were started, and then that of a step. `writer`: identifies the write, so that a repeated commit can see
+    that it was applied before.
     """
 
     kind: str
@@ -45,8 +46,9 @@ class EventRow(msgspec.Struct, frozen=True, omit_defaults=True):
 class Stream(NamedTuple):
     """The stream that has a job's events.
 
-    `key`: that of its first row. `top`: the job that has the rows. `jobs`, `calls`: see `EventRow`.
-    `is_linked`: holds while the top job has this one below it. So no event outlasts that job's deletion.
+    `key`: the key of its length, and the prefix of its events. `top`: the job that has the rows. `jobs`,
+    `calls`: see `EventRow`. `is_linked`: holds while the top job has this one below it. So no event outlasts
+    that job's deletion.
     """
 
     key: bytes
@@ -67,9 +69,10 @@ class Stream(NamedTuple):
     def append(self, length: int, event: bytes) -> Change:
         """Return the change that adds an event. It is refused unless the stream has this length."""
         key = self.key_of(length + 1)
-        compares = (unmoved(key, None), *([where(self.key_of(length)).exists()] if length else ()))
+        has_previous = (where(self.key_of(length)).exists(),) if length else ()
         puts = Put(key, event), Put(self.key, msgspec.msgpack.encode(length + 1))
-        return self.is_linked + Change(compares, puts).owned_by(self.top.sealed_for)
+        change = Change((unmoved(key, None), *has_previous), puts)
+        return self.is_linked + change.owned_by(self.top.sealed_for)
 
     def event(self, kind: str, data: bytes, step: str | None = None, writer: tuple[int, ...] = ()) -> bytes:
         """Return the row of an event of the job. `data`: encoded."""
@@ -84,10 +87,8 @@ async def stream_of(rows: JobRows, job: JobRecord, timeout: float | None = None)
         while (parent := stream.top.parent) is not None and len(stream.jobs) < _DEPTH_MAX:
             rows = rows.of_queue(parent.queue)
             key = rows.keys_of(parent).named("step child", parent.name)
-            link, above = (
-                await rows.store.get(key, timeout=timeout),
-                await rows.get(parent.id, timeout=timeout),
-            )
+            link = await rows.store.get(key, timeout=timeout)
+            above = await rows.get(parent.id, timeout=timeout)
             if above is None or above.generation != parent.generation:
                 break
             if link is None or link_in(link).id != stream.top.id:

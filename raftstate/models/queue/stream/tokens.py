@@ -28,7 +28,7 @@ class Tokens:
         self._streamed = Streamed()
         self._parts: list[str] = []
         self._stored = 0
-        """How many parts."""
+        """How many of the parts were stored."""
         self._has_more = asyncio.Event()
         self._has_ended = asyncio.Event()
 
@@ -43,7 +43,8 @@ class Tokens:
         """Take a str, or a chunk of a provider's stream. Raises the error of a commit that has failed."""
         if self._flushing.done():
             self._flushing.result()
-        if text := self._streamed.whole(part) if isinstance(part, str) else self._streamed.add(part):
+        text = self._streamed.whole(part) if isinstance(part, str) else self._streamed.add(part)
+        if text:
             self._parts.append(text)
             self._has_more.set()
         await asyncio.sleep(0)  # a stream that never waits must not keep its tokens from being stored

@@ -58,7 +58,7 @@ class StreamWriter:
         self.attempts: Counter[str] = Counter()
         """How often each step has begun to stream."""
 
-    async def emit(self, kind: str, data: bytes, *beside: Put) -> bool:
+    async def emit(self, kind: str, data: bytes, *extra_puts: Put) -> bool:
         """Add an event, unless an earlier run has. Return whether it was added."""
         run = self._run
         with run.calling():
@@ -67,8 +67,8 @@ class StreamWriter:
                 if await self._take_marker(marker):
                     return False
                 key = run.keys.of_run("step emitted", now_ms(), run.token, next(run.numbers))
-                beside += (Put(key, msgspec.msgpack.encode(marker)),)
-            await self.write(kind, data, None, *beside)
+                extra_puts += (Put(key, msgspec.msgpack.encode(marker)),)
+            await self.write(kind, data, None, *extra_puts)
             return True
 
     async def _take_marker(self, marker: Marker) -> bool:
@@ -85,15 +85,15 @@ class StreamWriter:
             self._kinds[kind] -= 1
         return is_known
 
-    async def write(self, kind: str, data: bytes, step: str | None = None, *beside: Put) -> None:
-        """Add an event. `step`: the call that it belongs to. `beside`: rows for the same commit."""
+    async def write(self, kind: str, data: bytes, step: str | None = None, *extra_puts: Put) -> None:
+        """Add an event. `step`: the call that it belongs to. `extra_puts`: rows for the same commit."""
         run, writer = self._run, (self._run.token, next(self._run.numbers))
         while True:
             stream, end = self._stream or await self._find_stream()
             event = stream.event(kind, data, step, writer)
             async with end.lock:
                 length = end.length
-                if await run.commit(stream.append(length, event) + Change((), beside)):
+                if await run.commit(stream.append(length, event) + Change((), extra_puts)):
                     end.length += 1
                     return
                 row = await run.rows.store.get(stream.key_of(length + 1))

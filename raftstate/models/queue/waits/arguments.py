@@ -5,6 +5,8 @@ from __future__ import annotations
 import reprlib
 from collections.abc import Mapping, Sequence
 
+from raftstate.models.base.failures import escape_surrogates
+
 _ARGUMENT_MAX, _TEXT_MAX = 300, 1_000
 
 _short = reprlib.Repr()
@@ -14,9 +16,9 @@ _short.maxlevel = 3
 
 
 def described(args: Sequence[object], kwargs: Mapping[str, object]) -> str:
-    """Return arguments as they would stand in a call, such as `'ann', limit=3`. Long ones are cut."""
+    """Return arguments as they would appear in a call, such as `'ann', limit=3`. Long ones are cut."""
     text = ", ".join([*map(_repr, args), *(f"{name}={_repr(each)}" for name, each in kwargs.items())])
-    text = text.encode(errors="backslashreplace").decode()
+    text = escape_surrogates(text)
     return text if len(text) <= _TEXT_MAX else f"{text[: _TEXT_MAX - 3]}..."
 
 

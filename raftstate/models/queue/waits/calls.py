@@ -15,7 +15,6 @@ from raftstate.models.base.filters import ms_of
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.steps.options import ErrorClasses, Options, RetryOn, RetryWait
 from raftstate.models.codec import codec
-from raftstate.models.codec.shapes import Shape
 from raftstate.models.queue.definition import Definition
 from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.log import encode_line
@@ -23,10 +22,10 @@ from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import check_name
 from raftstate.models.queue.stored.wait_record import NEVER_MS, Again, Tidied, WaitKind, WaitRecord
-from raftstate.models.queue.waits import children as of_children
+from raftstate.models.queue.waits import children as child_calls
 from raftstate.models.queue.waits.run import JobRun
 from raftstate.models.queue.waits.steps import JobSteps
-from raftstate.models.queue.waits.waiting import Look, Looking, nothing, oldest_message, wait
+from raftstate.models.queue.waits.waiting import PollForEnd, PollResult, nothing, oldest_message, wait
 from raftstate.protocol.limits import as_seconds, check_flag
 from raftstate.protocol.operations import Put
 
@@ -47,13 +46,13 @@ NO_DEFAULT: Any = _NoDefault()
 
 
 class Named(Protocol):
-    """A queue."""
+    """A queue, for asyncio or for threads."""
 
     name: str
 
 
 def _time_left(time: Any) -> Any:
-    """Return 0 for a time below that. `deadline - now` gets there in a replay, or with a late worker."""
+    """Return 0 for a negative time. `deadline - now` can be negative in a replay, or with a late worker."""
     seconds = as_seconds(time)
     return 0 if isinstance(seconds, int | float) and seconds < 0 else time
 
@@ -80,14 +79,14 @@ class WorkerCalls:
         self._record = record
         self._data = data
         self._run = JobRun(rows, record)
-        self._own_steps: list[JobSteps] = []
+        self._lazy_steps: list[JobSteps] = []
         """Its first item is made at the first named call. Threads may race for that."""
 
     @property
     def _steps(self) -> JobSteps:
-        if not self._own_steps:
-            self._own_steps.append(JobSteps(self._run, self._rules))
-        return self._own_steps[0]
+        if not self._lazy_steps:
+            self._lazy_steps.append(JobSteps(self._run, self._rules))
+        return self._lazy_steps[0]
 
     async def log(self, message: str, *, level: str = "info", type: str = "") -> None:
         """Add a line to the job's log. `level` and `type` are yours to choose.
@@ -100,9 +99,8 @@ class WorkerCalls:
 
     async def progress(self, value: object) -> None:
         """Store how far the job has come: plain data, such as 0.4. See `last_progress`."""
-        await self._run.report(
-            Put(self._rows.key_in(self._record.id, "progress"), codec.encode(value, "value"))
-        )
+        key = self._rows.key_in(self._record.id, "progress")
+        await self._run.report(Put(key, codec.encode(value, "value")))
 
     # ---- steps
 
@@ -134,7 +132,7 @@ class WorkerCalls:
         """
         changed, steps = copy.copy(self), copy.copy(self._steps)
         steps.options = Options.of(retries, wait, timeout, keep_errors, retry_on, suspend_after=suspend_after)
-        changed._own_steps = [steps]
+        changed._lazy_steps = [steps]
         return changed
 
     async def step(self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any:
@@ -185,11 +183,11 @@ class WorkerCalls:
         """
         await self._wait(_new_wait("sleep", name, time, "time"), nothing)
 
-    async def _wait(self, new: WaitRecord, look: Looking) -> WaitRecord:
+    async def _wait(self, new: WaitRecord, poll: PollForEnd) -> WaitRecord:
         with self._steps.named_call(new.name, "wait"):
             caught = self._run.caught
             await self._run.replay(new.name)
-            return await wait(self._run, new, look, caught)
+            return await wait(self._run, new, poll, caught)
 
     async def receive(
         self,
@@ -212,9 +210,10 @@ class WorkerCalls:
         Raises:
             WaitTimeoutError: no message came in time, and there is no `default`.
         """
-        raw = await self._receive(name, name if topic is None else topic, timeout, question)
+        topic = name if topic is None else topic
+        raw = await self._receive(name, topic, timeout, question)
         if raw is None and default is NO_DEFAULT:
-            raise self._timed_out(name, name if topic is None else topic)
+            raise self._timed_out(name, topic)
         return default if raw is None else codec.decode(raw)
 
     async def _receive(
@@ -230,14 +229,14 @@ class WorkerCalls:
         check_name(name, "wait")
         topic = plain_name(topic)
         check_name(topic, "message", "topic")
-        asked = b"" if question is None else codec.encode(question, "question")
-        if len(asked) > QUESTION_BYTES_MAX:
+        encoded_question = b"" if question is None else codec.encode(question, "question")
+        if len(encoded_question) > QUESTION_BYTES_MAX:
             raise InvalidArgumentError(
-                f"the question takes {len(asked):,} bytes; the limit is {QUESTION_BYTES_MAX:,}",
+                f"the question takes {len(encoded_question):,} bytes; the limit is {QUESTION_BYTES_MAX:,}",
                 field="question",
             )
 
-        async def look(is_new: bool) -> Look:
+        async def poll(is_new: bool) -> PollResult:
             nonlocal on_begin
             if is_new and on_begin is not None:
                 await on_begin()
@@ -245,7 +244,8 @@ class WorkerCalls:
             return await oldest_message(self._run, topic, is_new)
 
         new = _new_wait("message", name, timeout, "timeout")
-        return (await self._wait(replace(new, topic=topic, question=asked, schema=schema), look)).value
+        new = replace(new, topic=topic, question=encoded_question, schema=schema)
+        return (await self._wait(new, poll)).value
 
     def _timed_out(self, name: str, topic: str) -> WaitTimeoutError:
         error = WaitTimeoutError(f"{self._run.what} has got no message {plain_name(topic)!r:.80} in time")
@@ -273,9 +273,9 @@ class WorkerCalls:
         """
         rules = self._rules_of(queue)
         child = self._new_child(name, rules, data, delay, priority, group, key)
-        [child] = await of_children.start(self._steps, child.name, [child])
-        its_rules = rules._replace(name=child.queue)
-        return type(self)(self._rows.of_queue(child.queue), its_rules, child.record, child.data)
+        [child] = await child_calls.start(self._steps, child.name, [child])
+        child_rules = rules._replace(name=child.queue)
+        return type(self)(self._rows.of_queue(child.queue), child_rules, child.record, child.data)
 
     def _rules_of(self, queue: str | Named) -> Rules:
         """Return the rules for a child in a queue: this job's, with that queue's name and types."""
@@ -294,10 +294,10 @@ class WorkerCalls:
         priority: int,
         group: str | None,
         key: str | None,
-    ) -> of_children.Child:
+    ) -> child_calls.Child:
         encoded = adding.encoded_data(data, rules.data_shape)
         record = adding.new_job(encoded, None, _time_left(delay), priority, group, key)
-        return of_children.Child(plain_name(name), rules.name, record, encoded)
+        return child_calls.Child(plain_name(name), rules.name, record, encoded)
 
     async def join(
         self, name: str, children: Iterable[WorkerCalls], *, first: bool = False, timeout: Time | None = None
@@ -314,32 +314,27 @@ class WorkerCalls:
             Exception: what `result` raises for the first child in the list that has no result.
             WaitTimeoutError: they have not ended in time, and go on.
         """
-        ended = await self._join(name, children, first, timeout)
-        results = [shape.decode(raw, f"a result of {name!r:.80}") for shape, raw in ended]
-        return results[0] if first else results
-
-    async def _join(
-        self, name: str, children: Iterable[WorkerCalls], first: bool, timeout: Time | None
-    ) -> list[tuple[Shape, bytes]]:
         check_flag(first, "first")
         listed = list(children) if isinstance(children, Iterable) else [None]
-        if len(jobs := [each for each in listed if isinstance(each, WorkerCalls)]) < len(listed):
+        jobs = [each for each in listed if isinstance(each, WorkerCalls)]
+        if len(jobs) < len(listed):
             raise InvalidArgumentError(
                 f"children must be a list of what `start` has returned, got {children!r:.80}",
                 field="children",
             )
         new = _new_wait("children", name, timeout, "timeout")
-        ended = await of_children.join(self._steps, new, [each._record for each in jobs], first)
-        return [(jobs[index]._rules.result_shape, raw) for index, raw in ended]
+        ended = await child_calls.join(self._steps, new, [each._record for each in jobs], first)
+        what = f"a result of {name!r:.80}"
+        results = [jobs[index]._rules.result_shape.decode(raw, what) for index, raw in ended]
+        return results[0] if first else results
 
-    async def _call(self, name: str, children: list[of_children.Child], timeout: Time | None) -> list[bytes]:
+    async def _call(self, name: str, children: list[child_calls.Child], timeout: Time | None) -> list[bytes]:
         """Start children and join them, under one name. Return their encoded results."""
         new = _new_wait("children", name, timeout, "timeout")
         self._steps.refuse_wait_in_step(name)
-        started = await of_children.start(self._steps, new.name, children, is_joined=True)
-        return [
-            raw for _, raw in await of_children.join(self._steps, new, [it.record for it in started], False)
-        ]
+        started = await child_calls.start(self._steps, new.name, children, is_joined=True)
+        ended = await child_calls.join(self._steps, new, [child.record for child in started], False)
+        return [raw for _, raw in ended]
 
     async def again(self, data: object = None) -> NoReturn:
         """Leave the function, and begin anew with these data and without steps. Use it for endless loops.

@@ -8,17 +8,18 @@ a worker of the queue or `upkeep` finds the row, and does the rest.
 
 from __future__ import annotations
 
-import asyncio
 import math
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 
 from raftstate.errors import DataLossError, PermissionDeniedError
 from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.outages import OUTAGES
 from raftstate.models.base.records import id_component
-from raftstate.models.base.scan import scan
+from raftstate.models.base.scan import has_keys, scan
 from raftstate.models.base.store import Row
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.stored.parents import link_in
@@ -27,14 +28,16 @@ from raftstate.models.queue.stored.retention import keep_of
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import below
 from raftstate.models.queue.stored.wait_record import JobLink
-from raftstate.models.queue.waits.inbox import take_back, tell_unread
+from raftstate.models.queue.waits.inbox import return_waking_message, warn_of_unread
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
 _AT_ONCE = 50
 
 
-class _Order(msgspec.Struct, frozen=True):
+class _Cancel(msgspec.Struct, frozen=True):
+    """The cancel of a job whose children are still to be cancelled."""
+
     id: str
     generation: int
     tidy: bool
@@ -49,31 +52,31 @@ async def cancel(
     if tidy and (job.started_ms or job.attempts):  # a job that has never begun has nothing to undo
         if await rows.store.get(keys.tidy, timeout=timeout) is not None:
             # Only finish the earlier cancel: newer children may be the ones that undo its work.
-            await _finish(rows, key, timeout)
+            await _finish_pending(rows, key, timeout)
             return job
         after = job.made_ready() if job.status == "waiting" and job.due_ms else job
         change = Change((rows.unmoved(job),)) if after is job else rows.change(job, after)
         change += Change((unmoved(keys.tidy, None),), (Put(keys.tidy, b"", owner=job.sealed_for),))
     else:
-        its_keep_s = await keep_of(rows, job, keep_s, timeout)
-        after = (job.noted("cancelled") if job.status == "running" else job).ended("cancelled", its_keep_s)
+        job_keep_s = await keep_of(rows, job, keep_s, timeout)
+        after = (job.noted("cancelled") if job.status == "running" else job).ended("cancelled", job_keep_s)
         change = await rows.prepare(job, after, timeout) + rows.taken_from_worker(job)
         with suppress(DataLossError):  # a damaged wait must not keep the job from being cancelled
-            change += await take_back(rows, job, timeout)
+            change += await return_waking_message(rows, job, timeout)
     start, end = keys.children
-    some = await rows.store.range(start, end, limit=1, keys_only=True, skip_count=True, timeout=timeout)
-    if some.kvs:
-        order = msgspec.msgpack.encode(_Order(job.id, job.generation, tidy, keep_s))
-        change += Change((), (Put(key, order, owner=job.sealed_for),))
+    has_children = await has_keys(rows.store, start, end, timeout)
+    if has_children:
+        request = msgspec.msgpack.encode(_Cancel(job.id, job.generation, tidy, keep_s))
+        change += Change((), (Put(key, request, owner=job.sealed_for),))
     else:
         change += Change((where(start, range_end=end).missing(),))
     if not await rows.commit(change, timeout):
         return None
-    if some.kvs:
-        await _finish(rows, key, timeout)
+    if has_children:
+        await _finish_pending(rows, key, timeout)
     if not after.is_under_way:
         with suppress(*OUTAGES):  # the job is cancelled, and its timeline shows these messages, too
-            await tell_unread(rows, after, timeout)
+            await warn_of_unread(rows, after, timeout)
     return after
 
 
@@ -81,53 +84,52 @@ async def finish_cancels(rows: JobRows, timeout: float | None = None) -> None:
     """Cancel the children that a canceller has left."""
     async for listed in scan(rows.store, *rows.span("cancelling"), keys_only=True, timeout=timeout):
         try:
-            await _finish(rows, listed.key, timeout)
+            await _finish_pending(rows, listed.key, timeout)
         except (DataLossError, PermissionDeniedError) as error:
             log.error("queue %r: children of a cancelled job are left: %s", rows.name, error)
 
 
-async def _finish(rows: JobRows, key: bytes, timeout: float | None) -> None:
+async def _finish_pending(rows: JobRows, key: bytes, timeout: float | None) -> None:
     """Cancel the children that the row with this key names, if it is still there."""
     if (row := await rows.store.get(key, timeout=timeout)) is None:
         return
-    order = decode_row(row.value, _Order, "the cancel of a job")
-    await _cancel_children(rows, order, row.mod_revision, timeout)
+    request = decode_row(row.value, _Cancel, "the cancel of a job")
+    await _cancel_children(rows, request, row.mod_revision, timeout)
     await rows.commit(Change((unmoved(row.key, row),), (Delete(row.key),)), timeout)
 
 
 async def cancel_links(rows: JobRows, links: list[JobLink], keep_s: float, timeout: float | None) -> None:
     """Cancel some children of a job, and all jobs below them."""
-    for at in range(0, len(links), _AT_ONCE):
-        some = links[at : at + _AT_ONCE]
-        await asyncio.gather(*(_cancel_child(rows, link, False, keep_s, math.inf, timeout) for link in some))
+    cancel_child = partial(_cancel_child, rows, tidy=False, keep_s=keep_s, before=math.inf, timeout=timeout)
+    await gather_in_batches(cancel_child, links, _AT_ONCE)
 
 
 async def _cancel_child(
     rows: JobRows, link: JobLink, tidy: bool, keep_s: float, before: float, timeout: float | None
 ) -> None:
-    its = rows.of_queue(link.queue)
-    while (child := await its.stored(link.id, timeout=timeout)) is not None and child.parent is not None:
+    queue = rows.of_queue(link.queue)
+    while (child := await queue.stored(link.id, timeout=timeout)) is not None and child.parent is not None:
         if not child.is_under_way:  # its own children may still run
-            await _cancel_children(its, _Order(child.id, child.generation, tidy, keep_s), before, timeout)
+            await _cancel_children(queue, _Cancel(child.id, child.generation, tidy, keep_s), before, timeout)
             return
-        if await cancel(its, child, tidy, keep_s, timeout) is not None:
+        if await cancel(queue, child, tidy, keep_s, timeout) is not None:
             return
 
 
-async def _cancel_children(rows: JobRows, order: _Order, before: float, timeout: float | None) -> None:
+async def _cancel_children(rows: JobRows, request: _Cancel, before: float, timeout: float | None) -> None:
     """Cancel the children that a job has started before a revision. Later ones undo its work."""
 
     async def cancel_child(row: Row) -> None:
-        await _cancel_child(rows, link_in(row), order.tidy, order.keep_s, before, timeout)
+        await _cancel_child(rows, link_in(row), request.tidy, request.keep_s, before, timeout)
 
-    keys, seen = rows.keys_of(order), set[bytes]()
-    own, further = below(keys.of_run("step child")), below(keys.of_run("step children"))
-    found = [row async for row in scan(rows.store, *own, timeout=timeout) if row.create_revision <= before]
+    keys, seen = rows.keys_of(request), set[bytes]()
+    children, descendants = below(keys.of_run("step child")), below(keys.of_run("step children"))
+    links = scan(rows.store, *children, timeout=timeout)
+    found = [row async for row in links if row.create_revision <= before]
     while True:
-        for at in range(0, len(found), _AT_ONCE):
-            await asyncio.gather(*map(cancel_child, found[at : at + _AT_ONCE]))
+        await gather_in_batches(cancel_child, found, _AT_ONCE)
         # These come last, because a job that expires meanwhile hands its children over.
-        found = [row async for row in scan(rows.store, *further, timeout=timeout) if row.key not in seen]
+        found = [row async for row in scan(rows.store, *descendants, timeout=timeout) if row.key not in seen]
         if not found:
             return
         seen.update(row.key for row in found)

@@ -1,4 +1,7 @@
-"""A job starts children, and joins them. `stored.parents` has the children's side."""
+"""The parent's side of child jobs: `start` adds them, and `join` waits for their outcomes.
+
+`stored.parents` has the children's side.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ from raftstate.models.queue.stored.wait_record import ChildOutcome, JobLink, Par
 from raftstate.models.queue.waits.run import JobRun
 from raftstate.models.queue.waits.steps import JobSteps
 from raftstate.models.queue.waits.timeline import TimelineRow
-from raftstate.models.queue.waits.waiting import Look, wait
+from raftstate.models.queue.waits.waiting import PollResult, wait
 from raftstate.protocol.operations import Put
 
 _READ_ALONE_MAX = 16
@@ -91,7 +94,8 @@ def _take_batch(missing: deque[Child]) -> list[Child]:
     batch = [missing.popleft()]
     while missing and len(batch) < _STARTED_AT_ONCE:
         group, size = missing[0].record.group, sum(len(each.data) for each in (*batch, missing[0]))
-        if size > _BATCH_BYTES_MAX or (group is not None and any(it.record.group == group for it in batch)):
+        shares_group = group is not None and any(other.record.group == group for other in batch)
+        if size > _BATCH_BYTES_MAX or shares_group:
             break
         batch.append(missing.popleft())
     return batch
@@ -123,19 +127,19 @@ async def _add(run: JobRun, name: str, batch: list[Child]) -> list[Child]:
 
 
 async def _refuse_held_group(run: JobRun, rows: JobRows, child: JobRecord) -> None:
-    above: JobRecord | None = run.record
+    ancestor: JobRecord | None = run.record
     queue = run.rows.name
-    while child.group is not None and above is not None:
-        if (queue, above.group) == (rows.name, child.group) and above.is_under_way:
+    while child.group is not None and ancestor is not None:
+        if (queue, ancestor.group) == (rows.name, child.group) and ancestor.is_under_way:
             raise InvalidArgumentError(
-                f"job {above.id!r:.80} holds the group {child.group!r:.80} while it waits, so its child could"
-                " never run; give the child another group",
+                f"job {ancestor.id!r:.80} holds the group {child.group!r:.80} while it waits, so its child"
+                " could never run; give the child another group",
                 field="group",
             )
-        if above.parent is None:
+        if ancestor.parent is None:
             return
-        queue = above.parent.queue
-        above = await rows.of_queue(queue).get(above.parent.id)
+        queue = ancestor.parent.queue
+        ancestor = await rows.of_queue(queue).get(ancestor.parent.id)
 
 
 async def join(
@@ -147,12 +151,12 @@ async def join(
     if first and not names:
         raise InvalidArgumentError("first=True needs at least one child", field="children")
     outcomes: dict[str, Row] = {}
-    look = partial(_first if first else _all, run, names, outcomes)
+    poll = partial(_poll_first if first else _poll_all, run, names, outcomes)
     with steps.named_call(new.name, "wait"):
         caught = run.caught
         run.calls.order.note_join(new.name, names)
         await run.replay(new.name, names)
-        while (ended := await wait(run, new, look, caught)).value is not None:
+        while (ended := await wait(run, new, poll, caught)).value is not None:
             winner = codec.decode(ended.value)
             wanted = names if winner is None else (winner,)
             await _read_outcomes(run, wanted, outcomes)
@@ -167,7 +171,8 @@ async def join(
     except Exception as error:
         run.note_error(new.name, error, names)  # the child may be retried, and end in another way
         raise
-    return list(enumerate(results, names.index(winner) if winner in names else 0))
+    first_index = names.index(winner) if winner in names else 0
+    return list(enumerate(results, first_index))
 
 
 def _name_of(run: JobRun, child: JobRecord) -> str:
@@ -193,25 +198,28 @@ async def _read_outcomes(run: JobRun, names: Sequence[str], outcomes: dict[str, 
     outcomes |= {keys[row.key]: row for row in rows if row is not None and row.key in keys}
 
 
-async def _all(run: JobRun, names: Sequence[str], outcomes: dict[str, Row], is_new: bool) -> Look:
-    """The job parks on one child, so that the ends of the others neither wake it nor contend for a counter.
+async def _poll_all(run: JobRun, names: Sequence[str], outcomes: dict[str, Row], is_new: bool) -> PollResult:
+    """Check whether all children have ended. If not, choose one to park on.
 
-    The last one mostly ends last. If not, a random one halves the rest on average, whatever their order.
+    Parking on one child means that the ends of the others neither wake the job nor contend for a counter. The
+    last child usually ends last. If not, a random one halves the rest on average, whatever their order.
     """
     await _read_outcomes(run, names, outcomes)
     if not (pending := [name for name in names if name not in outcomes]):
-        return Look(codec.encode(None))
+        return PollResult(codec.encode(None))
     child = pending[-1] if is_new else random.choice(pending)
-    return Look(None, Change((unmoved(run.keys.named("step outcome", child), None),)), child)
+    return PollResult(None, Change((unmoved(run.keys.named("step outcome", child), None),)), child)
 
 
-async def _first(run: JobRun, names: Sequence[str], outcomes: dict[str, Row], is_new: bool) -> Look:
+async def _poll_first(
+    run: JobRun, names: Sequence[str], outcomes: dict[str, Row], is_new: bool
+) -> PollResult:
     key = run.keys.of_run("step outcomes")
     same = Change((unmoved(key, await run.rows.store.get(key)),))
     await _read_outcomes(run, names, outcomes)
     if not outcomes:
-        return Look(None, same)
-    return Look(codec.encode(min(outcomes, key=lambda name: outcomes[name].create_revision)))
+        return PollResult(None, same)
+    return PollResult(codec.encode(min(outcomes, key=lambda name: outcomes[name].create_revision)))
 
 
 def _result(run: JobRun, name: str, row: Row) -> bytes:

@@ -1,4 +1,4 @@
-"""The claim of a job whose function runs: its reads and its fenced writes, which outlast outages."""
+"""The reads and writes of a running job. Its claim fences the writes, and outages are waited out."""
 
 from __future__ import annotations
 
@@ -8,12 +8,7 @@ from itertools import count
 
 import msgspec
 
-from raftstate.errors import (
-    ConflictError,
-    FailedPreconditionError,
-    InvalidArgumentError,
-    RaftstateError,
-)
+from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError, RaftstateError
 from raftstate.models.base.change import Change
 from raftstate.models.base.outages import OutageProofStore
 from raftstate.models.base.records import now_ms
@@ -35,7 +30,7 @@ class Suspended(BaseException):
 
 
 class JobClaim:
-    """The rows of a job, for its function. Without a `token`, the job is not this process's to write to."""
+    """A job's access to its own rows. Without a `token`, this process has no claim, and must not write."""
 
     token = 0
     is_stopped = False
@@ -44,10 +39,10 @@ class JobClaim:
     has_lost_lease = False
     """Whether the worker could not renew its lease in time."""
     _has_met_outage = False
-    """Since its last write."""
+    """Whether a request has met an outage since the last write."""
 
     def __init__(self, rows: JobRows, record: JobRecord) -> None:
-        self._queue = rows
+        self._plain_rows = rows
         self.record = record
         self.numbers = count(1)
         """Orders the lines of the log, and the timeline."""
@@ -55,27 +50,27 @@ class JobClaim:
     @property
     def queue_name(self) -> str:
         """The name of the job's queue."""
-        return str(self._queue.name)
+        return str(self._plain_rows.name)
 
     @property
     def what(self) -> str:
         """The job's name in messages."""
-        return f"job {self.record.id!r:.80} of queue {self._queue.name!r:.80}"
+        return self._plain_rows.name_of(self.record.id)
 
     @cached_property
     def rows(self) -> JobRows:
         """The queue. Its requests outlast an outage, until the try is stopped."""
-        return self._queue.on(OutageProofStore(self._queue.store, self._leave_if_stopped))
+        return self._plain_rows.on(OutageProofStore(self._plain_rows.store, self._leave_if_stopped))
 
     @cached_property
     def _lasting_rows(self) -> JobRows:
-        """The same, but they go on after that."""
-        return self._queue.on(OutageProofStore(self._queue.store, self._note_outage))
+        """The same, but requests are retried even after the try is stopped."""
+        return self._plain_rows.on(OutageProofStore(self._plain_rows.store, self._note_outage))
 
     @cached_property
     def keys(self) -> JobKeys:
         """The keys of its rows."""
-        return self._queue.keys_of(self.record)
+        return self._plain_rows.keys_of(self.record)
 
     @cached_property
     def _stored(self) -> StoredRows:
@@ -102,17 +97,17 @@ class JobClaim:
         self._note_outage(error)
         self.require_claim()
 
-    def _held(self, change: Change) -> Change:
-        held = where(self._queue.key_of(self.record.id)).mod_revision == self.token
+    def _fenced(self, change: Change) -> Change:
+        held = where(self._plain_rows.key_of(self.record.id)).mod_revision == self.token
         return Change((held,)) + change.owned_by(self.record.sealed_for)
 
     async def commit(self, change: Change) -> bool:
         """Apply a change under the claim. Return False if one of its own compares has failed.
 
-        That may be the doing of this change itself, if its first answer was lost.
+        This change itself may be the reason, if its first answer was lost.
         """
         self.require_claim()
-        if await self.rows.commit(self._held(change)):
+        if await self.rows.commit(self._fenced(change)):
             self._has_met_outage = False
             return True
         row = await self.rows.store.get(self.rows.key_of(self.record.id)) if change.compares else None
@@ -122,7 +117,7 @@ class JobClaim:
 
     async def commit_once(self, change: Change) -> bool:
         """Apply a change under the claim, and return whether that worked. An outage raises its error."""
-        return bool(await self._queue.commit(self._held(change)))
+        return bool(await self._plain_rows.commit(self._fenced(change)))
 
     async def write(self, *puts: Put | Delete) -> None:
         """Store rows under the claim."""
@@ -135,20 +130,22 @@ class JobClaim:
         """
         if not self.token:
             self.require_claim()
-        rows, mine = self._lasting_rows, self.record
-        if await rows.commit(self._held(Change((), puts))):
+        rows, claimed = self._lasting_rows, self.record
+        if await rows.commit(self._fenced(Change((), puts))):
             self._has_met_outage &= self.is_stopped
         else:
-            self.is_stopped, tried = True, 0
-            while (now := await rows.stored(mine.id)) and now.revision != tried and now.follows(mine):
-                tried, late = now.revision, Change((rows.unmoved(now),), puts)
-                if await rows.commit(late.owned_by(mine.sealed_for)):
+            self.is_stopped, tried_revision = True, 0
+            while (stored := await rows.stored(claimed.id)) is not None:
+                if stored.revision == tried_revision or not stored.follows(claimed):
+                    break
+                tried_revision, late = stored.revision, Change((rows.unmoved(stored),), puts)
+                if await rows.commit(late.owned_by(claimed.sealed_for)):
                     break
         self.require_claim()
 
     async def send_again(self, commits: list[Change]) -> None:
         """Finish the commits of a child process that was killed in an outage, such as a step's result."""
-        held = self._held(Change()).compares[0]
+        held = self._fenced(Change()).compares[0]
         for change in commits:
             if held in change.compares:  # other commits may do harm twice
                 with suppress(InvalidArgumentError):  # the child has got this refusal already

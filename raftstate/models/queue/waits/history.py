@@ -1,4 +1,7 @@
-"""Reads the calls of a job from its timeline, with the moments at which they began and ended.
+"""Rebuilds the order of a job's calls (steps, waits and children) from its timeline.
+
+`retry(from_step=)` and `strict=True` need to know when each call began and ended. An entry of the timeline
+can carry *notes* about that, which `order` writes.
 
 Revisions order the runs, and a run's counter orders what happened in it; see `order`. Clocks decide in two
 cases only. An import writes the timeline in the order of its times. And earlier releases wrote no notes, so
@@ -63,13 +66,15 @@ class Call:
     outer: str | None = None
     """The step that it runs in."""
     returned: Moment | None = None
-    """When the function got past its wait, if a note tells that."""
+    """When the function got past its wait, if a note records that."""
     wait: WaitRecord | None = None
 
     def last(self, kind: str) -> Written | None:
         """Return its last entry of a kind. Pauses don't count."""
-        own = (it for it in reversed(self.written) if it.entry.kind == kind and it.entry.name == self.name)
-        return next(own, None)
+        for written in reversed(self.written):
+            if written.entry.kind == kind and written.entry.name == self.name:
+                return written
+        return None
 
     @property
     def latest(self) -> Moment:
@@ -129,7 +134,7 @@ class History:
         history.emitted = [(moments[row.key], row.key) for row in markers]
         for row in sorted(entries, key=lambda row: moments[row.key]):
             entry = decode_row(row.value, TimelineRow, "an entry of a job's timeline")
-            written = Written(moments[row.key], _place(row)[0], row.key, entry)
+            written = Written(moments[row.key], _position_of(row)[0], row.key, entry)
             history._runs[written.moment.run].append(written)
         history._add_all(unfinished)
         for row in await read("step wait"):
@@ -152,11 +157,14 @@ class History:
         found: list[Call] = []
         # A deploy may have swapped two of them, so the chain can be a circle.
         while call.outer is not None and (outer := self.get(call.outer)) is not None and outer not in found:
-            found.append(call := outer)
+            found.append(outer)
+            call = outer
         return found
 
     def began_after(self, call: Call, moment: Moment) -> bool:
-        """Return whether a call began after a moment. A sibling stays one, though a retry has repeated it."""
+        """Return whether a call began after a moment. A call that was under way then doesn't count, even if a
+        retry has repeated it since.
+        """
         was_under_way = any(began <= moment < dropped for began, dropped in self._dropped.get(call.name, ()))
         return call.began > moment and not was_under_way
 
@@ -167,7 +175,7 @@ class History:
         if (begun := call.last("wait")) is not None:
             return call.returned or self._end_without_note(begun, call.wait)
         # It has only failed. Later tries repeat it, but the handler of its error ran after the first series.
-        failures = [it for it in call.written if it.entry.kind in ("attempt", "cancel")]
+        failures = [each for each in call.written if each.entry.kind in ("attempt", "cancel")]
         for this, following in pairwise(failures):
             if following.entry.number != (this.entry.number or 0) + 1:
                 return this.moment
@@ -176,10 +184,11 @@ class History:
     def _end_without_note(self, begun: Written, wait: WaitRecord | None) -> Moment:
         if wait is None or not wait.ended_ms:
             return NEVER
-        since = [it for run in self._runs.values() for it in run if it.moment >= begun.moment]
-        since = [it for it in since if it.entry.kind not in ("retry", "message")]
-        calls = [it.entry for it in since if it.entry.kind in ("step", "child") or it is begun]
-        if all(it.began is not None for it in calls) and all(len(it.entry.after) < ENDS_MAX for it in since):
+        since = [each for run in self._runs.values() for each in run if each.moment >= begun.moment]
+        since = [each for each in since if each.entry.kind not in ("retry", "message")]
+        calls = [each.entry for each in since if each.entry.kind in ("step", "child") or each is begun]
+        has_all_notes = all(each.began is not None for each in calls)
+        if has_all_notes and all(len(each.entry.after) < ENDS_MAX for each in since):
             return since[-1].moment  # any later entry would have the note
         earlier = (
             call.began
@@ -208,7 +217,8 @@ class History:
         for name, began in names.items():
             noted = self.get(name)
             self._dropped[name].append((began if noted is None else min(began, noted.began), retried))
-        self.calls = {key: it for key, it in self.calls.items() if it.written and it.name not in names}
+        remaining = (call for call in self.calls.values() if call.written and call.name not in names)
+        self.calls = {call.part: call for call in remaining}
 
     def _call(self, name: str, began: Moment) -> Call:
         part = id_component(name, "step", "name")
@@ -254,7 +264,7 @@ def listed(names: list[str]) -> str:
     return ", ".join(f"{name!r:.80}" for name in names[:NAMES_SHOWN]) + more
 
 
-def _place(row: Row) -> tuple[int, int, int]:
+def _position_of(row: Row) -> tuple[int, int, int]:
     """Return the time, the token and the number in a row's key."""
     return cast(tuple[int, int, int], unpack(row.key)[-3:])
 
@@ -263,9 +273,8 @@ def _moments(rows: list[Row]) -> dict[bytes, Moment]:
     """Return the moment of each row. Tokens don't order the runs, because an import mixes those of stores."""
     runs: dict[int, tuple[float, int]] = {}
     moments = {}
-    for revision, (time_ms, token, number), key in sorted(
-        (row.create_revision, _place(row), row.key) for row in rows
-    ):
+    in_order = sorted((row.create_revision, _position_of(row), row.key) for row in rows)
+    for revision, (time_ms, token, number), key in in_order:
         moments[key] = Moment(runs.setdefault(token, (revision, time_ms)), number)
     return moments
 

@@ -1,4 +1,4 @@
-"""Others end a job's wait: by a message, or by `wake`.
+"""Lets other programs end a job's wait: by sending it a message, or by `wake`.
 
 A running job's record stays as it is, because its revision is the worker's fence. The sender only compares
 it, and the worker compares the inbox when it parks the job. So one of the two sees the other.
@@ -39,10 +39,7 @@ def delivery(rows: JobRows, job: JobRecord, count: Row | None, topic: str, data:
         change = rows.change(job, job.made_ready()) + end_of(rows, job, wait, data)
     else:
         number = 1 if count is None else decode_row(count.value, int, "the count of a job's messages") + 1
-        puts = (
-            Put(keys.message(topic, number), data),
-            Put(keys.message_count, encode_row(number)),
-        )
+        puts = Put(keys.message(topic, number), data), Put(keys.message_count, encode_row(number))
         change = Change((unmoved(keys.message_count, count),), puts)
         if any(each.topic is not None for each in job.waits) and job.due_ms > now_ms():
             # A deploy may have changed the topic, and only a replay can tell. The job stays listed till then.
@@ -65,16 +62,20 @@ async def wake(rows: JobRows, job: JobRecord, timeout: float | None) -> JobRecor
         change = Change((rows.unmoved(job), unmoved(key, row))) + end_of(rows, job, wait, None)
         return job if await rows.commit(change, timeout) else True
     first = min(job.waits, key=lambda each: each.until_ms, default=None)
-    if job.status != "waiting" or not now_ms() < (job.due_ms if first is None else first.until_ms) < NEVER_MS:
+    due_ms = job.due_ms if first is None else first.until_ms
+    if job.status != "waiting" or not now_ms() < due_ms < NEVER_MS:
         return False
-    ready, extra = job.made_ready(), None if first is None else end_of(rows, job, first, None)
+    ready = job.made_ready()
+    extra = None if first is None else end_of(rows, job, first, None)
     return ready if await rows.move(job, ready, extra, timeout) else True
 
 
-async def take_back(rows: JobRows, job: JobRecord, timeout: float | None) -> Change:
+async def return_waking_message(rows: JobRows, job: JobRecord, timeout: float | None) -> Change:
     """Return the change that puts back the message which has woken a job, if that has not run yet."""
     keys = rows.keys_of(job)
-    for name in (job.resumes_after or ()) if job.status == "waiting" else ():
+    if job.status != "waiting":
+        return Change()
+    for name in job.resumes_after or ():
         row = await rows.store.get(keys.named("step wait", name), timeout=timeout)
         wait = None if row is None else decode_row(row.value, WaitRecord, "a wait")
         if row is not None and wait is not None and wait.topic is not None and wait.value is not None:
@@ -84,15 +85,14 @@ async def take_back(rows: JobRows, job: JobRecord, timeout: float | None) -> Cha
     return Change()
 
 
-async def tell_unread(rows: JobRows, job: JobRecord, timeout: float | None = None) -> None:
+async def warn_of_unread(rows: JobRows, job: JobRecord, timeout: float | None = None) -> None:
     """Log the messages that a job has not read. Call this after its end, when no more can come."""
     span = below(rows.keys_of(job).messages)
     page = await rows.store.range(*span, limit=1, keys_only=True, timeout=timeout)
     if page.kvs:
-        told = rows.name, job.id, job.status, page.count, rows.elements(page.kvs[0].key)[-2]
-        log.warning(
-            "queue %r: job %.200r is %s, with messages that it has not read: %d, such as on %r", *told
-        )
+        topic = rows.elements(page.kvs[0].key)[-2]
+        message = "queue %r: job %.200r is %s, with messages that it has not read: %d, such as on %r"
+        log.warning(message, rows.name, job.id, job.status, page.count, topic)
 
 
 async def answer(rows: JobRows, job: JobRecord, wait: WaitRecord, data: bytes) -> bool:
@@ -121,7 +121,7 @@ async def send(
                 rows.get(known.id, timeout=timeout),
                 asyncio.gather(*(store.get(key, timeout=timeout) for key in (keys.message_count, *id_keys))),
             )
-            what = f"job {known.id!r:.80} of queue {rows.name!r:.80}"
+            what = rows.name_of(known.id)
             if job is None:
                 raise NotFoundError(f"{what} was deleted, or has outlived `keep`", field="id")
             if any(row is not None for row in sent):

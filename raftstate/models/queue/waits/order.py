@@ -1,6 +1,6 @@
-"""Notes in a job's timeline when its calls began and ended, by the run's counter and not by a clock.
+"""Records in a job's timeline when its calls began and ended, by the run's counter and not by a clock.
 
-The notes ride on entries that are written anyway, so they cost no commit. `history` reads them.
+These *notes* are fields of entries that are written anyway, so they cost no commit. `history` reads them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from raftstate.models.queue.waits.timeline import TimelineRow
 _NOTE_LENGTH_MAX = 20_000
 """Characters of the names in one note. An entry must fit into a transaction beside a large result."""
 ENDS_MAX = 30
-"""A replay passes all earlier waits again. Only the last ones can be news."""
+"""A replay passes all earlier waits again. Only the last ones can be missing from the timeline."""
 
 
 class CallOrder:
@@ -29,7 +29,7 @@ class CallOrder:
         self._new_steps: dict[str, int] = {}
         """The steps that no entry has named yet. After a crash, only such a note shows them as siblings."""
         self._ends: dict[str, int] = {}
-        self._noted: dict[tuple[str, str], TimelineRow] = {}
+        self._sent_notes: dict[tuple[str, str], TimelineRow] = {}
         """The entries of waits and children that had notes. Their commits may be refused, and made again."""
 
     def begin(self, name: str, outer: str | None) -> None:
@@ -51,7 +51,7 @@ class CallOrder:
 
     def note_join(self, name: str, children: tuple[str, ...]) -> None:
         """Note which children a join waits for, unless they are too many."""
-        if len(_fitting(children)) == len(children):
+        if len(_names_that_fit(children)) == len(children):
             self._joined[name] = children
 
     def end_wait(self, name: str) -> None:
@@ -64,10 +64,10 @@ class CallOrder:
         """Return an entry with the notes since the last one."""
         name = entry.name
         self._new_steps.pop(name, None)
-        beside = {each: self._new_steps.pop(each) for each in _fitting(self._new_steps)}
+        beside = {each: self._new_steps.pop(each) for each in _names_that_fit(self._new_steps)}
         after, self._ends = self._ends, {}
-        if (refused := self._noted.get((entry.kind, name))) is not None:
-            beside, after = refused.beside | beside, refused.after | after
+        if (earlier := self._sent_notes.get((entry.kind, name))) is not None:
+            beside, after = earlier.beside | beside, earlier.after | after
         entry = replace(
             entry,
             began=self.began.get(name),
@@ -77,11 +77,11 @@ class CallOrder:
             after=after,
         )
         if entry.kind in ("wait", "child") and (beside or after):
-            self._noted[entry.kind, name] = entry
+            self._sent_notes[entry.kind, name] = entry
         return entry
 
 
-def _fitting(names: Iterable[str]) -> list[str]:
+def _names_that_fit(names: Iterable[str]) -> list[str]:
     """Return the first names, as many as fit into a note."""
     found, room = [], _NOTE_LENGTH_MAX
     for name in names:

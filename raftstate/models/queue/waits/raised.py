@@ -1,7 +1,8 @@
-"""The errors that the named calls of one run have raised.
+"""Tracks the errors that the steps, waits and children of one run have raised.
 
-A wait stores those that came before it, because the function has caught them. Later runs get them again, in
-the same order. If the function dies of one, `retrying` learns of that here.
+If the function reaches a wait after an error, it must have caught that error. So the wait stores it, and
+later runs get it again, in the same order. If the function dies of an error, `retrying` gets its cause from
+here.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Raised:
         return msgspec.structs.replace(Caught.of(self.error), order=self.order, is_held=is_held)
 
 
-_reached: ContextVar[tuple[Raised, ...]] = ContextVar("raftstate_errors", default=())
+_seen_by_task: ContextVar[tuple[Raised, ...]] = ContextVar("raftstate_errors", default=())
 """The errors that the current task has got, or the task that has started it. A handler may start tasks."""
 
 
@@ -71,35 +72,37 @@ class RaisedErrors:
         self.counts: Counter[str] = Counter()
         """How many errors each name has raised that a wait stores."""
         self.unstored: list[Raised] = []
-        self._due: set[int] = set()
+        self._expected: set[int] = set()
         """The orders of the stored errors that this run has not got yet."""
-        self._turn = asyncio.Event()
-        self._all: list[Raised] = []
+        self._next_raised = asyncio.Event()
+        self._errors: list[Raised] = []
         self._unfollowed: list[Raised] = []
         self._last_order = 0
 
     def expect(self, orders: Collection[int]) -> None:
         """Take note of the errors that earlier runs have stored."""
-        self._due = set(orders) - {0}
+        self._expected = set(orders) - {0}
         self._last_order = max(orders, default=0)
 
     async def take_turn(self, order: int, is_shared: bool) -> None:
-        """Before a stored error is raised, let the earlier ones of other tasks come."""
-        if is_shared and min(self._due, default=order) < order:
+        """Before a stored error is raised, wait until other tasks have got the errors that came before it."""
+        if is_shared and min(self._expected, default=order) < order:
             with suppress(TimeoutError):
-                while min(self._due, default=order) < order:
+                while min(self._expected, default=order) < order:
                     async with asyncio.timeout(_TURN_S):
-                        await self._turn.wait()
+                        await self._next_raised.wait()
             for _ in range(_UNWIND_TURNS):
                 await asyncio.sleep(0)
-        self._due = {each for each in self._due if each > order}
-        self._turn.set()
-        self._turn = asyncio.Event()
+        self._expected = {each for each in self._expected if each > order}
+        self._next_raised.set()
+        self._next_raised = asyncio.Event()
 
-    async def let_all_come(self) -> None:
-        """Before a new step, let the stored errors come. One may cancel that step, as in the first run."""
-        if self._due:
-            await self.take_turn(max(self._due) + 1, is_shared=True)
+    async def wait_for_stored(self) -> None:
+        """Before a new step, wait until the stored errors are raised. One may cancel that step, as in the
+        first run.
+        """
+        if self._expected:
+            await self.take_turn(max(self._expected) + 1, is_shared=True)
 
     def add(
         self, name: str, error: Exception, task: asyncio.Task[object] | None, *, is_counted: bool = True
@@ -108,20 +111,22 @@ class RaisedErrors:
         self._last_order += 1
         raised = Raised(name, error, self.counts[name] if is_counted else None, self._last_order, task)
         self.counts[name] += is_counted
-        self._all.append(raised)
+        self._errors.append(raised)
         self._unfollowed.append(raised)
         if task is not None:
-            _reached.set((*(each for each in _reached.get() if not each.is_followed), raised))
+            _seen_by_task.set((*(each for each in _seen_by_task.get() if not each.is_followed), raised))
         return raised
 
     def has(self, error: Exception) -> bool:
         """Return whether a step, a wait or a child has ended with this error."""
-        return any(each.error is error for each in reversed(self._all))
+        return any(each.error is error for each in reversed(self._errors))
 
     def note_work(self, alive: Collection[object]) -> None:
-        """Take note that a step or a child begins. That follows all errors but those in sibling tasks."""
+        """Mark the earlier errors as followed by a step or a child, except those of sibling tasks that are
+        `alive`.
+        """
         for each in list(self._unfollowed):
-            if each.task not in alive or each in _reached.get():
+            if each.task not in alive or each in _seen_by_task.get():
                 each.is_followed = True
         self._unfollowed = [each for each in self._unfollowed if not each.is_followed]
 
@@ -130,16 +135,16 @@ class RaisedErrors:
         chain = {id(each) for each in _chain(error)}
         return [
             Cause(each.name, each.number, each.is_followed, each.children)
-            for each in self._all
+            for each in self._errors
             if id(each.error) in chain
         ]
 
 
 def _chain(error: BaseException) -> Iterator[BaseException]:
-    rest, seen = [error], set()
-    while rest:
-        if id(each := rest.pop()) not in seen:
+    pending, seen = [error], set()
+    while pending:
+        if id(each := pending.pop()) not in seen:
             seen.add(id(each))
             yield each
-            rest += [it for it in (each.__cause__, each.__context__) if it is not None]
-            rest += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+            pending += [cause for cause in (each.__cause__, each.__context__) if cause is not None]
+            pending += each.exceptions if isinstance(each, BaseExceptionGroup) else ()

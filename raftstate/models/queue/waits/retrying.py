@@ -1,7 +1,7 @@
-"""Lets `retry()` succeed: it clears the stored error or timeout that a job has died of.
+"""Finds the stored error or timeout that a job has died of, so that `retry()` can clear it.
 
-The try that fails writes which calls have caused that; see `raised`. An error stays if a step or a child came
-after it, because that may have undone something. So does an error of `keep_errors`.
+The try that fails records which calls have caused its failure; see `raised`. An error is not cleared if a
+step or a child came after it, because that may have undone something. Neither is an error of `keep_errors`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from raftstate.models.base.change import Change
-from raftstate.models.base.scan import scan
+from raftstate.models.base.scan import has_keys, scan
 from raftstate.models.base.steps.kept import UNSTORABLE
 from raftstate.models.codec import codec
 from raftstate.models.queue.stored.parents import link_in
@@ -26,7 +26,8 @@ _CAUSES_MAX = 20
 
 
 class Remedy(NamedTuple):
-    """What a retry takes. `children`: those to retry first. `obstacles`: why the job may fail again.
+    """The work that a retry must do. `children`: the children to retry first. `obstacles`: why the job may
+    fail again.
 
     `names`: the calls that run again for it.
     """
@@ -58,15 +59,17 @@ async def remedy_for(
     keys = rows.keys_of(job)
     start, end = below(keys.of_run("step pause"))
     remedy = Remedy([], [], [], set())
-    if (await rows.store.range(start, end, limit=1, keys_only=True, skip_count=True, timeout=timeout)).kvs:
+    if await has_keys(rows.store, start, end, timeout):
         remedy.deletes.append(Delete(start, range_end=end))  # so steps get all their attempts back
     for cause in (await causes_of(rows, job, timeout))[:_CAUSES_MAX]:
         if cause.name not in dropped:
-            await _add(remedy, rows, job, cause, timeout)
+            await _add_cause(remedy, rows, job, cause, timeout)
     return remedy
 
 
-async def _add(remedy: Remedy, rows: JobRows, job: JobRecord, cause: Cause, timeout: float | None) -> None:
+async def _add_cause(
+    remedy: Remedy, rows: JobRows, job: JobRecord, cause: Cause, timeout: float | None
+) -> None:
     keys, name, get = rows.keys_of(job), cause.name, rows.store.get
     remedy.obstacles.clear()  # a later error came while the job handled these, and a retry may get past that
     stored = []
@@ -83,7 +86,8 @@ async def _add(remedy: Remedy, rows: JobRows, job: JobRecord, cause: Cause, time
             stored.append(row)
         elif wait.kind == "children":
             winner = codec.decode(wait.value)
-            children = await _failed(rows, job, cause.children if winner is None else (winner,), timeout)
+            awaited = cause.children if winner is None else (winner,)
+            children = await _failed_children(rows, job, awaited, timeout)
     if not cause.is_followed:
         remedy.deletes.extend(Delete(each.key) for each in stored if each is not None)
         remedy.children.extend(children)
@@ -94,7 +98,7 @@ async def _add(remedy: Remedy, rows: JobRows, job: JobRecord, cause: Cause, time
         )
 
 
-async def _failed(
+async def _failed_children(
     rows: JobRows, job: JobRecord, names: tuple[str, ...], timeout: float | None
 ) -> list[JobLink]:
     """Return those of a job's children that have ended without a result."""
@@ -103,5 +107,6 @@ async def _failed(
     async for row in scan(rows.store, *below(keys.of_run("step outcome")), timeout=timeout):
         if row.key in wanted and codec.decode_row(row.value, ChildOutcome, "a child's end").status != "done":
             link = await rows.store.get(keys.named("step child", wanted[row.key]), timeout=timeout)
-            found += [] if link is None else [link_in(link)]
+            if link is not None:
+                found.append(link_in(link))
     return found

@@ -1,4 +1,8 @@
-"""One run of a job's function: its replay, its cancel, and how it ends."""
+"""The state of one run of a job's function: its replay, its tidy cancel, its suspension and its end.
+
+A job's function runs again from its start after each wait. A *call* is a named step, wait or child. A run is
+a *replay* for as long as it only repeats calls whose results are stored.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +18,10 @@ from typing import Any, NoReturn, Protocol
 import msgspec
 
 from raftstate._util.loop_lock import LoopLock
-from raftstate.errors import (
-    ConflictError,
-    DataLossError,
-    JobCancelledError,
-)
+from raftstate.errors import ConflictError, DataLossError, JobCancelledError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.failures import Failure
-from raftstate.models.base.scan import PART_KEYS
+from raftstate.models.base.scan import DELETED_KEYS_MAX, read_keys
 from raftstate.models.base.steps.kept import is_final
 from raftstate.models.base.steps.running import RunningSteps
 from raftstate.models.base.store import Row
@@ -60,7 +60,7 @@ class Worker(Protocol):
 
 
 class _Calls:
-    """What only a run with named calls needs."""
+    """The state of a run's calls. It is created at the first call, because many jobs make none."""
 
     def __init__(self, run: JobRun) -> None:
         job = run.record
@@ -80,7 +80,7 @@ class _Calls:
         """The steps that the function has cancelled halfway, and after how many seconds."""
         self.storing = asyncio.Lock()
         self.replay = Replay(job.resumes_after)
-        self.told: set[str] = set()
+        self.cancelled_calls: set[str] = set()
         """The calls that have raised `JobCancelledError`."""
 
 
@@ -89,21 +89,21 @@ class JobRun(JobClaim):
 
     worker: Worker | None = None
     task: asyncio.Task[Any] | None = None
-    """That of the function."""
+    """The task of the function."""
     ending: Ending | None = None
     """Is set when the function is suspended."""
     is_cancelled = False
     """Whether this run or an earlier one has got `JobCancelledError`."""
     looks = 0
-    """How many open waits are looking at the store again."""
+    """How many open waits are polling the store."""
     thread = 0
-    """That of the function, if it is no coroutine."""
+    """The id of the function's thread, if it is no coroutine."""
     own_steps = 0
     """How many steps that thread is in."""
     not_before_ms = 0
     """The end of the last pause that a step's `wait` function has asked for."""
     early_outcome: bytes | Failure | Ending | None = None
-    """What the function has come to in a child process, whose steps still run."""
+    """The outcome of a function in a child process, while its steps still run."""
     _error: BaseException | None = None
     _late_failure: Failure | None = None
     _has_finished = False
@@ -143,7 +143,7 @@ class JobRun(JobClaim):
     # ---- what earlier runs have stored
 
     async def replay(self, name: str, children: tuple[str, ...] = ()) -> None:
-        """Raise what this call has raised in an earlier run, if the function has gone on from there."""
+        """Raise the error that this call has raised in an earlier run, if the function caught it then."""
         if not self._is_loaded:
             await self._load()
         errors = self.calls.errors
@@ -157,9 +157,10 @@ class JobRun(JobClaim):
             await errors.take_turn(caught.order, self.calls.tasks.is_shared)
             raised = errors.add(name, caught.replayed(), self.calls.tasks.current())
             raised.children, raised.order = children, caught.order
-            errors.unstored += [raised] if caught.is_held else []
+            if caught.is_held:
+                errors.unstored.append(raised)
             if isinstance(raised.error, JobCancelledError):
-                self.calls.told.add(name)
+                self.calls.cancelled_calls.add(name)
             raise raised.error
         if name == self._cancelled_at:
             self._cancelled_at = None
@@ -169,10 +170,10 @@ class JobRun(JobClaim):
         async with self._loading.here():
             if self._is_loaded:
                 return
-            ahead, prefix, orders = await self.read_ahead(), self.keys.of_run("step caught"), []
-            if self.record.generation and not ahead:
+            cached_rows, prefix, orders = await self.read_ahead(), self.keys.of_run("step caught"), []
+            if self.record.generation and not cached_rows:
                 await self._delete_earlier()
-            for value in (row.value for key, row in ahead.items() if key.startswith(prefix)):
+            for value in (row.value for key, row in cached_rows.items() if key.startswith(prefix)):
                 with suppress(DataLossError):  # the call that needs this row reports that
                     orders.append(codec.decode_row(value, Caught, "an error").order)
             self.calls.errors.expect(orders)
@@ -184,8 +185,7 @@ class JobRun(JobClaim):
     async def _delete_earlier(self) -> None:
         """Delete the rows from before `again`. They may be too many for the commit that began anew."""
         for start, end in self.keys.earlier:
-            read = self.rows.store.range
-            while rows := (await read(start, end, limit=PART_KEYS, keys_only=True, skip_count=True)).kvs:
+            while rows := (await read_keys(self.rows.store, start, end, DELETED_KEYS_MAX)).kvs:
                 await self.commit(Change((), (Delete(start, range_end=rows[-1].key + b"\x00"),)))
 
     # ---- the log and the progress
@@ -194,12 +194,12 @@ class JobRun(JobClaim):
         """Write a line of the log, or the progress, unless this is a replay."""
         is_other_task = self.task is not None and asyncio.current_task() is not self.task
         if is_other_task:
-            self._leave_if_left()
+            self._end_stray_task()
         self.require_claim()
         if not (is_other_task or self.has_calls or self.record.resumes_after is not None):
             await self.write(row)
             return
-        with self._under_way(self.calls.steps.is_in_step()):  # the job must not park in between
+        with self._track_call(self.calls.steps.is_in_step()):  # the job must not park in between
             if self.calls.replay.is_on:
                 self.calls.replay.hold(self.calls.tasks.current(), row)
             else:
@@ -251,12 +251,13 @@ class JobRun(JobClaim):
         if await self.rows.store.get(self.keys.tidy) is None:
             return Change((unmoved(self.keys.tidy, None),))
         await self.end_replay(name)
-        key, mine = self.keys.of_run("step cancelled"), codec.encode(name)
+        key, encoded_name = self.keys.of_run("step cancelled"), codec.encode(name)
         await self.store_caught(self.caught)
-        puts = Put(key, mine), self.entry(TimelineRow("cancel", name))
+        puts = Put(key, encoded_name), self.entry(TimelineRow("cancel", name))
         is_first = await self.commit(Change((unmoved(key, None),), puts))
         if not is_first:
-            is_first = (row := await self.rows.store.get(key)) is not None and row.value == mine
+            row = await self.rows.store.get(key)  # only the answer may have been lost
+            is_first = row is not None and row.value == encoded_name
         self.is_cancelled = True
         if is_first:
             raise self._cancellation(name)
@@ -264,17 +265,18 @@ class JobRun(JobClaim):
 
     async def cancel_earlier_wait(self, name: str, wait: Row) -> None:
         """Raise `JobCancelledError` in a wait that was open when another call got it. It might never end."""
-        if not self.is_cancelled or name in self.calls.told:
+        if not self.is_cancelled or name in self.calls.cancelled_calls:
             return
         cancel = await self.rows.store.get(self.keys.of_run("step cancelled"))
         if cancel is not None and wait.create_revision < cancel.create_revision:
             await self.end_replay(name)
-            self.note_error(name, error := self._cancellation(name))
+            error = self._cancellation(name)
+            self.note_error(name, error)
             await self.store_caught(self.caught)
             raise error
 
     def _cancellation(self, name: str) -> JobCancelledError:
-        self.calls.told.add(name)
+        self.calls.cancelled_calls.add(name)
         return JobCancelledError(f"{self.what} was cancelled; it may still run steps that undo its work")
 
     # ---- suspending
@@ -285,15 +287,15 @@ class JobRun(JobClaim):
         is_in_step = self.calls.steps.is_in_step()
         if self.ending is not None:
             raise Suspended
-        self._leave_if_left()
+        self._end_stray_task()
         self.require_claim()
         if self.calls.replay.is_on:
             self.calls.replay.note_call(self.calls.tasks.current())
-        with self._under_way(is_in_step):
+        with self._track_call(is_in_step):
             yield
 
     @contextmanager
-    def _under_way(self, is_in_step: bool) -> Iterator[None]:
+    def _track_call(self, is_in_step: bool) -> Iterator[None]:
         with self.calls.tasks.calling(is_in_step):
             try:
                 yield
@@ -302,7 +304,7 @@ class JobRun(JobClaim):
                     raise Suspended from None
                 raise
 
-    def _leave_if_left(self) -> None:
+    def _end_stray_task(self) -> None:
         """End a task of the function that makes a call after the try's end."""
         if self._has_finished and self.is_stopped and _started_by.get() is self:
             raise Suspended if asyncio.current_task() in tasks_in_groups() else asyncio.CancelledError
@@ -352,7 +354,8 @@ class JobRun(JobClaim):
         Otherwise a stop in the handler of a timeout would run both the handler and the step.
         """
         self.calls.cut.pop(name, None)
-        if (row := await self.stored(key := self.keys.named("step cut", name))) is not None:
+        key = self.keys.named("step cut", name)
+        if (row := await self.stored(key)) is not None:
             self.calls.cut[name] = seconds = codec.decode_row(row.value, float, "a cancelled step")
             await self.commit(Change((), (Delete(key),)))
             await asyncio.sleep(seconds + _CUT_MARGIN_S)
@@ -401,7 +404,8 @@ class JobRun(JobClaim):
         if self._error is not None:
             await calls.tasks.until_still()
             # A sibling that failed first must not make the job repeat a step that was refused for good.
-            for final in list(filter(is_final, calls.tasks.errors_after(self._error, known)))[:1]:
+            final = next(filter(is_final, calls.tasks.errors_after(self._error, known)), None)
+            if final is not None:
                 self._error, self._late_failure = final, raised_by(final)
             if causes := calls.errors.causes_of(self._error):
                 row = msgspec.msgpack.encode(Causes(self.record.started_ms, causes))
@@ -417,17 +421,17 @@ class JobRun(JobClaim):
         await self.calls.tasks.cancel()
         await self.calls.steps.flush()
 
-    def outcome(self, of_function: bytes | Failure | Ending) -> bytes | Failure | Ending:
+    def outcome(self, result: bytes | Failure | Ending) -> bytes | Failure | Ending:
         """Return how the try has ended, given what the function has returned or raised."""
         if self.ending is not None:
-            if isinstance(of_function, bytes):
+            if isinstance(result, bytes):
                 log.warning(
                     "%s has returned after a wait had suspended it; don't catch BaseException", self.what
                 )
             return self.ending
-        is_told = isinstance(of_function, Failure) and of_function.name == JobCancelledError.__name__
-        if self.is_cancelled and (is_told or isinstance(of_function, bytes)):
+        ended_by_cancel = isinstance(result, Failure) and result.name == JobCancelledError.__name__
+        if self.is_cancelled and (ended_by_cancel or isinstance(result, bytes)):
             return Tidied()
-        if isinstance(of_function, Failure) and self.not_before_ms:
-            of_function = msgspec.structs.replace(of_function, not_before_ms=self.not_before_ms)
-        return self._late_failure or of_function
+        if isinstance(result, Failure) and self.not_before_ms:
+            result = msgspec.structs.replace(result, not_before_ms=self.not_before_ms)
+        return self._late_failure or result

@@ -1,4 +1,4 @@
-"""Shows others which steps of a job run now.
+"""Publishes which steps of a job are running, for its timeline.
 
 An attempt gets a row once it has run for `SLOW_S`, so short steps write nothing. The commit that stores its
 result or its failure deletes that row. The key has the try's token, so nobody reads the rows of another try.
@@ -44,7 +44,7 @@ class SlowSteps:
         self._claim = claim
         self._running: dict[str, _Attempt] = {}
         self._shown: list[_Attempt] = []
-        """Those that may have a row, even if they have ended."""
+        """The attempts that may have a row, even if they have ended."""
         self._numbers = count()
         self._next: asyncio.TimerHandle | asyncio.Task[None] | None = None
 

@@ -1,4 +1,4 @@
-"""The steps of a job: a workflow's, in the job's rows and under its claim."""
+"""`StepRunner` for jobs: it stores the steps in the job's rows, under the job's claim."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftstate.errors import FailedPreconditionError
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.records import id_component, now_ms
 from raftstate.models.base.steps.blocks import KeepingError
-from raftstate.models.base.steps.kept import Kept
+from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.steps.runner import Arguments, StepRunner
 from raftstate.models.codec import codec
 from raftstate.models.queue.stored.record import Rules
@@ -44,7 +44,7 @@ class JobSteps(StepRunner):
         self.rules = rules
         self.task = run.task
         self._arguments: dict[str, Arguments] = {}
-        """Those of the steps that are under way, if failed attempts show them."""
+        """The arguments of the running steps, if failed attempts are to show them."""
         self._strict = StrictOrder(run) if rules.is_strict else None
 
     async def check_order(self, name: str) -> None:
@@ -73,8 +73,8 @@ class JobSteps(StepRunner):
         super()._use_name(name)
         self.run.calls.order.begin(name, self._running.innermost())
         if len(self._begun) == _MANY_STEPS:
-            told = self._what, f"{_MANY_STEPS:,}"
-            log.warning("%s has %s steps, and replays them after each wait; loop with job.again()", *told)
+            message = "%s has %s steps, and replays them after each wait; loop with job.again()"
+            log.warning(message, self._what, f"{_MANY_STEPS:,}")
 
     @contextmanager
     def named_call(self, name: str, what: str) -> Iterator[None]:
@@ -107,8 +107,8 @@ class JobSteps(StepRunner):
     def _attempting(self, name: str, arguments: Arguments) -> Iterator[None]:
         if self.rules.shows_arguments:
             self._arguments[name] = arguments
-        is_own = threading.get_ident() == self.run.thread
-        if is_own:
+        is_main_thread = threading.get_ident() == self.run.thread
+        if is_main_thread:
             self.run.own_steps += 1
         begun_s = time.monotonic()
         try:
@@ -128,10 +128,10 @@ class JobSteps(StepRunner):
         finally:
             self._arguments.pop(name, None)
             self.run.calls.slow.drop(name)
-            if is_own:
+            if is_main_thread:
                 self.run.own_steps -= 1
 
-    def _result_of(self, kept: Kept) -> Any:
+    def _result_of(self, kept: StepResult) -> Any:
         if kept.error is None:
             return kept.value
         error, calls = kept.failure(), self.run.calls
@@ -139,13 +139,13 @@ class JobSteps(StepRunner):
         self.forget_step(kept.name)  # as in the run that has stored it
         raise error
 
-    async def _find_result(self, name: str) -> Kept | None:
+    async def _find_result(self, name: str) -> StepResult | None:
         run = self.run
         await run.replay(name)
         if (row := await run.stored(run.keys.named("step", name))) is not None:
-            return Kept(name, codec.decode(row.value), None)
+            return StepResult(name, codec.decode(row.value), None)
         if (row := await run.stored(run.keys.named("step failed", name))) is not None:
-            return Kept(name, *codec.decode_row(row.value, tuple[str, str], f"step {name!r:.80}"))
+            return StepResult(name, *codec.decode_row(row.value, tuple[str, str], f"step {name!r:.80}"))
         if (row := await run.stored(run.keys.named("step dropped", name))) is not None:
             self._running.dropped_by[name] = codec.decode_row(row.value, int, f"step {name!r:.80}")
         await self.check_order(name)
@@ -161,7 +161,7 @@ class JobSteps(StepRunner):
     async def _before_attempt(self, name: str) -> None:
         run = self.run
         if run.calls.tasks.is_shared:
-            await run.calls.errors.let_all_come()
+            await run.calls.errors.wait_for_stored()
         await run.end_replay(name)
         # A step of the function's thread may have given this one to a pool, which passes no context on.
         if not run.own_steps or self._running.is_in_step():
@@ -194,7 +194,11 @@ class JobSteps(StepRunner):
         return self.run.keys.named("step pause", name, self.run.calls.errors.counts[name])
 
     async def _resume_attempts(self, name: str) -> int:
-        """The count outlasts the job's own retries, too. Each wait gives those back, so they'd never end."""
+        """See `StepRunner._resume_attempts`.
+
+        The count also outlasts the job's own retries. Each wait resets those, so the attempts would never
+        end.
+        """
         if self._running.is_in_step() or (row := await self.run.stored(self._pause_key(name))) is None:
             return 0
         pause = codec.decode_row(row.value, StepPause, f"the pause of step {name!r:.80}")
@@ -215,14 +219,14 @@ class JobSteps(StepRunner):
         else:
             await run.require_function()
             call, now = run.calls.errors.counts[name] + 1, now_ms()
-            told = f"{name[:900]}: before attempt {attempt + 1}" + (f" of call {call}" if call > 1 else "")
-            new = WaitRecord("sleep", told, now, now + int(min(pause_s, _PAUSE_S_MAX) * 1_000))
-            key = run.keys.named("step wait", told)
+            label = f"{name[:900]}: before attempt {attempt + 1}" + (f" of call {call}" if call > 1 else "")
+            new = WaitRecord("sleep", label, now, now + int(min(pause_s, _PAUSE_S_MAX) * 1_000))
+            key = run.keys.named("step wait", label)
             await run.stored(key)  # drops what was read ahead: an earlier retry() may have left this wait
             await run.write(
                 Put(self._pause_key(name), msgspec.msgpack.encode(StepPause(attempt, new))),
                 Put(key, msgspec.msgpack.encode(new)),
-                run.entry(TimelineRow("wait", told)),
+                run.entry(TimelineRow("wait", label)),
             )
             await self._wait(new)
 

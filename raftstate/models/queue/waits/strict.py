@@ -71,15 +71,14 @@ class StrictOrder:
         """Return the stored calls that this run should have asked for by now."""
         asked = self._run.calls.order.began
         left = [call for call in self._unasked if call.name not in asked and call.map_name not in asked]
-        steps = (
-            [call for call in history.calls.values() if call.name in asked and call.is_step] if left else []
-        )
-        spans = [(step.began, end) for step in steps if (end := _end_of_doubt(step)) is not None]
+        calls = history.calls.values() if left else ()
+        steps = [call for call in calls if call.name in asked and call.is_step]
+        spans = [(step.began, end) for step in steps if (end := _optional_until(step)) is not None]
         self._unasked = [call for call in left if not any(start <= call.began < end for start, end in spans)]
         return self._unasked
 
 
-def _end_of_doubt(step: Call) -> Moment | None:
+def _optional_until(step: Call) -> Moment | None:
     """Return until when the calls after a step's beginning may be left out now; None: they may not.
 
     If the step did not succeed in its first run, they may belong to the handler of its error or its timeout.

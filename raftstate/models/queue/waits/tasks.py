@@ -1,4 +1,7 @@
-"""The tasks and threads that share a job. The job parks only when none of them can go on."""
+"""Tracks the tasks and threads in which a job's function makes calls.
+
+A job may only park when none of them can go on. To find that out, this module inspects what each task awaits.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,9 @@ Task = asyncio.Task[Any]
 
 
 class JobTasks:
-    """Those who make the calls of one run. `main`: the task of the function; None: it has a thread."""
+    """The tasks and threads that make the calls of one run. `main`: the task of the function; None: it has a
+    thread.
+    """
 
     def __init__(self, main: Task | None) -> None:
         self._main = main
@@ -38,13 +43,13 @@ class JobTasks:
         self.others: set[Task] = set()
         """The function's other tasks that have made a call, and have not ended."""
         self.errors: list[Exception] = []
-        """What such tasks have ended with."""
+        """The errors with which such tasks have ended."""
         self.grouped: set[asyncio.Future[Any]] = set()
         """The tasks that a task group was waiting for when they were cancelled."""
         self._idle: set[Task | None] = set()
         self._siblings: set[Task] = set()
         """The tasks that were there when another one failed."""
-        self._busy_s = 0.0
+        self._last_active_s = 0.0
 
     def current(self) -> Task | None:
         """Return the current task, if a coroutine function has started it."""
@@ -67,7 +72,7 @@ class JobTasks:
         finally:
             self.calls.pop()
             self.changes += 1
-            self._busy_s = time.monotonic()
+            self._last_active_s = time.monotonic()
 
     @contextmanager
     def idle(self) -> Iterator[None]:
@@ -87,7 +92,7 @@ class JobTasks:
         if raised is not None and isinstance(error := unwrapped(raised), Exception):
             self.errors.append(error)
             self._siblings = set(self.others)
-            self._busy_s = time.monotonic()
+            self._last_active_s = time.monotonic()
 
     @property
     def is_busy(self) -> bool:
@@ -97,16 +102,16 @@ class JobTasks:
         # `gather` raises one task's error and leaves the others. So their waits say nothing of the function.
         if self._main is None or self._siblings.isdisjoint(self._idle):
             return False
-        return time.monotonic() < self._busy_s + self._time_for_s(self._main)
+        return time.monotonic() < self._last_active_s + self._grace_s(self._main)
 
-    def _time_for_s(self, awaited: asyncio.Future[Any]) -> float:
+    def _grace_s(self, awaited: asyncio.Future[Any]) -> float:
         """Return how long a task or a future gets to go on by itself: not at all, if it only awaits waits."""
         if awaited.done() or awaited in self._idle:
             return 0
         if isinstance(awaited, asyncio.Task) and _awaits_lock(awaited):
             return _LOCK_S
         if (parts := _parts_of(awaited)) is not None:
-            return max(map(self._time_for_s, parts), default=0)
+            return max(map(self._grace_s, parts), default=0)
         return _HANDLER_S
 
     def all_wait(self, callers: Collection[object]) -> bool:
@@ -126,7 +131,8 @@ class JobTasks:
 
         `known`: how many there were at its end.
         """
-        return self.errors[next((at + 1 for at, each in enumerate(self.errors) if each is error), known) :]
+        start = next((at + 1 for at, each in enumerate(self.errors) if each is error), known)
+        return self.errors[start:]
 
     async def until_still(self) -> None:
         """Wait until the other tasks have got as far as they can without a new step or wait."""
@@ -148,15 +154,15 @@ class JobTasks:
 def tasks_in_groups() -> set[asyncio.Future[Any]]:
     """Return the tasks that groups wait for. If one is cancelled, its group goes on as if it were done."""
     found: set[asyncio.Future[Any]] = set()
-    rest: list[asyncio.Future[Any]] = [
+    pending: list[asyncio.Future[Any]] = [
         task
         for task in asyncio.all_tasks()
         if any(frame.f_globals.get("__name__") == "asyncio.taskgroups" for frame in frames_of(task))
     ]
-    while rest:
-        parts = set(_parts_of(rest.pop()) or ()) - found
+    while pending:
+        parts = set(_parts_of(pending.pop()) or ()) - found
         found |= parts
-        rest += parts
+        pending += parts
     return found
 
 

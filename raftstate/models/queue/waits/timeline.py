@@ -121,23 +121,23 @@ async def timeline(
     places = [cast(_Place, unpack(row.key)[-3:]) for row in page.kvs]
     reads = (event_in(rows, job, row, timeout) for row in page.kvs)
     found = dict(zip(places, await asyncio.gather(*reads), strict=True))
-    found |= {place: event for place, event in _tries(job).items() if place > last}
+    found |= {place: event for place, event in _try_events(job).items() if place > last}
     if page.more:  # the store may cut a page short, and later tries must not overtake the rest
         limit = min(limit, sorted(found).index(places[-1]) + 1)
     elif job.status in ENDED:
-        found |= await _unread(rows, job, last, limit, timeout)
+        found |= await _unread_events(rows, job, last, limit, timeout)
     return await _with_running(rows, job, [found[place] for place in sorted(found)[:limit]], timeout)
 
 
 async def tries_of(rows: JobRows, job: JobRecord) -> list[JobEvent]:
     """Return the events of a job's tries."""
-    tries = _tries(job)
+    tries = _try_events(job)
     return await _with_running(rows, job, [tries[place] for place in sorted(tries)], None)
 
 
 async def unread_of(rows: JobRows, job: JobRecord, limit: int) -> list[JobEvent]:
     """Return the events of the first messages that a job has ended without reading."""
-    return list((await _unread(rows, job, (), limit, None)).values()) if job.status in ENDED else []
+    return list((await _unread_events(rows, job, (), limit, None)).values()) if job.status in ENDED else []
 
 
 async def _with_running(
@@ -159,7 +159,7 @@ async def _running_steps(rows: JobRows, job: JobRecord, timeout: float | None) -
     return tuple(found)
 
 
-async def _unread(
+async def _unread_events(
     rows: JobRows, job: JobRecord, after: _Place, limit: int, timeout: float | None
 ) -> dict[_Place, JobEvent]:
     """Return the messages that an ended job has not read. They come last, in the order of their sending."""
@@ -170,24 +170,23 @@ async def _unread(
         if (row := await rows.store.get(keys[place], timeout=timeout)) is not None:
             topic = unpack(row.key)[-2]
             name = topic if isinstance(topic, str) else "(a long topic)"
-            found[place] = JobEvent(
-                _id(place), "message", name, "unread", at, at, result=codec.decode(row.value)
-            )
-    return dict(found.items())
+            data = codec.decode(row.value)
+            found[place] = JobEvent(_event_id(place), "message", name, "unread", at, at, result=data)
+    return found
 
 
-def _id(place: _Place) -> str:
+def _event_id(place: _Place) -> str:
     return "-".join(map(str, place))
 
 
-def _tries(job: JobRecord) -> dict[_Place, JobEvent]:
-    """Return the tries. Each stands at its end, behind its steps."""
+def _try_events(job: JobRecord) -> dict[_Place, JobEvent]:
+    """Return the tries. Each is placed at its end time, after its steps."""
     found: dict[_Place, JobEvent] = {}
     trace = job.failure.traceback if job.failure is not None else ""
     for index, each in reversed(list(enumerate(job.history))):
         ended_ms = NEVER_MS if each.ended_at is None else round(each.ended_at.timestamp() * 1_000)
         place, times = (ended_ms, NEVER_MS, index), (each.started_at, each.ended_at)
-        found[place] = JobEvent(_id(place), "try", each.worker, each.outcome, *times, each.number)
+        found[place] = JobEvent(_event_id(place), "try", each.worker, each.outcome, *times, each.number)
         if each.error is not None:
             found[place], trace = replace(found[place], error=each.error, traceback=trace or None), ""
     return found
@@ -197,39 +196,39 @@ async def event_in(rows: JobRows, job: JobRecord, row: Row, timeout: float | Non
     """Return the event for a row of the timeline."""
     place = cast(_Place, unpack(row.key)[-3:])
     at = time_of(place[0])
-    event = JobEvent(_id(place), "step", "", "done", at, at)
+    event = JobEvent(_event_id(place), "step", "", "done", at, at)
     try:
         entry = codec.decode_row(row.value, TimelineRow, "an entry of a job's timeline")
         event = replace(event, kind=entry.kind, name=entry.name, number=entry.number, child=entry.child)
         event = replace(event, started_at=at - timedelta(seconds=entry.seconds or 0))
         event = replace(event, is_dropped=bool(entry.dropped_by))
         if entry.failure is not None:
-            return _failed(replace(event, status="failed", arguments=entry.arguments), entry.failure)
+            return _with_failure(replace(event, status="failed", arguments=entry.arguments), entry.failure)
         if entry.dropped_by:
-            return _dropped(event, job, entry.dropped_row)
+            return _with_dropped_result(event, job, entry.dropped_row)
         if entry.kind not in ROW_OF:
             return event
         found = await rows.store.get(rows.keys_of(job).named(ROW_OF[entry.kind], entry.name), timeout=timeout)
-        return _completed(event, job, None if found is None else found.value)
+        return _with_result(event, job, None if found is None else found.value)
     except DataLossError as error:
         return replace(event, status="failed", error=f"this can't be read: {error}")
 
 
-def _failed(event: JobEvent, failure: Failure | None) -> JobEvent:
-    return (
-        event if failure is None else replace(event, error=failure.text, traceback=failure.traceback or None)
-    )
+def _with_failure(event: JobEvent, failure: Failure | None) -> JobEvent:
+    if failure is None:
+        return event
+    return replace(event, error=failure.text, traceback=failure.traceback or None)
 
 
-def _dropped(event: JobEvent, job: JobRecord, raw: bytes | None) -> JobEvent:
+def _with_dropped_result(event: JobEvent, job: JobRecord, raw: bytes | None) -> JobEvent:
     """Return a dropped event with its old result. Nothing of it runs or waits any more."""
     if event.kind == "message" and raw is not None:
         return replace(event, status="unread", result=codec.decode(raw))
-    event = _completed(event, job, raw)
+    event = _with_result(event, job, raw)
     return replace(event, status="cancelled") if event.status in ("running", "waiting") else event
 
 
-def _completed(event: JobEvent, job: JobRecord, raw: bytes | None) -> JobEvent:
+def _with_result(event: JobEvent, job: JobRecord, raw: bytes | None) -> JobEvent:
     """Return an event with what the row of its step, wait or child holds."""
     if raw is None:
         return replace(event, status="running", ended_at=None) if event.kind == "child" else event
@@ -238,7 +237,8 @@ def _completed(event: JobEvent, job: JobRecord, raw: bytes | None) -> JobEvent:
     if event.kind == "child":
         outcome = codec.decode_row(raw, ChildOutcome, "the end of a child")
         result = codec.decode(outcome.result) if outcome.status == "done" else None
-        return _failed(replace(event, status=outcome.status, ended_at=None, result=result), outcome.failure)
+        event = replace(event, status=outcome.status, ended_at=None, result=result)
+        return _with_failure(event, outcome.failure)
     wait = codec.decode_row(raw, WaitRecord, "a wait")
     event = replace(event, wait=wait.shown(), started_at=time_of(wait.since_ms))
     if not wait.ended_ms:

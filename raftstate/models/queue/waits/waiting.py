@@ -1,7 +1,7 @@
-"""A job's function waits: for a time, a message or its children.
+"""The loop behind `sleep`, `receive` and `join`: it ends a wait, or suspends the job's function.
 
-The deadline is stored first, so that no later run waits anew. The commit that takes a message also makes it
-the wait's result, so no message is taken twice, and none comes after a timeout.
+The deadline is stored first, so that no later run starts the wait anew. The commit that takes a message also
+makes it the wait's result, so no message is taken twice, and none comes after a timeout.
 """
 
 from __future__ import annotations
@@ -40,38 +40,42 @@ _LAST_DAY_MS = 253_402_214_400_000
 """The day of `datetime.max`. A wait until then has no end, and no `datetime` could show a later one."""
 
 
-class Look(NamedTuple):
-    """What a wait has found. With a `value`, `change` takes that. Without, it holds until there is one."""
+class PollResult(NamedTuple):
+    """The result of checking whether a wait can end.
+
+    With a `value`, it can, and `change` consumes that value. Without one, `change` has compares that hold
+    until there is one. `child`: see `WaitRecord`.
+    """
 
     value: bytes | None
     change: Change = Change()
     child: str | None = None
 
 
-Looking = Callable[[bool], Awaitable[Look]]
-"""Looks for what ends a wait. Its argument: whether the wait has just begun."""
+PollForEnd = Callable[[bool], Awaitable[PollResult]]
+"""Checks whether a wait can end. Its argument: whether the wait has just begun."""
 
 
-async def nothing(is_new: bool) -> Look:
+async def nothing(is_new: bool) -> PollResult:
     """Find nothing, for a wait that only its time ends."""
-    return Look(None)
+    return PollResult(None)
 
 
-async def oldest_message(run: JobRun, topic: str, is_new: bool) -> Look:
+async def oldest_message(run: JobRun, topic: str, is_new: bool) -> PollResult:
     """Look for a message."""
     start, end = below(run.keys.message(topic))
     for row in (await run.rows.store.range(start, end, limit=1, skip_count=True)).kvs:
-        return Look(row.value, Change((unmoved(row.key, row),), (Delete(row.key),)))
-    return Look(None, Change((where(start, range_end=end).missing(),)))
+        return PollResult(row.value, Change((unmoved(row.key, row),), (Delete(row.key),)))
+    return PollResult(None, Change((where(start, range_end=end).missing(),)))
 
 
-async def wait(run: JobRun, new: WaitRecord, look: Looking, caught: list[Raised]) -> WaitRecord:
+async def wait(run: JobRun, new: WaitRecord, poll: PollForEnd, caught: list[Raised]) -> WaitRecord:
     """Within a named call, return a wait that has ended, or suspend the function.
 
     Args:
         run: the job.
         new: the wait, if it begins now.
-        look: looks for what ends it.
+        poll: checks whether it can end.
         caught: the errors before the call, which the function has caught.
     """
     name, open_waits = new.name, run.calls.open_waits
@@ -81,16 +85,16 @@ async def wait(run: JobRun, new: WaitRecord, look: Looking, caught: list[Raised]
     row = await run.stored(key)
     if row is None:
         await run.end_replay(name)
-    if (found := _stored(run, row, new)).ended_ms:
+    if (found := _stored_or_new(run, row, new)).ended_ms:
         if run.calls.replay.was_open(name):
             await run.end_replay(name)
-        is_what_woke_it = run.record.tries == 1 and 0 < run.record.was_due_ms <= found.ended_ms
-        return _reported(run, found) if is_what_woke_it else found
+        has_woken_job = run.record.tries == 1 and 0 < run.record.was_due_ms <= found.ended_ms
+        return _report_end(run, found) if has_woken_job else found
     if caught and run.calls.tasks.is_shared:
         await asyncio.sleep(LINGER_S)  # a sibling's error may be on its way out of the function
         await run.require_function()
     await run.store_caught(caught)
-    parked = await _until_ended_or_long(run, row, new, look)
+    parked = await _until_ended_or_long(run, row, new, poll)
     try:
         while isinstance(parked, Parked):
             if len({*open_waits, name} - run.calls.pauses) > WAITS_MAX:
@@ -100,21 +104,21 @@ async def wait(run: JobRun, new: WaitRecord, look: Looking, caught: list[Raised]
                 )
             open_waits[name], now_s = parked, time.monotonic()
             if await run.until_quiet(now_s + (parked.waits[0].until_ms - now_ms()) / 1_000, now_s + POLL_S):
-                run.suspend(_together(open_waits, run.calls.pauses))
+                run.suspend(_merge_waits(open_waits, run.calls.pauses))
             # Another task keeps the job at its worker, so nothing else would wake this one.
             run.looks += 1
             try:
                 with run.calls.tasks.idle():
-                    parked = await _until_ended_or_long(run, await run.rows.store.get(key), new, look)
+                    parked = await _until_ended_or_long(run, await run.rows.store.get(key), new, poll)
             finally:
                 run.looks -= 1
     finally:
         open_waits.pop(name, None)
     await run.end_replay(name)
-    return _reported(run, parked)
+    return _report_end(run, parked)
 
 
-def _together(named: dict[str, Parked], pauses: set[str]) -> Parked:
+def _merge_waits(named: dict[str, Parked], pauses: set[str]) -> Parked:
     """Return all open waits as one. Of many pauses between attempts, the earliest ones wake the job."""
     waits = [each for name, each in named.items() if name not in pauses]
     timed = sorted((named[name] for name in pauses & named.keys()), key=lambda each: each.waits[0].until_ms)
@@ -123,13 +127,13 @@ def _together(named: dict[str, Parked], pauses: set[str]) -> Parked:
     return Parked(tuple(each for parked in waits for each in parked.waits), tuple(compares))
 
 
-def _reported(run: JobRun, ended: WaitRecord) -> WaitRecord:
+def _report_end(run: JobRun, ended: WaitRecord) -> WaitRecord:
     is_late = ended.value is None and ended.kind != "sleep"
     telemetry.waited(ended.kind, ended.name, ended.since_ms, ended.ended_ms, is_late, run.record.trace)
     return ended
 
 
-def _stored(run: JobRun, row: Row | None, new: WaitRecord) -> WaitRecord:
+def _stored_or_new(run: JobRun, row: Row | None, new: WaitRecord) -> WaitRecord:
     if row is None:
         return new
     stored = codec.decode_row(row.value, WaitRecord, f"wait {new.name!r:.80} of {run.what}")
@@ -138,21 +142,21 @@ def _stored(run: JobRun, row: Row | None, new: WaitRecord) -> WaitRecord:
             f"{run.what} has stored {new.name!r:.80} as a wait of the kind {stored.kind!r}, not {new.kind!r};"
             " give the new wait another name"
         )
-    return replace(stored, topic=new.topic)  # a deploy may have changed it, and the look uses the new one
+    return replace(stored, topic=new.topic)  # a deploy may have changed it, and `poll` uses the new one
 
 
 async def _until_ended_or_long(
-    run: JobRun, row: Row | None, new: WaitRecord, look: Looking
+    run: JobRun, row: Row | None, new: WaitRecord, poll: PollForEnd
 ) -> WaitRecord | Parked:
     key, now_s = run.keys.named("step wait", new.name), asyncio.get_running_loop().time
     is_new, end_s = row is None, math.inf
-    while not (wait := _stored(run, row, new)).ended_ms:
+    while not (wait := _stored_or_new(run, row, new)).ended_ms:
         not_cancelled = await run.check_cancel(new.name)
         if row is not None:
             await run.cancel_earlier_wait(new.name, row)
-        left_ms = wait.until_ms - now_ms()  # before the look, so that a timeout misses no earlier message
+        left_ms = wait.until_ms - now_ms()  # before the poll, so that a timeout misses no earlier message
         is_late = left_ms <= 0 or now_s() >= end_s
-        found = await look(is_new)
+        found = await poll(is_new)
         await run.require_function()  # a task that was left behind must take no message
         change = Change((unmoved(key, row),), () if row else (run.entry(TimelineRow("wait", new.name)),))
         if found.value is not None or is_late:
@@ -172,6 +176,6 @@ async def _until_ended_or_long(
             unchanged = not_cancelled + not_woken + found.change
             return Parked((replace(wait, child=found.child),), unchanged.compares)
         end_s = min(end_s, now_s() + left_ms / 1_000)
-        await asyncio.sleep(end_s - now_s() if look is nothing else min(_SHORT_POLL_S, end_s - now_s()))
+        await asyncio.sleep(end_s - now_s() if poll is nothing else min(_SHORT_POLL_S, end_s - now_s()))
         await run.require_function()
     return wait
