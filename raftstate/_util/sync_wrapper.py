@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import inspect
 import re
+import typing
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import suppress
-from functools import update_wrapper
+from functools import partial, update_wrapper
 from types import FunctionType, TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast, get_type_hints
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
 from raftstate.errors import ClosedError
 
@@ -78,7 +79,9 @@ def converting(
         return face(self._run(getattr(self._async, name)(*args, **kwargs)))
 
     named = _named_like(method, call)
-    named.__annotations__["return"] = face if isinstance(face, type) else get_type_hints(face)["return"]
+    named.__annotations__["return"] = (
+        face if isinstance(face, type) else typing.get_type_hints(face)["return"]
+    )
     return named
 
 
@@ -119,8 +122,9 @@ def same_arguments(
     def decorate(method: Any) -> Any:
         returned = method.__annotations__["return"]
         method.__signature__ = inspect.signature(source).replace(return_annotation=returned)
-        # Annotations are texts, and another module may not know the names in them.
-        hints = source.__annotations__ if source.__module__ == method.__module__ else get_type_hints(source)
+        # Annotations are texts, whose names must be looked up in the module of `source`.
+        in_source = partial(typing.ForwardRef, module=source.__module__)
+        hints = {name: in_source(text) for name, text in source.__annotations__.items()}
         method.__annotations__ = {**hints, "return": returned}
         return method
 

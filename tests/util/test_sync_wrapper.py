@@ -71,6 +71,15 @@ def test_frameworks_can_look_up_the_types_of_a_call(face: type) -> None:
             assert "return" in typing.get_type_hints(call), name
 
 
+def test_a_forwarding_method_has_the_parameters_of_its_source_and_its_own_result() -> None:
+    forwarding, source = raftstate.Queue.jobs, raftstate.AsyncQueue.jobs
+    assert inspect.signature(forwarding).parameters == inspect.signature(source).parameters
+    assert inspect.signature(forwarding).return_annotation == "Iterator[Job[In, Out]]"
+    hints, source_hints = typing.get_type_hints(forwarding), typing.get_type_hints(source)
+    assert hints.pop("return") != source_hints.pop("return")
+    assert hints == source_hints
+
+
 class AsyncDoor:
     async def open(self) -> str:
         return "open"

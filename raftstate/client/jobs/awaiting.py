@@ -51,7 +51,7 @@ class Call(Coroutine[Any, Any, Any]):
     The real coroutine is created only when this is awaited.
     """
 
-    __slots__ = ("_begin", "_coroutine", "_has_begun", "_unawaited", "_what")
+    __slots__ = ("_coroutine", "_create", "_has_begun", "_unawaited", "_what")
 
     def __init__(
         self, unawaited: Unawaited, what: str, create: Callable[[], Coroutine[Any, Any, Any]]

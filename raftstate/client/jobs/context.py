@@ -7,7 +7,7 @@ import inspect
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable
 from datetime import timedelta
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from raftstate._util.sync_wrapper import same_arguments
 from raftstate.client.jobs.awaiting import Call, require_name
@@ -100,7 +100,7 @@ class AsyncJobContext(BaseContext):
         return cast("AsyncClient", self._shared.clients.get(is_async=True))
 
     @same_arguments(AsyncJob.with_options)
-    def with_options(self, **options: Any) -> Self:
+    def with_options(self, **options: Any) -> AsyncJobContext:
         """Return this context with other options for `step` and `stream`; see `AsyncJob.with_options`.
 
         Args:

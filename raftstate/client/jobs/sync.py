@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterable
 from datetime import timedelta
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from raftstate._util.sync_wrapper import same_arguments
 from raftstate.client.jobs.awaiting import require_name
@@ -15,6 +15,7 @@ from raftstate.client.jobs.calls import BaseContext, StepFunction, TypedRun
 from raftstate.client.jobs.context import NAMED, WORK
 from raftstate.models.codec.shapes import PLAIN
 from raftstate.models.queue.definition import Definition, Topic
+from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.stream.tokens import Tokens
 from raftstate.models.queue.sync import Job
 from raftstate.models.queue.waits.calls import NO_DEFAULT, Time
@@ -62,8 +63,8 @@ class JobContext(BaseContext):
         """A client of the worker's store. Use it in steps, and don't close it."""
         return cast("Client", self._shared.clients.get(is_async=False))
 
-    @same_arguments(Job.with_options)
-    def with_options(self, **options: Any) -> Self:
+    @same_arguments(AsyncJob.with_options)
+    def with_options(self, **options: Any) -> JobContext:
         """See `AsyncJobContext.with_options`."""
         return type(self)(self._sync.with_options(**options), self._shared)
 

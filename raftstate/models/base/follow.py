@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Sequence
 from datetime import timedelta
 from functools import partial
+from types import TracebackType
 from typing import Any, Generic, NamedTuple, Self, cast
 from weakref import WeakValueDictionary
 
@@ -281,7 +282,9 @@ class AsyncFollower(Generic[U]):
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         await self.close()
 
     async def next(self, timeout: float | timedelta | None = None) -> U:

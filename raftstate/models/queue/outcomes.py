@@ -39,7 +39,7 @@ def after(rules: Rules, job: JobRecord, outcome: bytes | Failure) -> JobRecord:
     counted = job.tries - job.excused
     if outcome.is_final or counted > rules.retries:
         return job.noted("failed", outcome).ended("dead", rules.keep_dead_s)
-    job = job.noted("failed", replace(outcome, args=b""))  # the record is written again at each try
+    job = job.noted("failed", replace(outcome, details=b""))  # the record is written again at each try
     pause_s = min(rules.wait_s * 2.0 ** min(counted - 1, 60), max(rules.wait_s, _PAUSE_S_MAX))
     # Jobs that have failed together should not all come back together.
     due_ms = now_ms() + int(pause_s * random.uniform(1_000, 1_250)) if pause_s else 0

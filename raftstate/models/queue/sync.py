@@ -169,10 +169,36 @@ class Queue(SyncWrapper[AsyncQueue[In, Out]]):
     pause = blocking(AsyncQueue.pause)
     resume = blocking(AsyncQueue.resume)
 
-    @same_arguments(AsyncQueue[In, Out].add)
-    def add(self, *args: Any, **options: Any) -> Job[In, Out]:
+    def add(
+        self,
+        data: In = None,  # type: ignore[assignment]
+        *,
+        id: str | None = None,
+        delay: float | timedelta = 0,
+        priority: int = 0,
+        group: str | None = None,
+        cron: str | None = None,
+        zone: str = "UTC",
+        owner: str | None = None,
+        key: str | None = None,
+        replace: bool = False,
+        timeout: float | None = None,
+    ) -> Job[In, Out]:
         """Add a job; see `AsyncQueue.add`."""
-        return Job(self._run(self._async.add(*args, **options)), self._run)
+        adding = self._async.add(
+            data,
+            id=id,
+            delay=delay,
+            priority=priority,
+            group=group,
+            cron=cron,
+            zone=zone,
+            owner=owner,
+            key=key,
+            replace=replace,
+            timeout=timeout,
+        )
+        return Job(self._run(adding), self._run)
 
     def job(self, id: str, *, timeout: float | None = None) -> Job[In, Out] | None:
         """Return the job with this id; None: there is none, or it has expired."""

@@ -310,7 +310,7 @@ class Threads(Model):
             if head is not None:
                 ended = threads.ended_key(str(name), "", head.value.decode())
                 is_older = where(ended).mod_revision < head.create_revision
-                await self.store.txn().when(is_older).backup(Delete(ended)).commit()
+                await self.store.txn().when(is_older).then(Delete(ended)).commit()
         await _force_index_check(self.store, threads.INDEX)
 
 
@@ -336,4 +336,4 @@ class ClaudeSessions(Model):
 async def _force_index_check(store: Store, place: str) -> None:
     """Make the next list check an index against its things; see `base.index.lists`."""
     with suppress(PermissionDeniedError):  # then `upkeep` does
-        await store.txn().backup(Delete(pack((place, CHECKED)))).commit()
+        await store.txn().then(Delete(pack((place, CHECKED)))).commit()

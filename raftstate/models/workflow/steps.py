@@ -22,7 +22,7 @@ from raftstate.models.base.chain import checksum
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.scan import scan
-from raftstate.models.base.steps.step import StepResult
+from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec import codec

@@ -260,7 +260,7 @@ async def test_a_cancel_goes_down_the_tree(
     await settle(queue, run)
     if finisher == "upkeep":
         with monkeypatch.context() as patch:
-            patch.setattr(cancelling, "_finish", lambda *_: asyncio.sleep(0))
+            patch.setattr(cancelling, "_finish_pending", lambda *_: asyncio.sleep(0))
             await job.cancel()
         assert len(await ids(queue, status="waiting")) == 5
         await store.upkeep()
@@ -280,7 +280,7 @@ async def test_a_repeated_tidy_cancel_reaches_the_jobs_that_an_interrupted_one_h
     job = await queue.add(2)
     await settle(queue, run)
     with monkeypatch.context() as patch:
-        patch.setattr(cancelling, "_finish", lambda *_: asyncio.sleep(0))
+        patch.setattr(cancelling, "_finish_pending", lambda *_: asyncio.sleep(0))
         await job.cancel(tidy=True)
     assert len(await ids(queue, status="delayed")) == 2
     assert await job.cancel(tidy=True)

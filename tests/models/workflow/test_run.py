@@ -443,7 +443,7 @@ async def test_a_waiting_worker_tries_once_even_if_the_claims_revision_is_compac
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     attempts: list[Claim] = []
-    attempt = Claim._try
+    attempt = Claim._try_take
 
     async def note(claim: Claim) -> object:
         attempts.append(claim)
@@ -452,7 +452,7 @@ async def test_a_waiting_worker_tries_once_even_if_the_claims_revision_is_compac
     async with raftstate.connect_async(url) as store, store.workflow("w").claim():
         await store.put("k", b"")
         await store.compact((await store.put("k", b"")).revision)
-        monkeypatch.setattr(Claim, "_try", note)
+        monkeypatch.setattr(Claim, "_try_take", note)
         with pytest.raises(raftstate.DeadlineError):
             await store.workflow("w").claim(timeout=0.5).__aenter__()
     assert len(attempts) == 1
@@ -465,7 +465,7 @@ async def test_a_store_error_is_raised_while_waiting_for_a_claim(
         raise raftstate.DeadlineError("no answer")
 
     async with raftstate.connect_async(url) as store, store.workflow("w").claim():
-        monkeypatch.setattr(Claim, "_until_free", late)
+        monkeypatch.setattr(Claim, "_watch_for_change", late)
         with pytest.raises(raftstate.DeadlineError, match="no answer"):
             await store.workflow("w").claim().__aenter__()
 

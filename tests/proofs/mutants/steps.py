@@ -26,8 +26,8 @@ MUTANTS = (
         "only the results of steps wait out an outage",
         Edit(
             f"{_WAITS}/claim.py",
-            "OutageProofStore(self._queue.store, self._leave_if_stopped)",
-            "self._queue.store",
+            "OutageProofStore(self._plain_rows.store, self._leave_if_stopped)",
+            "self._plain_rows.store",
         ),
         caught_by="test_no_handler_sees_an_outage_at_any_request",
     ),

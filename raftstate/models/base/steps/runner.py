@@ -16,9 +16,9 @@ from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import plain_name, unwrap_partial
 from raftstate.models.base.failures import Failure, escape_surrogates, failure_of
 from raftstate.models.base.steps.blocks import KeepingError
+from raftstate.models.base.steps.kept import UNSTORABLE, StepResult
 from raftstate.models.base.steps.options import Options
 from raftstate.models.base.steps.running import FINISH_S, OpenStep, RunningSteps, log, open_steps
-from raftstate.models.base.steps.stored import UNSTORABLE, StepResult
 from raftstate.models.codec import codec
 
 P = ParamSpec("P")

@@ -163,7 +163,8 @@ async def _unread_events(
     rows: JobRows, job: JobRecord, after: _Place, limit: int, timeout: float | None
 ) -> dict[_Place, JobEvent]:
     """Return the messages that an ended job has not read. They come last, in the order of their sending."""
-    span, at, found = below(rows.keys_of(job).messages), time_of(job.ended_ms), {}
+    span, at = below(rows.keys_of(job).messages), time_of(job.ended_ms)
+    found: dict[_Place, JobEvent] = {}
     listed = scan(rows.store, *span, keys_only=True, timeout=timeout)
     keys = {(NEVER_MS, NEVER_MS, cast(int, unpack(row.key)[-1])): row.key async for row in listed}
     for place in sorted(place for place in keys if place > after)[:limit]:
