@@ -88,14 +88,14 @@ class LibraryClient:
         An unexpected error in a service ends the run instead of being sent to a client.
         """
         drawn = random.Random(f"{self._sim.seed}/library/{self._number}/drawn")
-        refusal = refusals._unforeseen
+        refusal = refusals._refuse_unexpected
 
         def unforeseen(error: Exception, *, write: bool) -> refusals.Refusal:
             self._sim.cluster.loop.end_run(error)
             return refusal(error, write=write)
 
         with (
-            mock.patch.object(refusals, "_unforeseen", unforeseen),
+            mock.patch.object(refusals, "_refuse_unexpected", unforeseen),
             mock.patch.object(leader, "random", drawn),
             mock.patch.object(pipeline, "secrets", mock.Mock(randbits=drawn.getrandbits)),
             mock.patch.object(lease, "time", mock.Mock(clock_gettime=lambda _: self._sim.now_ns / 1e9)),

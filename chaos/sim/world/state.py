@@ -224,7 +224,7 @@ class StateRepair:
                 done(error)
                 return
             node.checkpoint, node.distrusted, node.is_switched = tables.copy(), "", True
-            node.applier.replace(lambda: node.state.adopt(tables), switched, bring_up=replay)
+            node.applier.replace(lambda: node.state.adopt(tables), switched, catch_up=replay)
 
         def switched(error: BaseException | None) -> None:
             self.release_log()

@@ -112,11 +112,11 @@ class Node(DriverPart):
         self._make_driver(random.Random(secrets.randbits(64)))
         self._make_membership()
         self._make_repair()
-        self._make_renewal()
+        self._make_rewriters()
         self._make_service()
         self.methods = methods_of(self.service)
         """What the processes that name the node's folder can call."""
-        self._guests = FolderServer(self.methods, hand_over)
+        self._folder_server = FolderServer(self.methods, hand_over)
         self._watch_disk()
         self.driver.add(self)
 
@@ -174,13 +174,7 @@ class Node(DriverPart):
         settings, machine = self._settings, self._stores.machine
         self._links = self._make_links(seed=rng.getrandbits(64))
         world = World(
-            self._clock,
-            self._links,
-            self._log_writer,
-            self._applier,
-            rng,
-            self._halt,
-            self._snapshot_disk,
+            self._clock, self._links, self._log_writer, self._applier, rng, self._halt, self._snapshot_disk
         )
         timing = Timing(settings.cluster.heartbeat_ms, settings.cluster.election_timeout_ms)
         storage = StartStorage(
@@ -240,7 +234,7 @@ class Node(DriverPart):
         )
         self.membership = Membership(self.driver, own, self._members_changed)
         if self._called_by != NONE and self._listen_peers:
-            # Its next call may take two seconds, and writes until then would be lost.
+            # The other cluster's next call may take two seconds, and writes until then would be lost.
             self.membership.peer_access.identity.refuse_clients(self._called_by)
 
     def _make_repair(self) -> None:
@@ -269,7 +263,7 @@ class Node(DriverPart):
         )
         self.driver.add(self._scrubber)
 
-    def _make_renewal(self) -> None:
+    def _make_rewriters(self) -> None:
         """Create the parts that rewrite the state's and the log's files, to free space and to remove erased
         data.
         """
@@ -327,7 +321,7 @@ class Node(DriverPart):
             ),
         )
 
-    # -- life
+    # -- starting and stopping
 
     async def start(self) -> None:
         """Open the ports and join the cluster. Call `stop` afterwards, even if this fails."""
@@ -350,7 +344,7 @@ class Node(DriverPart):
             self.service.stream_token = self._rpc.streams.token
             await self._rpc.start()
         if self._stores.directory.listener is not None:
-            await self._guests.start(self._stores.directory.listener)
+            await self._folder_server.start(self._stores.directory.listener)
         await self._start_ops()
         log.info(
             "serving",
@@ -415,7 +409,7 @@ class Node(DriverPart):
         self._rebuilder.close()
         self.integrity.stop()
         try:
-            await self._guests.stop(grace_s=0)  # they ask the next host
+            await self._folder_server.stop(grace_s=0)  # its clients go on with the folder's next host
             if self._rpc is not None:
                 await self._rpc.stop_serving()
                 await self._rpc.stop(grace_s=1.0)

@@ -67,14 +67,10 @@ def with_advertised_addresses(settings: NodeSettings, members: Sequence[Member])
         members: the members recorded at the node's last run; empty: it is new.
     """
     own = next((member for member in members if member.id == settings.node_id), None)
-    told = {
-        advertise: _advertised_address(getattr(settings, advertise), configured, recorded)
-        for advertise, configured, recorded in (
-            ("advertise", settings.member.client_address, own.client_address if own else None),
-            ("advertise_peer", settings.member.peer_address, own.peer_address if own else None),
-        )
-    }
-    return settings.model_copy(update=told)
+    recorded_client, recorded_peer = (own.client_address, own.peer_address) if own else (None, None)
+    client = _advertised_address(settings.advertise, settings.member.client_address, recorded_client)
+    peer = _advertised_address(settings.advertise_peer, settings.member.peer_address, recorded_peer)
+    return settings.model_copy(update={"advertise": client, "advertise_peer": peer})
 
 
 def _advertised_address(advertised: str | None, configured: str, recorded: str | None) -> str:

@@ -71,10 +71,10 @@ async def serve(settings: NodeSettings, *, ready: Callable[[], None] | None = No
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     settings = reachable(settings)
     with contextlib.closing(Restarts(settings)) as restarts:
-        await _serve_again_and_again(settings, stop, restarts, ready)
+        await _serve_with_restarts(settings, stop, restarts, ready)
 
 
-async def _serve_again_and_again(
+async def _serve_with_restarts(
     settings: NodeSettings, stop: asyncio.Event, restarts: Restarts, ready: Callable[[], None] | None
 ) -> None:
     while True:
@@ -109,26 +109,35 @@ def reachable(settings: NodeSettings) -> NodeSettings:
     found = with_advertised_addresses(
         settings, noted_members(settings.data_path, settings.cluster.cluster_id)
     )
-    clients = (found.client_listener, found.client_address, settings.client_address, settings.advertise)
-    peers = (found.peer_listener, found.own_peer_address, settings.own_peer_address, settings.advertise_peer)
-    for listen, advertise, addresses in (
-        ("--listen", "--advertise", clients),
-        ("--peer", "--advertise-peer", peers),
-    ):
-        listener, told, by_settings, by_option = addresses
-        is_local = is_loopback(split_address(listener)[0])
-        if is_local:
-            is_doubtful = told != by_settings  # the cluster knows another address from an earlier start
-        else:
-            is_doubtful = by_option is None and is_loopback(split_address(told)[0])
-        if is_doubtful:
-            log.warning(
-                "other machines may not reach this node: start it with "
-                f"{listen if is_local else advertise} HOST:PORT",
-                listens_on=listener,
-                tells=told,
-            )
+    _warn_if_unreachable(
+        found.client_listener,
+        found.client_address,
+        is_configured=found.client_address == settings.client_address,
+        is_explicit=settings.advertise is not None,
+        options=("--listen", "--advertise"),
+    )
+    _warn_if_unreachable(
+        found.peer_listener,
+        found.own_peer_address,
+        is_configured=found.own_peer_address == settings.own_peer_address,
+        is_explicit=settings.advertise_peer is not None,
+        options=("--peer", "--advertise-peer"),
+    )
     return found
+
+
+def _warn_if_unreachable(
+    listener: str, announced: str, *, is_configured: bool, is_explicit: bool, options: tuple[str, str]
+) -> None:
+    listen_option, advertise_option = options
+    if is_loopback(split_address(listener)[0]):
+        # If it is not the configured one, the cluster knows another address from an earlier start.
+        is_doubtful, option = not is_configured, listen_option
+    else:
+        is_doubtful, option = not is_explicit and is_loopback(split_address(announced)[0]), advertise_option
+    if is_doubtful:
+        message = f"other machines may not reach this node: start it with {option} HOST:PORT"
+        log.warning(message, listens_on=listener, tells=announced)
 
 
 async def _serve_once(
@@ -193,7 +202,7 @@ class Restarts:
         """Unlock a directory after a run of its node, unless the disk has failed and no marker says so. The
         next host would trust the files. Then it stays `locked` for the next run, or until `close`.
         """
-        self.locked, keeps = directory, False
+        self.locked, keep_locked = directory, False
         try:
             with shortage_errors("running the node", directory.path):
                 yield
@@ -201,11 +210,11 @@ class Restarts:
             if directory.is_lost():  # the files at its path are not the ones that have failed
                 failure.detail.pop("distrust", None)
                 self.distrust.clear()
-            self._note(failure)
-            keeps = not self._mark(directory)
+            self._note_distrust(failure)
+            keep_locked = not self._write_markers(directory)
             raise
         finally:
-            if not keeps:
+            if not keep_locked:
                 self.locked = None
                 directory.close()
 
@@ -213,14 +222,14 @@ class Restarts:
         """Unlock the directory, because no further run follows."""
         directory, self.locked = self.locked, None
         if directory is not None:
-            self._mark(directory)
+            self._write_markers(directory)
             directory.close()
 
-    def _note(self, failure: StorageError) -> None:
+    def _note_distrust(self, failure: StorageError) -> None:
         if "distrust" in failure.detail:
             self.distrust.add(str(failure.detail["distrust"]))
 
-    def _mark(self, directory: DataDirectory) -> bool:
+    def _write_markers(self, directory: DataDirectory) -> bool:
         """Try to write the markers for `distrust`. Return whether they exist."""
         try:
             if "log" in self.distrust and not must_copy(directory.path):
@@ -244,13 +253,9 @@ class Restarts:
         repairs it or finds it lost. Or the disk has no room for the copy that an earlier disk failure
         requires. The person who starts the node must see every other error.
         """
-        self._note(failure)
+        self._note_distrust(failure)
         is_damage = "distrust" in failure.detail and not failure.detail.get("errno")
-        if (
-            not self.has_run
-            and not is_damage
-            and (not is_full(failure) or not must_copy(self.settings.data_path))
-        ):
+        if not (self.has_run or is_damage or (is_full(failure) and must_copy(self.settings.data_path))):
             return False
         if is_shortage(failure) and not is_full(failure):
             self._pause_s = min(self._pause_s, SHORTAGE_S_MAX)

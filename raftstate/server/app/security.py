@@ -42,9 +42,9 @@ def port_security(settings: NodeSettings) -> PortSecurity:
     found = {path: Certificates(path, is_node=True) for path in paths}
     clients = metrics = peers = None
     if settings.tls_path is not None:
-        own = found[settings.tls_path]
-        clients = Security(own, asks=settings.client_certificates, takes_plain=settings.tls_optional)
-        metrics = Security(own, asks=False, takes_plain=settings.tls_optional)
+        certificates = found[settings.tls_path]
+        clients = Security(certificates, asks=settings.client_certificates, takes_plain=settings.tls_optional)
+        metrics = Security(certificates, asks=False, takes_plain=settings.tls_optional)
     if settings.peer_tls_path is not None:
         peers = Security(found[settings.peer_tls_path], asks=True, takes_plain=settings.tls_optional)
     return PortSecurity(clients, metrics, peers, tuple(found.values()))
@@ -56,7 +56,7 @@ async def warn_if_open(service: LocalService, settings: NodeSettings) -> None:
         why, port = "nodes talk to each other without TLS", settings.peer_listener
         advice = "set up TLS (`raftstate certs`), or let only the other nodes reach this port"
     elif settings.exposes_clients:
-        await _learn_of_users(service)
+        await _confirm_users(service)
         if not service.users.is_open:
             return
         why, port = "this cluster has no users", settings.client_listener
@@ -66,7 +66,7 @@ async def warn_if_open(service: LocalService, settings: NodeSettings) -> None:
     log.warning(f"everybody in the network can read and change everything: {why}", port=port, advice=advice)
 
 
-async def _learn_of_users(service: LocalService) -> None:
+async def _confirm_users(service: LocalService) -> None:
     while True:
         try:
             return await service.confirm_users(0, timeout_s=_ASK_S)

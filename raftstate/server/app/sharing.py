@@ -32,7 +32,7 @@ async def lock_or_find_host(settings: NodeSettings) -> DataDirectory | None:
     Raises the errors of `open_directory`, also if the lock's holder does not share.
     """
     loop = asyncio.get_running_loop()
-    end = loop.time() + SOCKET_S
+    deadline_s = loop.time() + SOCKET_S
     while True:
         try:
             return _lock(settings)
@@ -41,7 +41,7 @@ async def lock_or_find_host(settings: NodeSettings) -> DataDirectory | None:
                 raise
             if unix_socket.is_listening(settings.data_path / SOCKET):
                 return None
-            if loop.time() >= end:
+            if loop.time() >= deadline_s:
                 raise
         await asyncio.sleep(_POLL_S)
 
@@ -54,24 +54,24 @@ async def take_directory(settings: NodeSettings, unless: str | None = None) -> D
     the host refuses for another reason, or does not answer.
     """
     loop = asyncio.get_running_loop()
-    end = loop.time() + HAND_OVER_S
+    deadline_s = loop.time() + HAND_OVER_S
     while (directory := await lock_or_find_host(settings)) is None:
-        refusal = await _ask_for_folder(settings, end)
+        refusal = await _ask_for_folder(settings, deadline_s)
         if refusal == unless:
             return None
-        if refusal or loop.time() >= end:
+        if refusal or loop.time() >= deadline_s:
             return _lock(settings)  # its error names the host
         await asyncio.sleep(_POLL_S)
     return directory
 
 
-async def _ask_for_folder(settings: NodeSettings, end: float) -> str:
+async def _ask_for_folder(settings: NodeSettings, deadline_s: float) -> str:
     """Ask the host to leave the folder to this process, by a time of the loop's clock. Return why it won't;
     empty: it is stopping, or gone.
     """
     answer = None
     try:
-        async with asyncio.timeout_at(end):
+        async with asyncio.timeout_at(deadline_s):
             with suppress(ConnectionError, FileNotFoundError, BlockingIOError):
                 _, frames = await asyncio.get_running_loop().create_connection(
                     lambda: Frames(OPENING_BYTES_MAX), sock=unix_socket.connect(settings.data_path / SOCKET)

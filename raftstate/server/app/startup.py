@@ -159,12 +159,12 @@ async def get_place(
     if is_empty:
         log.info("no data yet: asking the other members", node=settings.name)
 
-    def learn(told: Sequence[Member], announced: Mapping[int, Announce]) -> dict[int, tuple[str, ...]]:
-        if any(member.id == settings.node_id for member in told):
+    def learn(reported: Sequence[Member], announced: Mapping[int, Announce]) -> dict[int, tuple[str, ...]]:
+        if any(member.id == settings.node_id for member in reported):
             # Until it receives its state, this node uses these members to reach nodes that its settings don't
             # name.
-            note_members(directory.path, directory.identity.cluster_id, told)
-        return peer_addresses(settings, told or members, announced)
+            note_members(directory.path, directory.identity.cluster_id, reported)
+        return peer_addresses(settings, reported or members, announced)
 
     async def ask() -> None:
         nonlocal founders
@@ -174,11 +174,11 @@ async def get_place(
             if founders is not None and founders.founding.is_founded:
                 # Everything was agreed before a crash, or the settings were changed and name no other member
                 # any more.
-                given = incarnation
+                new_incarnation = incarnation
                 break
             local = _local_peer(settings, directory, incarnation, wiped=True)
             try:
-                given = await ask_for_place(
+                new_incarnation = await ask_for_place(
                     local,
                     peer_addresses(settings, members),
                     split_address(settings.peer_listener),
@@ -204,14 +204,16 @@ async def get_place(
                 # The settings may date from the node's first start. An empty directory has no incarnation of
                 # its own, so the node asks to replace the current one.
                 incarnation = error.incarnation
-        if given == identity.incarnation:
+        if new_incarnation == identity.incarnation:
             log.info("all members were up: a new cluster begins", node=settings.name)
             replacement.begin_first(directory)
         else:
             log.warning(
-                "admitted to the cluster; starting without data", node=settings.name, incarnation=given
+                "admitted to the cluster; starting without data",
+                node=settings.name,
+                incarnation=new_incarnation,
             )
-            replacement.begin(directory, given)
+            replacement.begin(directory, new_incarnation)
         replacement.finish(directory, lambda path: make_data(settings, path))
 
     async with waiting_probes(settings, "no place in the cluster yet: see the log"):

@@ -100,7 +100,9 @@ class Stores:
                 log_store = open_log(settings, directory, known, must_renew=must_renew)
                 boundary = log_store.first_index() - 1
                 log_store.close()
-                raise state_is_lost(error, settings, known, boundary) from error
+                if is_sole(settings, known):
+                    raise _no_other_copy(error) from error
+                raise StateLostError(error.message, boundary) from error
             # Entries that the state has durably are verified while the node runs, so that no start waits for
             # it, unless a damaged page may have ended the last run.
             self.log = open_log(
@@ -157,18 +159,9 @@ class StateLostError(DataLossError):
         self.log_boundary = log_boundary
 
 
-def state_is_lost(
-    error: RaftstateError, settings: NodeSettings, members: Sequence[Member], log_boundary: int
-) -> DataLossError:
-    """Return the error for a state that can't be opened although the log can. `members`: the members as known
-    from elsewhere.
-    """
-    if not is_sole(settings, members):
-        return StateLostError(error.message, log_boundary)
-    return DataLossError(
-        f"{error.message}. No other node has a copy: {RECOVER}",
-        detail=error.detail,
-    )
+def _no_other_copy(error: RaftstateError) -> DataLossError:
+    """Return the error for a log or a state that can't be opened, on a node that has the only copy."""
+    return DataLossError(f"{error.message}. No other node has a copy: {RECOVER}", detail=error.detail)
 
 
 def open_log(
@@ -194,10 +187,7 @@ def open_log(
     except DataLossError as error:
         if not is_sole(settings, members):
             raise LogLostError(error.message, members) from error
-        raise DataLossError(
-            f"{error.message}. No other node has a copy: {RECOVER}",
-            detail=error.detail,
-        ) from error
+        raise _no_other_copy(error) from error
 
 
 def is_waiting(directory: DataDirectory) -> bool:
@@ -273,7 +263,7 @@ def open_directory(settings: NodeSettings) -> DataDirectory:
     if (path / "identity").exists():
         directory = DataDirectory.open(path, identity)
         try:
-            replacement.finish(directory, lambda fresh: make_data(settings, fresh))
+            replacement.finish(directory, lambda new_path: make_data(settings, new_path))
             data_made(settings)  # repeated if a crash came between the two
         except BaseException:
             directory.close()
@@ -289,14 +279,14 @@ def open_directory(settings: NodeSettings) -> DataDirectory:
             f" replace {name} --out DIR` on any machine that reaches the cluster, then start DIR"
         )
 
-    def populate(fresh: Path) -> None:
+    def populate(new_path: Path) -> None:
         founding = begin(member.id, [each.id for each in settings.cluster.members])
         if not settings.join:
-            write_founding(fresh, founding)
-        if founds_alone:  # nobody could tell that it has lost its disk
-            make_data(settings, fresh)
+            write_founding(new_path, founding)
+        if founds_alone:  # no other node could say whether it has lost its disk
+            make_data(settings, new_path)
         else:
-            durable_write(fresh / WAITING, b"")
+            durable_write(new_path / WAITING, b"")
 
     if founds_alone:
         identity = msgspec.structs.replace(identity, format_version=FORMAT_VERSION)

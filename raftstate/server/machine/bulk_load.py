@@ -95,16 +95,16 @@ class BulkLoad:
             if not pair.version:
                 continue
             revision, version = pair.mod_revision, pair.version
-            row_key, sub = _free_place(tables, taken, key, revision)
+            row_key, sub = _free_change_key(tables, taken, key, revision)
             previous = (pair.create_revision, 0) if version > 1 else (0, 0)
             live = (pair.create_revision, version, pair.lease)
-            row, own = change_row(row_key, ChangeKind.PUT, key, pair.value, live, previous)
+            row, change_checksum = change_row(row_key, ChangeKind.PUT, key, pair.value, live, previous)
             changes.append((row_key, row))
-            index.append((key, index_row(key, (revision, sub, *live, own))))
+            index.append((key, index_row(key, (revision, sub, *live, change_checksum))))
             if not version % MILESTONE_VERSIONS:
-                at = milestone_key(key, revision)
-                milestones.append((at, milestone_row(at, sub, ChangeKind.PUT, version)))
-            self._count(key, own)
+                row_key = milestone_key(key, revision)
+                milestones.append((row_key, milestone_row(row_key, sub, ChangeKind.PUT, version)))
+            self._add_to_sum(key, change_checksum)
             if pair.lease:
                 self._grant(pair.lease, ttls_ms.get(pair.lease, LEASE_TTL_MS_UNKNOWN))
                 self._leases.move(key, 0, pair.lease)
@@ -122,20 +122,20 @@ class BulkLoad:
             row = tables.get(Table.INDEX, key)
             if row is None:
                 continue
-            revision, sub, _, version, lease, own = read_index(key, row)
+            revision, sub, _, version, lease, change_checksum = read_index(key, row)
             found.append(key)
             tables.delete(Table.CHANGES, change_key(revision, sub))
             if not version % MILESTONE_VERSIONS:
                 tables.delete(Table.MILESTONES, milestone_key(key, revision))
-            self._count(key, -own)
+            self._add_to_sum(key, -change_checksum)
             if lease:
                 self._leases.move(key, lease, 0)
                 emptied.add(lease)
         tables.delete_many(Table.INDEX, found)
         for id in emptied - kept:
-            lease_left = self._leases.find(id)
-            if isinstance(lease_left, Lease) and not lease_left.key_count:
-                self._leases.end(lease_left)
+            emptied_lease = self._leases.find(id)
+            if isinstance(emptied_lease, Lease) and not emptied_lease.key_count:
+                self._leases.end(emptied_lease)
 
     def _grant(self, id: int, ttl_ms: int) -> None:
         if isinstance(self._leases.find(id), Lease):
@@ -144,7 +144,7 @@ class BulkLoad:
         if isinstance(granted, Fault):
             raise DataLossError(f"these pairs can't have been in one store: {granted.message}")
 
-    def _count(self, key: bytes, change: int) -> None:
+    def _add_to_sum(self, key: bytes, change: int) -> None:
         bucket = checksum(key) & BUCKET_MASK
         self._sums[bucket] = (self._sums[bucket] + change) & SUM_MASK
 
@@ -166,7 +166,7 @@ class BulkLoad:
         begin_new_cluster(tables, meta.cluster_id, members)
 
 
-def _free_place(tables: ReadTables, taken: set[bytes], key: bytes, revision: int) -> tuple[bytes, int]:
+def _free_change_key(tables: ReadTables, taken: set[bytes], key: bytes, revision: int) -> tuple[bytes, int]:
     """Return an unused row key of CHANGES, and its number within the revision."""
     sub = checksum(key) & _SUB_MASK
     while True:

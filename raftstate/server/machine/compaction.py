@@ -1,10 +1,13 @@
 """Physical compaction: deletes, in slices, the rows that reads from the compacted revision on don't need.
 
 A compaction at C is logical first: from its log entry on, reads before C are refused. Each node deletes the
-rows later, in its own time, and only their disk space shows how far it is. These rows are: changes that a
-later change of the same key, at C or before, has replaced; deletions before C; revisions before C that
-changed nothing; and the milestones of all these. Everything at C or later stays, because watches may begin at
-C.
+rows later, in its own time, and only their disk space shows how far it is. These rows are:
+
+- changes that a later change of the same key, at C or before, has replaced;
+- deletions before C, and revisions before C that changed nothing;
+- the milestones of all these.
+
+Everything at C or later stays, because watches may begin at C.
 
 Each change names the change that it replaced. So one walk over the changes from the last compaction to C
 finds all rows to delete: what each change replaced, and each deletion before C. A deletion at C stays until
@@ -33,12 +36,12 @@ SWEEP_WINDOW_CHANGES = 32_768
 rows to delete then share their page with others.
 """
 
-_NEVER = SweepProgress(1, 0, 0)
+_NOT_BEGUN = SweepProgress(1, 0, 0)
 
 
 def pending(tables: ReadTables, compacted_revision: int) -> bool:
     """Return whether `sweep` has work left. Raises `DataLossError` if its row is damaged."""
-    return (read_sweep(tables) or _NEVER).revision <= compacted_revision
+    return (read_sweep(tables) or _NOT_BEGUN).revision <= compacted_revision
 
 
 class Sweeper:
@@ -58,7 +61,7 @@ class Sweeper:
         """The current or final position of the walk; (0, 0): there is no window."""
         self._target = 0
         self._walked = 0
-        self._doomed: list[tuple[bytes, bytes]] = []
+        self._to_delete: list[tuple[bytes, bytes]] = []
         """Rows to delete, as (key in CHANGES, key of its milestone or nothing). They are in walking order at
         first, and after the walk the remaining ones are in descending order.
         """
@@ -88,7 +91,7 @@ class Sweeper:
 
     def _begin(self, tables: WriteTables, compacted_revision: int) -> bool:
         """Begin a window, if there is work left."""
-        revision, sub, target = read_sweep(tables) or _NEVER
+        revision, sub, target = read_sweep(tables) or _NOT_BEGUN
         if revision >= target and compacted_revision > target:
             revision, sub = target, 0  # for its deletions
         if revision > compacted_revision:
@@ -104,48 +107,48 @@ class Sweeper:
         changes.
         """
         walked = used_bytes = 0
-        doomed = self._doomed
+        to_delete = self._to_delete
         for row_key, row in change_rows(tables, *self._at, self._target + 1):
             if walked == changes_max or used_bytes >= SWEEP_BYTES_MAX:
                 return walked
             if self._walked == SWEEP_WINDOW_CHANGES:
                 break
-            own_revision, own_sub = read_change_key(row_key)
+            revision, sub = read_change_key(row_key)
             (_, kind, _, _, version, _, previous_revision, previous_sub), key = read_head(row_key, row)
             is_delete = kind == ChangeKind.DELETE
             if kind == ChangeKind.NOTHING:
-                if own_revision < self._target:
-                    doomed.append((row_key, b""))
+                if revision < self._target:
+                    to_delete.append((row_key, b""))
             elif version != 1:
                 is_milestone = is_delete or not (version - 1) % MILESTONE_VERSIONS
                 milestone = milestone_key(key, previous_revision) if is_milestone else b""
-                doomed.append((change_key(previous_revision, previous_sub), milestone))
-            if is_delete and own_revision < self._target:
-                doomed.append((row_key, milestone_key(key, own_revision)))
-            self._at = own_revision, own_sub + 1
+                to_delete.append((change_key(previous_revision, previous_sub), milestone))
+            if is_delete and revision < self._target:
+                to_delete.append((row_key, milestone_key(key, revision)))
+            self._at = revision, sub + 1
             self._walked += 1
             walked += 1
             used_bytes += len(row)
         else:
             self._at = self._target + 1, 0
-        doomed.sort(reverse=True)
+        to_delete.sort(reverse=True)
         self._is_walking = False
         return walked
 
     def _delete(self, tables: WriteTables, rows_max: int) -> int:
         """Delete the next superfluous rows and return their number."""
-        doomed = self._doomed
+        to_delete = self._to_delete
         deleted = 0
         position = self._start
-        while doomed and deleted < rows_max:
-            row_key, milestone = doomed.pop()
+        while to_delete and deleted < rows_max:
+            row_key, milestone = to_delete.pop()
             tables.delete(Table.CHANGES, row_key)
             if milestone:
                 tables.delete(Table.MILESTONES, milestone)
             revision, sub = read_change_key(row_key)
             position = revision, sub + 1
             deleted += 1
-        if not doomed:
+        if not to_delete:
             position, self._at = self._at, (0, 0)
         position = max(position, self._start)
         tables.put(Table.HOT, SWEEP_KEY, sweep_row(SweepProgress(*position, self._target)))

@@ -41,8 +41,8 @@ def erase_alone(keyspace: Keyspace, key: bytes) -> bool:
         revision, sub, kind, _ = read_milestone(row_key, row)
         if kind == ChangeKind.DELETE:
             deletions.append((revision, sub))
-    for at in deletions:
-        _erase_versions(keyspace, key, at)
+    for position in deletions:
+        _erase_versions(keyspace, key, position)
     return existed
 
 
@@ -60,25 +60,26 @@ def erase_deleted(keyspace: Keyspace) -> list[bytes]:
 
 def _erase_versions(keyspace: Keyspace, key: bytes, deletion: tuple[int, int]) -> None:
     """Remove the values of the puts before a deletion, back to the key's creation or the compaction."""
-    tables, at = keyspace.tables, deletion
+    tables, position = keyspace.tables, deletion
     while True:
-        row_key = change_key(*at)
-        row = chained_row(tables, key, at, row_key)
+        revision, sub = position
+        row_key = change_key(revision, sub)
+        row = chained_row(tables, key, position, row_key)
         keyspace.budget.spend(1, len(row))
         (_, kind, _, create, version, lease, previous_revision, previous_sub), found = read_head(row_key, row)
-        check_key(at, key, found)
+        check_key(position, key, found)
         if kind == ChangeKind.ERASED:
             return  # an earlier erase has done the rest
         previous = previous_revision, previous_sub
         if kind == ChangeKind.PUT:
-            row, own = change_row(row_key, ChangeKind.ERASED, key, b"", (create, version, lease), previous)
+            row, row_checksum = change_row(
+                row_key, ChangeKind.ERASED, key, b"", (create, version, lease), previous
+            )
             tables.put(Table.CHANGES, row_key, row)
-            keyspace.checksums.append(own)
+            keyspace.checksums.append(row_checksum)
             if not version % MILESTONE_VERSIONS:
-                row_key = milestone_key(key, at[0])
-                tables.put(
-                    Table.MILESTONES, row_key, milestone_row(row_key, at[1], ChangeKind.ERASED, version)
-                )
-        if version == 1 or at[0] <= keyspace.compacted_revision:
+                row_key = milestone_key(key, revision)
+                tables.put(Table.MILESTONES, row_key, milestone_row(row_key, sub, ChangeKind.ERASED, version))
+        if version == 1 or revision <= keyspace.compacted_revision:
             return
-        at = previous
+        position = previous

@@ -19,6 +19,8 @@ from raftstate.server.machine.limits import KEY_BYTES_MAX
 from raftstate.server.machine.rows.layout import (
     MILESTONE_REVISION_BYTES,
     MILESTONE_VERSIONS,
+    REVISION,
+    SUB,
     ChangeKind,
     IndexRow,
     KeyChange,
@@ -46,8 +48,13 @@ _PUT = ChangeKind.PUT
 FIRST_REVISION = 2
 """The first revision of a change. A store begins at revision 1, which has none."""
 
+_NO_MILESTONE = (None, (0, 0))
+
 _ROWS_BEFORE_SEEK = 8
 """Milestones to skip one by one before seeking, because a seek costs about as much."""
+
+Position = tuple[int, int]
+"""(revision, sub) of a change."""
 
 FoundRow = tuple[bytes, IndexRow, KeyChange | None]
 """A key, its index row at some revision, and its change if that had to be read."""
@@ -87,11 +94,16 @@ def find_at(tables: ReadTables, key: bytes, revision: int) -> tuple[int, KeyChan
     live = None
     if row is not None:
         live = read_index(key, row)
-        if live[0] <= revision:
-            return live[0], read_live_change(tables, key, live)
-    begin = _first_milestone(tables, key, revision) or (None if live is None else live[:2])
+        if live[REVISION] <= revision:
+            return live[REVISION], read_live_change(tables, key, live)
+    begin = _first_milestone(tables, key, revision)
+    if begin is None and live is not None:
+        begin = live[REVISION], live[SUB]
     found = None if begin is None else _walk_back(tables, key, begin, revision)
-    return None if found is None else (found[0], found[2])
+    if found is None:
+        return None
+    change_revision, _, change = found
+    return change_revision, change
 
 
 def index_rows(tables: ReadTables, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
@@ -117,28 +129,30 @@ def rows_at(
         for key, row in rows:
             yield key, read_index(key, row), None
         return
-    later = _first_milestones(tables, start, end, revision, compacted_revision)
-    ahead = next(later, None)
+    milestones = _first_milestones(tables, start, end, revision, compacted_revision)
+    # Merge the index with the milestones, which also lead to the keys that were deleted since.
+    milestone_of, milestone = next(milestones, _NO_MILESTONE)
     for key, row in rows:
-        while ahead is not None and ahead[0] < key:
-            yield from _as_of(tables, ahead, revision)
-            ahead = next(later, None)
+        while milestone_of is not None and milestone_of < key:
+            yield from _row_at(tables, milestone_of, milestone, revision)
+            milestone_of, milestone = next(milestones, _NO_MILESTONE)
         live = read_index(key, row)
-        begin = (key, live[0], live[1])
-        if ahead is not None and ahead[0] == key:
-            begin, ahead = ahead, next(later, None)
-        if live[0] > revision:
-            yield from _as_of(tables, begin, revision)
-        elif begin[1] > live[0]:
+        begin = live[REVISION], live[SUB]
+        if milestone_of == key:
+            begin = milestone
+            milestone_of, milestone = next(milestones, _NO_MILESTONE)
+        if live[REVISION] > revision:
+            yield from _row_at(tables, key, begin, revision)
+        elif begin[REVISION] > live[REVISION]:
             raise DataLossError(
-                f"the index says that {name_key(key)} is at revision {live[0]}, but it has a milestone at "
-                f"revision {begin[1]}"
+                f"the index says that {name_key(key)} is at revision {live[REVISION]}, but it has a "
+                f"milestone at revision {begin[REVISION]}"
             )
         else:
             yield key, live, None
-    while ahead is not None:
-        yield from _as_of(tables, ahead, revision)
-        ahead = next(later, None)
+    while milestone_of is not None:
+        yield from _row_at(tables, milestone_of, milestone, revision)
+        milestone_of, milestone = next(milestones, _NO_MILESTONE)
 
 
 def change_rows(
@@ -158,7 +172,7 @@ def change_rows(
         check_next(expected, (end_revision, 0))
 
 
-def check_next(expected: tuple[int, int], at: tuple[int, int]) -> tuple[int, int]:
+def check_next(expected: Position, at: Position) -> Position:
     """Check that no change is missing between two changes that were read one after the other.
 
     Args:
@@ -170,12 +184,19 @@ def check_next(expected: tuple[int, int], at: tuple[int, int]) -> tuple[int, int
     Raises `VanishedError` if there must have been another one in between.
     """
     # The number of changes in a revision is not stored. After each change, the next revision may begin.
-    if at == expected or (at == (expected[0] + 1, 0) and expected[1]):
-        return at[0], at[1] + 1
+    (revision, sub), (expected_revision, expected_sub) = at, expected
+    if at == expected or (expected_sub and at == (expected_revision + 1, 0)):
+        return revision, sub + 1
     raise VanishedError(
-        f"no change was found from {expected[0]}.{expected[1]} to before {at[0]}.{at[1]}, where there must "
+        f"no change was found from {name_position(expected)} to before {name_position(at)}, where there must "
         "be one"
     )
+
+
+def name_position(at: Position) -> str:
+    """Return a change's position for messages, such as "17.0"."""
+    revision, sub = at
+    return f"{revision}.{sub}"
 
 
 def previous_pair(
@@ -198,7 +219,10 @@ def previous_pair(
     if revision <= compacted_revision or change.version == 1:
         return None
     found = _walk_back(tables, change.key, (change.previous_revision, change.previous_sub), revision - 1)
-    return None if found is None else key_value(found[2], found[0])
+    if found is None:
+        return None
+    previous_revision, _, previous = found
+    return key_value(previous, previous_revision)
 
 
 def key_value(change: KeyChange, revision: int) -> KeyValue:
@@ -209,21 +233,17 @@ def key_value(change: KeyChange, revision: int) -> KeyValue:
 # -- from a later change back
 
 
-def _as_of(tables: ReadTables, begin: tuple[bytes, int, int], revision: int) -> Iterator[FoundRow]:
-    """Yield the row of a key as of `revision`, if any; `begin`: (key, revision, sub) of a later change."""
-    key, *at = begin
-    found = _walk_back(tables, key, (at[0], at[1]), revision)
+def _row_at(tables: ReadTables, key: bytes, begin: Position, revision: int) -> Iterator[FoundRow]:
+    """Yield the row of a key as of `revision`, if any. `begin`: a later change of the key."""
+    found = _walk_back(tables, key, begin, revision)
     if found is not None:
-        own, sub, change = found
-        yield (
-            key,
-            (own, sub, change.create_revision, change.version, change.lease, change.checksum),
-            change,
-        )
+        change_revision, sub, change = found
+        live = (change_revision, sub, change.create_revision, change.version, change.lease, change.checksum)
+        yield key, live, change
 
 
 def _walk_back(
-    tables: ReadTables, key: bytes, begin: tuple[int, int], revision: int
+    tables: ReadTables, key: bytes, begin: Position, revision: int
 ) -> tuple[int, int, KeyChange] | None:
     """Follow the changes of `key` back from `begin` to the first one at `revision` or before.
 
@@ -233,7 +253,7 @@ def _walk_back(
     for _ in range(MILESTONE_VERSIONS + 1):
         row_key = change_key(*at)
         row = chained_row(tables, key, at, row_key)
-        if at[0] <= revision:
+        if at[REVISION] <= revision:
             change = read_change(row_key, row)
             check_key(at, key, change.key)
             return (*at, change) if change.kind is _PUT else None
@@ -243,39 +263,42 @@ def _walk_back(
             return None
         at = (previous_revision, previous_sub)
     raise DataLossError(
-        f"{name_key(key)} has more than {MILESTONE_VERSIONS} changes from {begin[0]}.{begin[1]} back to "
+        f"{name_key(key)} has more than {MILESTONE_VERSIONS} changes from {name_position(begin)} back to "
         f"revision {revision}, and no milestone"
     )
 
 
-def chained_row(tables: ReadTables, key: bytes, at: tuple[int, int], row_key: bytes) -> bytes:
+def chained_row(tables: ReadTables, key: bytes, at: Position, row_key: bytes) -> bytes:
     """Return the row of the change `at`, to which the chain of `key` leads. Raises `DataLossError`."""
     row = tables.get(_CHANGES, row_key)
     if row is None:
-        raise DataLossError(f"change {at[0]}.{at[1]} of {name_key(key)} is missing, and it is not compacted")
+        raise DataLossError(
+            f"change {name_position(at)} of {name_key(key)} is missing, and it is not compacted"
+        )
     return row
 
 
-def check_key(at: tuple[int, int], key: bytes, found: bytes) -> None:
+def check_key(at: Position, key: bytes, found: bytes) -> None:
     """Raise `DataLossError` unless the key `found` in the change `at` is `key`."""
     if found != key:
         raise DataLossError(
-            f"change {at[0]}.{at[1]} should be of {name_key(key)}, and is of {name_key(found)}"
+            f"change {name_position(at)} should be of {name_key(key)}, and is of {name_key(found)}"
         )
 
 
-def _first_milestone(tables: ReadTables, key: bytes, revision: int) -> tuple[int, int] | None:
+def _first_milestone(tables: ReadTables, key: bytes, revision: int) -> Position | None:
     """Return (revision, sub) of the first milestone of `key` after `revision`."""
     start = milestone_key(key, revision + 1)
     for row_key, row in tables.scan(_MILESTONES, start, milestones_after(start, None)):
-        return read_milestone(row_key, row)[:2]
+        milestone_revision, sub, _, _ = read_milestone(row_key, row)
+        return milestone_revision, sub
     return None
 
 
 def _first_milestones(
     tables: ReadTables, start: bytes, end: bytes | None, revision: int, compacted_revision: int
-) -> Iterator[tuple[bytes, int, int]]:
-    """Yield (key, revision, sub) of the first milestone after `revision` of each key that has one, in order.
+) -> Iterator[tuple[bytes, Position]]:
+    """Yield each key that has a milestone after `revision`, in order, with the position of the first one.
 
     Other milestones are skipped unverified, because they don't matter. Those of one key take at most three
     seeks: to the first after `compacted_revision`, to the first after `revision`, and beyond the last.
@@ -284,26 +307,30 @@ def _first_milestones(
     after = revision.to_bytes(MILESTONE_REVISION_BYTES, "big")
     seek: bytes | None = milestones_start(start)
     end_key = None if end is None else milestone_key(end, 0)
-    found = mark = b""  # the key whose milestone was yielded last, and the key at the last mark
+    # The row key without its revision: of the milestone yielded last, and of the last one that was sampled.
+    # Every 8th row is sampled. Two samples in a row of the same key mean that a seek is worth it.
+    yielded = sampled = b""
     while seek is not None:
         rows = tables.scan(_MILESTONES, seek, end_key)
         seek, passed = None, 0
         for row_key, row in rows:
             if row_key[-MILESTONE_REVISION_BYTES:] > after:
-                own = row_key[:-MILESTONE_REVISION_BYTES]
-                if own != found:
-                    found = own
-                    yield (read_milestone_key(row_key), *read_milestone(row_key, row)[:2])
+                key_part = row_key[:-MILESTONE_REVISION_BYTES]
+                if key_part != yielded:
+                    yielded = key_part
+                    key = read_milestone_key(row_key)
+                    milestone_revision, sub, _, _ = read_milestone(row_key, row)
+                    yield key, (milestone_revision, sub)
             passed += 1
             if passed == _ROWS_BEFORE_SEEK:
                 passed = 0
-                own = row_key[:-MILESTONE_REVISION_BYTES]
-                if own == mark:
-                    if own == found:
+                key_part = row_key[:-MILESTONE_REVISION_BYTES]
+                if key_part == sampled:
+                    if key_part == yielded:
                         seek = milestones_after(row_key, None)
                     elif row_key[-MILESTONE_REVISION_BYTES:] > compacted:
                         seek = milestones_after(row_key, revision)
                     else:
                         seek = milestones_after(row_key, compacted_revision)
                     break
-                mark = own
+                sampled = key_part

@@ -3,8 +3,10 @@
 A write needs the key's index row (from the gathered writes, or else from the table) and makes a change. Index
 rows are packed only when they are flushed, once for each key. This module also assigns the revisions.
 
-A put that is a command of its own is handled here. All other commands are a `Step`
-(raftstate.server.machine.commands.step).
+A put that is a command of its own is handled here. All other commands are a `commands.step.Step`.
+
+Two rules concern encrypted stores. A put can *need* another key, and is refused unless that key exists. And
+*wrapped keys*, the stored encryption keys (`protocol.wrapped_keys`), are guarded against range deletes.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ from raftstate.server.machine.rows.layout import (
     DELETION_HEADER,
     MILESTONE_BODY,
     MILESTONE_VERSIONS,
+    REVISION,
+    SUB,
     ChangeKind,
     IndexRow,
     KeyChange,
@@ -137,16 +141,16 @@ class Keyspace:
         version += 1
         create = create or revision
         row_key = change_key(revision, sub)
-        row, own = change_row(
+        row, row_checksum = change_row(
             row_key, _PUT, key, value, (create, version, lease), (previous_revision, previous_sub)
         )
         self.changes[row_key] = row
-        self.live[key] = (revision, sub, create, version, lease, own)
-        self.checksums.append(own)
+        self.live[key] = (revision, sub, create, version, lease, row_checksum)
+        self.checksums.append(row_checksum)
         bucket = checksum(key) & BUCKET_MASK
-        self.sums[bucket] = (self.sums[bucket] + own - previous_checksum) & SUM_MASK
+        self.sums[bucket] = (self.sums[bucket] + row_checksum - previous_checksum) & SUM_MASK
         if self.sum_changes is not None:
-            self.sum_changes.append((key, own - previous_checksum))
+            self.sum_changes.append((key, row_checksum - previous_checksum))
         if not version % MILESTONE_VERSIONS:
             row_key = milestone_key(key, revision)
             self.milestones.append((row_key, milestone_row(row_key, sub, _PUT, version)))
@@ -167,22 +171,23 @@ class Keyspace:
         revision, sums, leases, sum_changes = self.revision, self.sums, self.leases, self.sum_changes
         changes, milestones, checksums = self.changes, self.milestones, self.checksums
         for sub, (key, live) in enumerate(found, first_sub):
+            previous_revision, previous_sub, _, _, lease, previous_checksum = live
             row_key = change_key(revision, sub)
-            body = CHANGE_HEADER.pack(_DELETE, len(key), 0, 0, 0, live[0], live[1]) + key
-            own = checksum(body, checksum(row_key))
-            changes[row_key] = CHECKSUM.pack(own) + body
-            checksums.append(own)
+            body = CHANGE_HEADER.pack(_DELETE, len(key), 0, 0, 0, previous_revision, previous_sub) + key
+            row_checksum = checksum(body, checksum(row_key))
+            changes[row_key] = CHECKSUM.pack(row_checksum) + body
+            checksums.append(row_checksum)
             bucket = checksum(key) & BUCKET_MASK
-            sums[bucket] = (sums[bucket] - live[5]) & SUM_MASK
+            sums[bucket] = (sums[bucket] - previous_checksum) & SUM_MASK
             if sum_changes is not None:
-                sum_changes.append((key, -live[5]))
+                sum_changes.append((key, -previous_checksum))
             # The index no longer leads to a deleted key, so a read of the past needs this milestone to find
             # it.
             row_key = milestone_key(key, revision)
             body = MILESTONE_BODY.pack(sub, _DELETE, 0)
             milestones.append((row_key, CHECKSUM.pack(checksum(body, checksum(row_key))) + body))
-            if live[4]:
-                leases.move(key, live[4], 0)
+            if lease:
+                leases.move(key, lease, 0)
             self.live[key] = None
 
     def delete_range(self, key: bytes, range_end: bytes) -> int | Fault:
@@ -204,16 +209,16 @@ class Keyspace:
             return fault or 0
         self.revision += 1
         sums, sum_changes, keys, bodies = self.sums, self.sum_changes, [], []
-        for each, row in found:
-            hashed = checksum(each)
-            previous, lease, live_checksum = read_index_links(each, row, hashed)
-            keys.append(each)
-            bodies.append(DELETION_HEADER.pack(_DELETE, len(each), 0, 0, 0, previous) + each)
-            sums[hashed & BUCKET_MASK] -= live_checksum
+        for found_key, row in found:
+            key_checksum = checksum(found_key)
+            previous, lease, live_checksum = read_index_links(found_key, row, key_checksum)
+            keys.append(found_key)
+            bodies.append(DELETION_HEADER.pack(_DELETE, len(found_key), 0, 0, 0, previous) + found_key)
+            sums[key_checksum & BUCKET_MASK] -= live_checksum
             if sum_changes is not None:
-                sum_changes.append((each, -live_checksum))
+                sum_changes.append((found_key, -live_checksum))
             if lease:
-                self.leases.move(each, lease, 0)
+                self.leases.move(found_key, lease, 0)
         sums[:] = [total & SUM_MASK for total in sums]
         subs = range(len(keys))
         changes, checksums = seal_many(list(map(change_key, repeat(self.revision), subs)), bodies)
@@ -259,9 +264,9 @@ class Keyspace:
         # key. Without a compaction, this change tells readers that the history before it was altered.
         self.revision += 1
         row_key = change_key(self.revision, 0)
-        row, own = change_row(row_key, ChangeKind.NOTHING, b"", b"", (0, 0, 0), (0, 0))
+        row, row_checksum = change_row(row_key, ChangeKind.NOTHING, b"", b"", (0, 0, 0), (0, 0))
         self.changes[row_key] = row
-        self.checksums.append(own)
+        self.checksums.append(row_checksum)
         self.erased.append(key)
         return live is not None
 
@@ -293,7 +298,7 @@ class Keyspace:
         self.milestones.clear()
         self._found_in_table.clear()
 
-    # -- looking
+    # -- reading
 
     def find(self, key: bytes) -> IndexRow | None:
         """Return the current index row of a key; None: the key does not exist."""
@@ -333,12 +338,12 @@ class Keyspace:
 
     def change(self, key: bytes, live: IndexRow) -> KeyChange:
         """Return the change that an index row of `key` names."""
-        row_key = change_key(live[0], live[1])
+        row_key = change_key(live[REVISION], live[SUB])
         row = self.changes.get(row_key)
         return read_live_change(self.tables, key, live) if row is None else read_change(row_key, row)
 
     def pair(self, key: bytes, live: IndexRow) -> KeyValue:
         """Return the previous pair of a key for an answer, and count it."""
-        pair = key_value(self.change(key, live), live[0])
+        pair = key_value(self.change(key, live), live[REVISION])
         self.budget.add_previous(pair)
         return pair

@@ -8,6 +8,7 @@ leases that a leader may propose to end.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
 from struct import Struct
 from typing import NamedTuple
@@ -48,25 +49,18 @@ _FACT = Struct("<BQQQ")
 _GRANTED, _RENEWED, _ENDED, _TAKEN_OVER = 1, 2, 3, 6
 
 
+@dataclass(slots=True, eq=False)
 class Lease:
-    """One lease.
+    """One lease."""
 
-    Args:
-        id: its id for clients.
-        renewed_ms: the lease clock when it was granted or last renewed.
-        ttl_ms: the time to live, counted from the last renewal.
-        key_count: how many keys are attached.
-        owner: the user that it belongs to; empty: it was granted while there were no users.
-    """
-
-    __slots__ = ("id", "key_count", "owner", "renewed_ms", "ttl_ms")
-
-    def __init__(self, id: int, renewed_ms: int, ttl_ms: int, key_count: int, owner: str = "") -> None:
-        self.id = id
-        self.renewed_ms = renewed_ms
-        self.ttl_ms = ttl_ms
-        self.key_count = key_count
-        self.owner = owner
+    id: int
+    renewed_ms: int
+    """The lease clock when it was granted or last renewed."""
+    ttl_ms: int
+    """The time to live, counted from the last renewal."""
+    key_count: int
+    owner: str = ""
+    """The user that it belongs to; empty: it was granted while there were no users."""
 
     @property
     def due_ms(self) -> int:
@@ -74,7 +68,7 @@ class Lease:
         return self.renewed_ms + self.ttl_ms
 
 
-class Asking(NamedTuple):
+class Caller(NamedTuple):
     """The user whose commands are being run, with the user's current rights."""
 
     rights: Rights
@@ -93,7 +87,7 @@ class Leases:
         self._attached: dict[bytes, bool] = {}
         """Attachment rows to write; False: to delete."""
         self._facts: list[bytes] = []
-        self.asking: Asking | None = None
+        self.caller: Caller | None = None
         """The user whose commands are being run; None: somebody who may use every lease."""
         for row_key, row in tables.scan(Table.HOT, LEASES_START, LEASES_END):
             id = read_lease_key(row_key)
@@ -114,7 +108,7 @@ class Leases:
     def find(self, id: int) -> Lease | Fault:
         """Return a lease that the current user may use, or the LEASE_NOT_FOUND fault."""
         lease = self._by_id.get(id)
-        if lease is not None and (self.asking is None or self._belongs(lease, self.asking)):
+        if lease is not None and (self.caller is None or self._may_use(lease, self.caller)):
             return lease
         return Fault(
             Code.LEASE_NOT_FOUND,
@@ -122,29 +116,29 @@ class Leases:
             "lease",
         )
 
-    def _belongs(self, lease: Lease, asking: Asking) -> bool:
+    def _may_use(self, lease: Lease, caller: Caller) -> bool:
         """Return whether a user may use a lease.
 
         A lease that was granted before the cluster had users has no owner. It becomes the user's if the user
         may write all its keys. Its id is no proof, because everybody who may read its keys knows it.
         """
-        if asking.rights.has_all_keys:
+        if caller.rights.has_all_keys:
             return True
-        if not lease.owner and asking.may_write_keys(lease.id):
-            lease.owner = asking.rights.user
+        if not lease.owner and caller.may_write_keys(lease.id):
+            lease.owner = caller.rights.user
             self._note(_TAKEN_OVER, lease)
-        return lease.owner == asking.rights.user
+        return lease.owner == caller.rights.user
 
     def find_to_renew_or_end(self, id: int) -> Lease | Fault:
         """Return a lease that the current user may renew and end, or a fault. Both decide how long its keys
         live, so they require the right to write all of them.
         """
         lease = self.find(id)
-        if isinstance(lease, Fault) or self.asking is None or self.asking.may_write_keys(id):
+        if isinstance(lease, Fault) or self.caller is None or self.caller.may_write_keys(id):
             return lease
         return Fault(
             Code.PERMISSION_DENIED,
-            f"lease {id} has keys that user {self.asking.rights.user} may not write (any more); not run; it "
+            f"lease {id} has keys that user {self.caller.rights.user} may not write (any more); not run; it "
             "ends with its keys when its time is over",
             "lease",
         )
@@ -203,7 +197,7 @@ class Leases:
                 f"the cluster holds {len(self._by_id)} leases, limit {LEASES_MAX}; revoke some or wait until "
                 "unused ones expire",
             )
-        owner = "" if self.asking is None else self.asking.rights.user
+        owner = "" if self.caller is None else self.caller.rights.user
         lease = self._by_id[id] = Lease(id, clock_ms, ttl_ms, 0, owner)
         heappush(self._due, (lease.due_ms, id))
         self._note(_GRANTED, lease)
@@ -222,7 +216,7 @@ class Leases:
     # -- their keys
 
     def has_room(self, id: int, keys: int) -> bool:
-        """Return whether the current user may attach so many more keys to a lease."""
+        """Return whether the current user may attach this many more keys to a lease."""
         lease = self.find(id)
         return isinstance(lease, Lease) and lease.key_count + keys <= LEASE_KEYS_MAX
 
@@ -296,15 +290,16 @@ class Leases:
         }
         for id in self._touched:
             row_key, lease = lease_key(id), self._by_id.get(id)
-            rows[row_key] = None if lease is None else _row_of(row_key, lease)
+            if lease is None:
+                rows[row_key] = None
+            else:
+                rows[row_key] = lease_row(
+                    row_key, lease.renewed_ms, lease.ttl_ms, lease.key_count, lease.owner
+                )
         write_rows(tables, rows)
         self._attached.clear()
         self._touched.clear()
 
-    def _note(self, what: int, lease: Lease) -> None:
+    def _note(self, kind: int, lease: Lease) -> None:
         self._touched.add(lease.id)
-        self._facts.append(_FACT.pack(what, lease.id, lease.renewed_ms, lease.ttl_ms) + lease.owner.encode())
-
-
-def _row_of(row_key: bytes, lease: Lease) -> bytes:
-    return lease_row(row_key, lease.renewed_ms, lease.ttl_ms, lease.key_count, lease.owner)
+        self._facts.append(_FACT.pack(kind, lease.id, lease.renewed_ms, lease.ttl_ms) + lease.owner.encode())

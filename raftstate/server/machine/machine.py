@@ -61,7 +61,7 @@ from raftstate.server.raft.types import ConfChange, ConfChangeV2, ConfState, Ent
 
 _COMPACTED_FACT = Struct("<BQ")
 _COMPACTED = 4
-"""Follows the facts of leases."""
+"""The kind of this fact in the digest. The lower numbers are those of leases."""
 _NO_CONF_STATES: Mapping[int, ConfState] = MappingProxyType({})
 _NO_USERS = Directory()
 _envelope_decoder = msgspec.msgpack.Decoder(Envelope)
@@ -181,7 +181,7 @@ class Machine(Items):
         self._leases = Leases(tables)
         if self._sum_changes is not None:
             self._sum_changes.go_back_to(self.applied_index)
-        self._as_committed = True
+        self._matches_tables = True
 
     def record_sum_changes(self, changes: SumChanges | None) -> None:
         """Start recording how later calls of `apply` change the bucket sums; None: stop."""
@@ -290,7 +290,7 @@ class Machine(Items):
             tables.put(Table.HOT, META_KEY, meta_row(self._meta()))
         if self._sum_changes is not None and keyspace.sum_changes:
             self._sum_changes.add(self.applied_index, keyspace.sum_changes)
-        self._as_committed = True
+        self._matches_tables = True
         return results
 
     def sweep(self, tables: WriteTables, changes_max: int) -> int:
@@ -308,13 +308,13 @@ class Machine(Items):
         self._swept_last = True
         done = self._sweeper.sweep(tables, self.compacted_revision, changes_max)
         self.sweep_pending = compaction.pending(tables, self.compacted_revision)
-        self._as_committed = True
+        self._matches_tables = True
         return done
 
     def _begin(self) -> None:
-        if not self._as_committed:
+        if not self._matches_tables:
             raise InvariantError("the machine was not loaded again after an apply or a sweep that failed")
-        self._as_committed = False
+        self._matches_tables = False
 
     def _meta(self) -> Meta:
         return Meta(

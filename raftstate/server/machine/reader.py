@@ -35,6 +35,10 @@ from raftstate.server.machine.rows.hot_rows import (
     read_times,
 )
 from raftstate.server.machine.rows.layout import (
+    CREATE_REVISION,
+    LEASE,
+    REVISION,
+    VERSION,
     ChangeKind,
     IndexRow,
     change_key,
@@ -113,10 +117,13 @@ class Reader:
 
         Raises `OutOfRangeError` if the revision is compacted or lies in the future.
         """
-        revision = self._past(revision)
+        revision = self._past_revision(revision)
         if revision:
             found = find_at(self._tables, key, revision)
-            return None if found is None else key_value(found[1], found[0])
+            if found is None:
+                return None
+            change_revision, change = found
+            return key_value(change, change_revision)
         row = self._tables.get(Table.INDEX, key)
         return None if row is None else _pair(self._tables, key, read_index(key, row))
 
@@ -152,7 +159,7 @@ class Reader:
             ResourceExhaustedError: `sort` is not by ascending keys, and the range has over 100,000 keys, or
                 over 64 MiB of values if sorted by value.
         """
-        past = self._past(revision)
+        past = self._past_revision(revision)
         count = None if skip_count and not count_only else self._count(start, end, past)
         if count is not None and count_only:
             return RangePage([], more=False, count=count)
@@ -243,7 +250,7 @@ class Reader:
             keys.append(key)
         return keys
 
-    def _past(self, revision: int) -> int:
+    def _past_revision(self, revision: int) -> int:
         """Return `revision`, or 0 when that is the latest. Raises `OutOfRangeError`."""
         fault = check_revision(revision, self.compacted_revision, self.revision)
         if fault is not None:
@@ -280,11 +287,11 @@ def page_of(
         count += 1
         if not full:
             if keys_only:
-                pair = KeyValue(key, b"", live[2], live[0], live[3], live[4])
+                pair = KeyValue(key, b"", live[CREATE_REVISION], live[REVISION], live[VERSION], live[LEASE])
             elif change is None:
                 pair = _pair(tables, key, live)
             else:
-                pair = key_value(change, live[0])
+                pair = key_value(change, live[REVISION])
             used_bytes += len(key) + len(pair.value) + PAIR_OVERHEAD_BYTES_MAX
             if not kvs or bytes_max is None or used_bytes <= bytes_max:
                 kvs.append(pair)
@@ -298,16 +305,20 @@ def page_of(
 
 _BY_KEY = Sort(SortTarget.KEY, descending=False)
 
-_FIELDS = {SortTarget.VERSION: 3, SortTarget.CREATE_REVISION: 2, SortTarget.MOD_REVISION: 0}
+_SORT_POSITIONS = {
+    SortTarget.VERSION: VERSION,
+    SortTarget.CREATE_REVISION: CREATE_REVISION,
+    SortTarget.MOD_REVISION: REVISION,
+}
 """The position of each sort key in an index row."""
 
 
 def _sorted(tables: ReadTables, rows: Iterable[FoundRow], sort: Sort) -> Iterator[FoundRow]:
     """Yield the rows in the order of `sort`. Only the sort keys are held in memory, not the changes."""
-    held: list[tuple[bytes | int, bytes, IndexRow]] = []
+    sortable: list[tuple[bytes | int, bytes, IndexRow]] = []
     values_bytes = 0
     for key, live, change in rows:
-        if len(held) == SORT_KEYS_MAX:
+        if len(sortable) == SORT_KEYS_MAX:
             raise ResourceExhaustedError(
                 f"a range sorted otherwise than by ascending keys may hold {SORT_KEYS_MAX} keys, this one "
                 "holds more; read it in order of its keys, or in parts",
@@ -322,17 +333,18 @@ def _sorted(tables: ReadTables, rows: Iterable[FoundRow], sort: Sort) -> Iterato
                     "have more; read it in order of its keys, or in parts",
                     field="sort_target",
                 )
-            held.append((value, key, live))
+            sortable.append((value, key, live))
         else:
-            held.append((key if sort.target is SortTarget.KEY else live[_FIELDS[sort.target]], key, live))
-    held.sort(key=lambda row: row[0], reverse=sort.descending)
-    for _, key, live in held:
+            sort_key = key if sort.target is SortTarget.KEY else live[_SORT_POSITIONS[sort.target]]
+            sortable.append((sort_key, key, live))
+    sortable.sort(key=lambda row: row[0], reverse=sort.descending)
+    for _, key, live in sortable:
         yield key, live, None
 
 
 def _pair(tables: ReadTables, key: bytes, live: IndexRow) -> KeyValue:
     (_, _, _, create, version, lease, _, _), value = read_live_value(tables, key, live)
-    return KeyValue(key, value, create, live[0], version, lease)
+    return KeyValue(key, value, create, live[REVISION], version, lease)
 
 
 def _lease_status(row_key: bytes, row: bytes, clock_ms: int) -> LeaseStatus:

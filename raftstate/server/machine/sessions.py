@@ -1,19 +1,23 @@
 """Client sessions, which make sure that a write runs only once even if it is sent twice.
 
-A session keeps the answers to its serials from its floor up. On disk, it has one row for itself, and one row
-for all answers that one item of an entry has added. So the cost of a batch does not depend on the number of
-stored answers. A row is deleted once all its serials are below the floor. Until then, loading skips the
+A client numbers its commands with *serials*. A session keeps their answers from its *floor* up: the lowest
+serial that the client still waits for.
+
+On disk, a session has one row for itself, and one row for all answers that one item of an entry has added. So
+the cost of a batch does not depend on the number of stored answers. A row is deleted once all its serials are
+below the floor. Until then, loading skips the answers below the floor. Until then, loading skips the
 answers below the floor.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from struct import pack
 
 from raftstate.errors import DataLossError
-from raftstate.server.machine.commands.budget import Budget, answer_pairs, names
+from raftstate.server.machine.commands.budget import Budget, answer_pairs, contains_key
 from raftstate.server.machine.rows.hot_rows import (
     ANSWERS_END,
     ANSWERS_START,
@@ -52,31 +56,26 @@ def without_pairs(answer: Answer) -> Answer:
     return Answer(answer.serial, answer.revision, fault)
 
 
+@dataclass(eq=False, repr=False)
 class Session:
-    """One client session.
+    """One client session."""
 
-    Args:
-        id: its id for clients.
-        last_ms: the lease clock when the client was last heard from.
-        ttl_ms: the time to live, counted from then.
-        floor: the lowest serial that the client still waits for.
-        owner: the user that it belongs to; empty: it was opened while there were no users.
-    """
-
-    def __init__(self, id: SessionId, last_ms: int, ttl_ms: int, floor: int, owner: str) -> None:
-        self.id = id
-        self.last_ms = last_ms
-        self.ttl_ms = ttl_ms
-        self.floor = floor
-        self.owner = owner
-        self.results: dict[int, int | Answer] = {}
-        """Answers to serials >= floor. A plain number is a revision without further details."""
-        self.stored_bytes = 0
-        """The size of its answer rows, including answers below the floor; see `adopt`."""
-        self.rows: list[tuple[int, bytes, int]] = []
-        """A heap of its answer rows: (highest serial, row key, counted bytes)."""
-        self.rows_with_pairs: set[bytes] = set()
-        """The keys of answer rows that contain pairs."""
+    id: SessionId
+    last_ms: int
+    """The lease clock when the client was last heard from."""
+    ttl_ms: int
+    """The time to live, counted from then."""
+    floor: int
+    owner: str
+    """The user that it belongs to; empty: it was opened while there were no users."""
+    results: dict[int, int | Answer] = field(default_factory=dict)
+    """Answers to serials >= floor. A plain number is a revision without further details."""
+    stored_bytes: int = 0
+    """The size of its answer rows, including answers below the floor; see `adopt`."""
+    rows: list[tuple[int, bytes, int]] = field(default_factory=list)
+    """A heap of its answer rows: (highest serial, row key, counted bytes)."""
+    rows_with_pairs: set[bytes] = field(default_factory=set)
+    """The keys of answer rows that contain pairs."""
 
     @property
     def due_ms(self) -> int:
@@ -120,7 +119,7 @@ class Session:
 
     def replace(self, row_key: bytes, row: bytes, answers: StoredAnswers) -> None:
         """Count an answer row that replaces one with the same serials."""
-        at = next(at for at, (_, own, _) in enumerate(self.rows) if own == row_key)
+        at = next(at for at, (_, key, _) in enumerate(self.rows) if key == row_key)
         highest, _, before_bytes = self.rows[at]
         _, row_bytes, has_pairs = _measure(row, answers)
         self.rows[at] = highest, row_key, row_bytes
@@ -167,7 +166,8 @@ class Sessions:
         answers = read_answers(row_key, row)
         session.adopt(row_key, row, answers)
         floor, results = session.floor, session.results
-        results.update((s, r) for s, r in zip(answers.serials, answers.revisions, strict=True) if s >= floor)
+        revisions = zip(answers.serials, answers.revisions, strict=True)
+        results.update((serial, revision) for serial, revision in revisions if serial >= floor)
         results.update((answer.serial, answer) for answer in answers.answers if answer.serial >= floor)
 
     def __len__(self) -> int:
@@ -227,7 +227,7 @@ class Sessions:
                     raise DataLossError(f"row {row_key.hex()} of table HOT is missing: it holds answers")
                 budget.spend(0, len(row))
                 stored = read_answers(row_key, row)
-                if any(names(answer, keys) for answer in stored.answers):
+                if any(contains_key(answer, keys) for answer in stored.answers):
                     self._erase_from(session, row_key, stored, keys)
 
     def _erase_from(
@@ -235,7 +235,7 @@ class Sessions:
     ) -> None:
         kept = StoredAnswers(stored.serials, stored.revisions, [])
         for answer in stored.answers:
-            if not names(answer, keys):
+            if not contains_key(answer, keys):
                 kept.answers.append(answer)
                 continue
             kept.answers.append(without_pairs(answer))

@@ -5,9 +5,9 @@ that stamped its log entry. For the first minutes, the table keeps the last poin
 are thinned out: of each interval of 2^n seconds, the last point stays, and an interval spans at most 1/256 of
 its age. So an hour of writes has about 1,300 points, and each doubling of the time adds 256.
 
-When a clock goes back, nobody can tell whether it was wrong before or is wrong now. So each point keeps the
+When a clock goes back, it is unknown whether it was wrong before or is wrong now. So each point keeps the
 time that it was given, in the order of revisions, and a lookup takes the last one by time. A wrong clock then
-misleads only those who ask for the times that it showed; but while it is far ahead, older points are thinned
+affects only lookups of the times that it showed. But while it is far ahead, older points are thinned
 out early.
 
 The newest point changes with every write, and is part of the machine's own record. All others share one row,
@@ -32,7 +32,7 @@ _THIN_MS = 64_000
 """The time between two thinnings, which go through the whole table."""
 _FACT = Struct("<BQQ")
 _TIMED = 5
-"""Follows the facts of leases and compactions."""
+"""The kind of this fact in the digest. The lower numbers are those of leases and compactions."""
 
 
 class Times:
@@ -58,7 +58,7 @@ class Times:
             return b""
         self._points.append(newest)
         if now_ms // _THIN_MS != newest.time_ms // _THIN_MS:
-            self._points = thinned(self._points, now_ms)
+            self._points = thin_out(self._points, now_ms)
         self._is_changed = True
         return _FACT.pack(_TIMED, *newest)
 
@@ -76,7 +76,7 @@ class Times:
             self._is_changed = False
 
 
-def thinned(points: Sequence[Point], now_ms: int) -> list[Point]:
+def thin_out(points: Sequence[Point], now_ms: int) -> list[Point]:
     """Return the points to keep at a time: the oldest one, and the last one of each interval."""
     kept: list[Point] = []
     for point in points:

@@ -128,7 +128,7 @@ class Member(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Birth(msgspec.Struct, array_like=True, frozen=True):
-    """Tells a cluster from others with the same id, such as one that a node founds after it lost its disk.
+    """Distinguishes a cluster from others with its id, such as one that a node founds after losing its disk.
 
     `number` is random. `index` is the log index of its entry. `was_older`: the cluster ran before clusters
     had births, so some of its nodes may still run such a release.

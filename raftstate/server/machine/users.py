@@ -4,8 +4,8 @@ A role is a list of rights. A user has roles, and tokens, of which only hashes a
 may manage users, the cluster is open: everybody may do everything. So all users can be created, and their
 tokens handed out, before the first administrator closes the cluster.
 
-Each change is one log entry. `changed` computes its result, or refuses it. `Users` has all users and their
-rights at one moment.
+Each change is one log entry. `apply_change` computes its result, or refuses it. `Users` has all users and
+their rights at one moment.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ PREFIX_BYTES_MAX = 480
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
 
 
-def changed(directory: Directory, change: UserChange) -> Directory | Fault:
+def apply_change(directory: Directory, change: UserChange) -> Directory | Fault:
     """Return all users and roles after a change, or the fault that refuses it."""
     users = {user.name: user for user in directory.users}
     roles = {role.name: role for role in directory.roles}
@@ -74,15 +74,15 @@ def changed(directory: Directory, change: UserChange) -> Directory | Fault:
         return failed_precondition(
             "another user has this token, or had it before; make a new one", "token_hash"
         )
-    made = Directory([users[name] for name in sorted(users)], [roles[name] for name in sorted(roles)])
-    reopens = Users(made).is_open and not Users(directory).is_open
+    updated = Directory([users[name] for name in sorted(users)], [roles[name] for name in sorted(roles)])
+    reopens = Users(updated).is_open and not Users(directory).is_open
     if reopens and not (isinstance(change, RemoveUser) and change.last):
         return failed_precondition(
             "nobody could manage users any more, and so everybody could do everything; not done; first give "
             "another user the role admin. To open the cluster to everybody, remove the last administrator, "
             "and say that this is meant (--last)"
         )
-    return made
+    return updated
 
 
 def _put_user(users: dict[str, User], roles: dict[str, Role], change: PutUser) -> Fault | None:
@@ -98,7 +98,8 @@ def _put_user(users: dict[str, User], roles: dict[str, Role], change: PutUser) -
         )
     if before is None and len(users) >= USERS_MAX:
         return exhausted(f"the cluster has {len(users)} users, limit {USERS_MAX}")
-    hashes = ([change.token_hash] if change.token_hash else []) if before is None else before.token_hashes
+    new_hashes = [change.token_hash] if change.token_hash else []
+    hashes = new_hashes if before is None else before.token_hashes
     users[change.name] = User(change.name, sorted(set(change.roles)), hashes)
     return None
 
@@ -151,14 +152,14 @@ def check_change(change: UserChange) -> Fault | None:
         )
     if isinstance(change, PutUser) and len(change.roles) > USER_ROLES_MAX:
         return invalid(f"a user may have {USER_ROLES_MAX} roles, got {len(change.roles)}", "roles")
-    if isinstance(change, PutUser | RotateToken) and (
-        len(change.token_hash) != TOKEN_HASH_BYTES and (change.token_hash or isinstance(change, RotateToken))
-    ):
-        return invalid(
-            f"token_hash must be the SHA-256 of a token, {TOKEN_HASH_BYTES} bytes, got "
-            f"{len(change.token_hash)}",
-            "token_hash",
-        )
+    if isinstance(change, PutUser | RotateToken):
+        has_token = isinstance(change, RotateToken) or bool(change.token_hash)
+        if has_token and len(change.token_hash) != TOKEN_HASH_BYTES:
+            return invalid(
+                f"token_hash must be the SHA-256 of a token, {TOKEN_HASH_BYTES} bytes, got "
+                f"{len(change.token_hash)}",
+                "token_hash",
+            )
     if isinstance(change, PutRole):
         if len(change.rights) > ROLE_RIGHTS_MAX:
             return invalid(f"a role may have {ROLE_RIGHTS_MAX} rights, got {len(change.rights)}", "rights")
@@ -260,7 +261,7 @@ class Rights:
 
 
 ALL_RIGHTS = [Right(READ + WRITE), *map(Right, OPERATIONS)]
-_OF_OWNER = Rights(OWNER, ALL_RIGHTS)
+_OWNER_RIGHTS = Rights(OWNER, ALL_RIGHTS)
 
 
 class Users:
@@ -286,7 +287,7 @@ class Users:
     def rights_of(self, name: str) -> Rights:
         """Return the rights of a user, or of `OWNER`."""
         if name == OWNER:
-            return _OF_OWNER
+            return _OWNER_RIGHTS
         rights = self._rights.get(name)
         if rights is None:
             granted: list[Right] = []
@@ -300,8 +301,8 @@ class Users:
         mark = self._marks.get(name)
         if mark is None:
             user = self._by_name.get(name)
-            told = [] if user is None else [(role, self._roles.get(role)) for role in user.roles]
-            mark = self._marks[name] = 0 if user is None else xxh3_64_intdigest(msgspec.msgpack.encode(told))
+            roles = [] if user is None else [(role, self._roles.get(role)) for role in user.roles]
+            mark = self._marks[name] = 0 if user is None else xxh3_64_intdigest(msgspec.msgpack.encode(roles))
         return mark
 
     @cached_property

@@ -37,7 +37,7 @@ import msgspec
 
 from raftstate.errors import DataLossError
 from raftstate.server.machine.digest import BUCKET_MASK, BUCKETS, SUM_MASK, SumChanges
-from raftstate.server.machine.history import FIRST_REVISION, check_next
+from raftstate.server.machine.history import FIRST_REVISION, Position, check_next
 from raftstate.server.machine.limits import KEY_BYTES_MAX
 from raftstate.server.machine.rows.hot_rows import (
     ANSWERS_START,
@@ -71,6 +71,7 @@ from raftstate.server.machine.rows.layout import (
     ATTACHMENTS_START,
     CHANGE_HEADER,
     CHECKSUM_BYTES,
+    LEASE,
     MILESTONE_VERSIONS,
     ChangeKind,
     VanishedError,
@@ -146,9 +147,9 @@ class Scrub:
         self._begin_sums = begin_sums
         self.rows = dict.fromkeys(_TABLES, 0)
         """How many rows of each table were checked."""
-        self._left = list(_TABLES)
+        self._tables_left = list(_TABLES)
         """The tables that are not done yet, in order. Each can rely on the ones before."""
-        self._at = b""
+        self._next_key = b""
         """The start of the next slice. All keys before it are checked."""
         self._expected = (0, 0)
         """(revision, sub) of the next change to check."""
@@ -165,12 +166,12 @@ class Scrub:
     @property
     def is_done(self) -> bool:
         """Whether everything is checked."""
-        return not self._left
+        return not self._tables_left
 
     @property
     def wants_sums(self) -> bool:
         """Whether the next slice calls `begin_sums`."""
-        return self._left[:1] == [_INDEX] and self._changes is None
+        return self._tables_left[:1] == [_INDEX] and self._changes is None
 
     @property
     def is_lost(self) -> bool:
@@ -207,7 +208,7 @@ class Scrub:
                 f"{meta.revision}"
             )
         self._work = 0
-        match self._left[0]:
+        match self._tables_left[0]:
             case Table.CHANGES:
                 self._step_changes(tables, meta)
             case Table.INDEX:
@@ -225,9 +226,9 @@ class Scrub:
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of a slice. At the end of a table, move on to the next one."""
         found = 0
-        for key, row in tables.scan(table, self._at, end):
+        for key, row in tables.scan(table, self._next_key, end):
             if self._work >= SLICE_WORK:
-                self._at = key
+                self._next_key = key
                 self.rows[table] += found
                 return
             self._work += ROW_WORK + len(key) + len(row)
@@ -235,8 +236,8 @@ class Scrub:
             self._reading = table, key
             yield key, row
         self.rows[table] += found
-        self._at = b""
-        del self._left[0]
+        self._next_key = b""
+        del self._tables_left[0]
 
     def _step_changes(self, tables: ReadTables, meta: Meta) -> None:
         if self._last_revision is None:
@@ -249,7 +250,7 @@ class Scrub:
                 expected = check_next(expected, at)
             _check_change(tables, meta.compacted_revision, at, row_key, row)
         self._expected = expected
-        if self._left[0] is _CHANGES:
+        if self._tables_left[0] is _CHANGES:
             return
         if expected < end:
             check_next(expected, end)
@@ -264,20 +265,21 @@ class Scrub:
             self._changes = self._begin_sums()
         sums = self._sums
         for key, difference in self._changes.take(meta.applied_index):
-            if key < self._at:
+            if key < self._next_key:
                 sums[checksum(key) & BUCKET_MASK] += difference
         for key, row in self._rows(tables, _INDEX):
             sums[checksum(key) & BUCKET_MASK] += _check_key(tables, key, row)
-        if self._left[0] is _INDEX or self._changes.is_lost:
+        if self._tables_left[0] is _INDEX or self._changes.is_lost:
             return
         self._reading = _HOT, SUMS_KEY
         stored = read_sums(tables)
-        wrong = [n for n, total in enumerate(sums) if total & SUM_MASK != stored[n]]
-        if wrong:
+        bad_buckets = [bucket for bucket, total in enumerate(sums) if total & SUM_MASK != stored[bucket]]
+        if bad_buckets:
+            first = bad_buckets[0]
             raise VanishedError(
-                f"keys have vanished, or came back: in {len(wrong)} of {BUCKETS} buckets, the first being "
-                f"{wrong[0]}, the keys add up to {sums[wrong[0]] & SUM_MASK:016x}, and should to "
-                f"{stored[wrong[0]]:016x}"
+                f"keys have vanished, or came back: in {len(bad_buckets)} of {BUCKETS} buckets, the first "
+                f"being {first}, the keys add up to {sums[first] & SUM_MASK:016x}, and should to "
+                f"{stored[first]:016x}"
             )
 
 
@@ -285,27 +287,28 @@ class Scrub:
 
 
 def _check_change(
-    tables: ReadTables, compacted_revision: int, at: tuple[int, int], row_key: bytes, row: bytes
+    tables: ReadTables, compacted_revision: int, at: Position, row_key: bytes, row: bytes
 ) -> None:
+    revision, sub = at
     head, key = read_head(row_key, row)
     _, kind, key_bytes, create, version, lease, previous_revision, previous_sub = head
     if kind in (_PUT, _ERASED):
-        sound = 0 < create <= at[0] and version > 0 and (version == 1) == (previous_revision == 0)
+        is_valid = 0 < create <= revision and version > 0 and (version == 1) == (previous_revision == 0)
     else:
-        sound = kind in (_DELETE, _NOTHING) and not (create or version or lease)
-        sound = sound and (previous_revision > 0) == (kind == _DELETE)
-    has_key = 0 < key_bytes <= KEY_BYTES_MAX if kind != _NOTHING else not key_bytes and not at[1]
-    if not sound or not has_key or previous_revision > at[0]:
+        is_valid = kind in (_DELETE, _NOTHING) and not (create or version or lease)
+        is_valid = is_valid and (previous_revision > 0) == (kind == _DELETE)
+    has_valid_key = (key_bytes, sub) == (0, 0) if kind == _NOTHING else 0 < key_bytes <= KEY_BYTES_MAX
+    if not is_valid or not has_valid_key or previous_revision > revision:
         head_bytes = row[: CHECKSUM_BYTES + CHANGE_HEADER.size]  # without the key
-        raise DataLossError(f"change {at[0]}.{at[1]} can't be: it begins with {head_bytes.hex()}")
-    if _has_milestone(kind, version) and tables.get(_MILESTONES, milestone_key(key, at[0])) is None:
-        raise VanishedError(f"change {at[0]}.{at[1]} of {name_key(key)} has lost its milestone")
-    if not previous_revision or at[0] <= compacted_revision:
+        raise DataLossError(f"change {revision}.{sub} can't be: it begins with {head_bytes.hex()}")
+    if _has_milestone(kind, version) and tables.get(_MILESTONES, milestone_key(key, revision)) is None:
+        raise VanishedError(f"change {revision}.{sub} of {name_key(key)} has lost its milestone")
+    if not previous_revision or revision <= compacted_revision:
         return  # the replaced change may be swept
     previous = tables.get(_CHANGES, change_key(previous_revision, previous_sub))
     if previous is None:
         raise VanishedError(
-            f"change {at[0]}.{at[1]} of {name_key(key)} replaced change {previous_revision}.{previous_sub}, "
+            f"change {revision}.{sub} of {name_key(key)} replaced change {previous_revision}.{previous_sub}, "
             "which is missing and not compacted"
         )
     (_, found_kind, _, found_create, found_version, _, _, _), found = verified_head(previous)
@@ -314,7 +317,7 @@ def _check_change(
     is_alike = found_kind in (_PUT, _ERASED) if kind == _DELETE else found_kind == kind
     if found != key or not is_alike or not follows:
         raise DataLossError(
-            f"change {at[0]}.{at[1]} of {name_key(key)} can't have replaced change "
+            f"change {revision}.{sub} of {name_key(key)} can't have replaced change "
             f"{previous_revision}.{previous_sub}, which is of {name_key(found)}, version {found_version}"
         )
 
@@ -325,31 +328,34 @@ def _has_milestone(kind: int, version: int) -> bool:
 
 def _check_key(tables: ReadTables, key: bytes, row: bytes) -> int:
     """Check a row of INDEX. Return the checksum of its change."""
-    revision, sub, create, version, lease, own = read_index(key, row)
+    revision, sub, create, version, lease, change_checksum = read_index(key, row)
     change = tables.get(_CHANGES, change_key(revision, sub))
     if change is None:
         raise DataLossError(
             f"the index says that {name_key(key)} is at revision {revision}.{sub}, but there is no such "
             "change"
         )
-    head, found = verified_head(change)
-    if found != key or head[:2] != (own, _PUT) or head[3:6] != (create, version, lease):
+    (found_checksum, kind, _, found_create, found_version, found_lease, _, _), found = verified_head(change)
+    is_same_change = (found, found_checksum, kind) == (key, change_checksum, _PUT)
+    if not is_same_change or (found_create, found_version, found_lease) != (create, version, lease):
         raise DataLossError(
             f"the index says that {name_key(key)} is at revision {revision}.{sub} with checksum "
-            f"{own:016x}, but that change is of {name_key(found)} and has checksum {head[0]:016x}, or its "
-            "versions or lease differ"
+            f"{change_checksum:016x}, but that change is of {name_key(found)} and has checksum "
+            f"{found_checksum:016x}, or its versions or lease differ"
         )
     if lease and tables.get(_HOT, attachment_key(lease, key)) is None:
         raise VanishedError(f"{name_key(key)} is attached to lease {lease} by the index alone")
-    return own
+    return change_checksum
 
 
 def _check_milestone(tables: ReadTables, row_key: bytes, row: bytes) -> None:
     revision, sub, kind, version = read_milestone(row_key, row)
     key = read_milestone_key(row_key)
     change = tables.get(_CHANGES, change_key(revision, sub))
-    head, found = (None, b"") if change is None else verified_head(change)
-    agrees = head is not None and (found, head[1], head[4]) == (key, kind, version)
+    agrees = False
+    if change is not None:
+        (_, found_kind, _, _, found_version, _, _, _), found = verified_head(change)
+        agrees = (found, found_kind, found_version) == (key, kind, version)
     if not agrees or not _has_milestone(kind, version) or milestone_key(key, revision) != row_key:
         raise DataLossError(
             f"{name_key(key)} has a milestone at revision {revision}.{sub}, but no such change that makes one"
@@ -377,10 +383,10 @@ def _check_hot(tables: ReadTables, meta: Meta, row_key: bytes, row: bytes) -> in
     elif kind == ATTACHMENTS_START:
         key, lease = read_attachment(row_key, row), read_attachment_lease(row_key)
         live = tables.get(_INDEX, key)
-        held = 0 if live is None else read_index(key, live)[4]
-        if held != lease:
+        indexed_lease = 0 if live is None else read_index(key, live)[LEASE]
+        if indexed_lease != lease:
             raise VanishedError(
-                f"{name_key(key)} is attached to lease {lease}, and by the index to {held or 'none'}"
+                f"{name_key(key)} is attached to lease {lease}, and by the index to {indexed_lease or 'none'}"
             )
         if tables.get(_HOT, lease_key(lease)) is None:
             raise VanishedError(f"{name_key(key)} is attached to lease {lease}, and there is none")

@@ -81,20 +81,20 @@ class Reading(NamedTuple):
 
 def counter(*labels: str) -> Callable[[Callable[[Parts], Found]], Metric]:
     """Make a metric of a function. It only grows until the node restarts."""
-    return partial(_defined, Kind.COUNTER, labels)
+    return partial(_make_metric, Kind.COUNTER, labels)
 
 
 def gauge(*labels: str) -> Callable[[Callable[[Parts], Found]], Metric]:
     """Make a metric of a function. It goes up and down."""
-    return partial(_defined, Kind.GAUGE, labels)
+    return partial(_make_metric, Kind.GAUGE, labels)
 
 
 def histogram(*labels: str) -> Callable[[Callable[[Parts], Found]], Metric]:
     """Make a metric of a function. It has the distribution of a quantity."""
-    return partial(_defined, Kind.HISTOGRAM, labels)
+    return partial(_make_metric, Kind.HISTOGRAM, labels)
 
 
-def _defined(kind: Kind, labels: tuple[str, ...], read: Callable[[Parts], Found]) -> Metric:
+def _make_metric(kind: Kind, labels: tuple[str, ...], read: Callable[[Parts], Found]) -> Metric:
     """Return the metric with a function's name. Its help is the function's docstring."""
     return Metric(read.__name__, kind, " ".join((read.__doc__ or "").split()), read, labels)
 

@@ -166,10 +166,7 @@ def raftstate_server_read_indexes_failed_total(p: Parts) -> Found:
 @counter("answered")
 def raftstate_server_bounded_reads_total(p: Parts) -> Found:
     """Bounded reads, or batches of them, answered at once or after asking the leader."""
-    return [
-        (("at_once",), p.service.freshness.young),
-        (("asked",), p.service.freshness.waited),
-    ]
+    return [(("at_once",), p.service.freshness.young), (("asked",), p.service.freshness.waited)]
 
 
 @gauge()

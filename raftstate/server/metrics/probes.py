@@ -43,12 +43,7 @@ def ready(driver: Driver) -> Iterator[Check]:
     yield Check("running", "" if driver.running else "the node is starting or stopping, or has halted")
     yield Check("leader", "" if raft.lead != NONE else driver.leadership.describe_leader())
     behind = raft.raft_log.committed - driver.applied_index
-    slow = behind > READY_LAG_ENTRIES_MAX
-    yield Check(
-        "applied",
-        f"{behind} committed entries are not applied yet; at most {READY_LAG_ENTRIES_MAX} are allowed"
-        if slow
-        else "",
-    )
+    too_slow = f"{behind} committed entries are not applied yet; at most {READY_LAG_ENTRIES_MAX} are allowed"
+    yield Check("applied", too_slow if behind > READY_LAG_ENTRIES_MAX else "")
     blank = "this node is joining the cluster and has no data yet" if driver.applied.is_blank else ""
     yield Check("readable", driver.health.why_not_read() or blank)

@@ -51,10 +51,10 @@ class OpsServer:
         return Response(HTTPStatus.OK, text, CONTENT_TYPE)
 
     async def _livez(self, query: Query) -> Response:
-        return _judged("livez", alive(self._parts.driver, self._now_ns()), query)
+        return _probe_response("livez", alive(self._parts.driver, self._now_ns()), query)
 
     async def _readyz(self, query: Query) -> Response:
-        return _judged("readyz", ready(self._parts.driver), query)
+        return _probe_response("readyz", ready(self._parts.driver), query)
 
 
 def waiting_server(reason: str, security: Security | None = None) -> HttpServer:
@@ -63,22 +63,22 @@ def waiting_server(reason: str, security: Security | None = None) -> HttpServer:
     """
 
     async def livez(query: Query) -> Response:
-        return _judged("livez", [Check("process", "")], query)
+        return _probe_response("livez", [Check("process", "")], query)
 
     async def readyz(query: Query) -> Response:
-        return _judged("readyz", [Check("place", reason)], query)
+        return _probe_response("readyz", [Check("place", reason)], query)
 
     return HttpServer({"/livez": livez, "/readyz": readyz}, security)
 
 
-def _judged(what: str, checks: Iterable[Check], query: Query) -> Response:
+def _probe_response(what: str, checks: Iterable[Check], query: Query) -> Response:
     """Answer a probe: "ok", or one line for each check with `verbose` or if a check fails."""
-    looked_at = list(checks)
-    good = not any(check.reason for check in looked_at)
+    results = list(checks)
+    passed = not any(check.reason for check in results)
     lines = [
         f"[-]{check.name} failed: {check.reason}" if check.reason else f"[+]{check.name} ok"
-        for check in looked_at
+        for check in results
     ]
-    verdict = f"{what} check {'passed' if good else 'failed'}"
-    body = "ok\n" if good and "verbose" not in query else "\n".join([*lines, verdict]) + "\n"
-    return Response(HTTPStatus.OK if good else HTTPStatus.SERVICE_UNAVAILABLE, body.encode())
+    verdict = f"{what} check {'passed' if passed else 'failed'}"
+    body = "ok\n" if passed and "verbose" not in query else "\n".join([*lines, verdict]) + "\n"
+    return Response(HTTPStatus.OK if passed else HTTPStatus.SERVICE_UNAVAILABLE, body.encode())

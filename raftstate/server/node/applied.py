@@ -13,8 +13,8 @@ from raftstate.server.raft.types import ConfState
 class AppliedState(NamedTuple):
     """The machine's state between two transactions.
 
-    Use this for everything told to clients or peers, which must be committed and consistent. The machine
-    itself can be in between while a thread applies entries, and may even go back.
+    Use this for everything that clients or peers get to see, which must be committed and consistent. While a
+    thread applies entries, the machine itself can be in the middle of a transaction, and may even roll back.
     """
 
     revision: int

@@ -200,16 +200,16 @@ class Applier(Protocol):
         """Apply postponed entries at once, because somebody is waiting for them now."""
 
     def replace(
-        self, adopt: Callable[[], None], done: Done, *, bring_up: Callable[[], None] | None = None
+        self, adopt: Callable[[], None], done: Done, *, catch_up: Callable[[], None] | None = None
     ) -> None:
         """Switch to another state that has become current, as soon as nothing uses the present one.
 
         Args:
             adopt: makes the store use the other state. Called on the event loop.
             done: called with None when the machine is loaded from the new state, before more entries are
-                applied. If `bring_up` or `adopt` fails, it is called with the error. Then the node must halt.
-            bring_up: called first, on a thread. It applies entries to the other state until that has at least
-                those of the present one, to which none are applied meanwhile. None: the other state is an
+                applied. If `catch_up` or `adopt` fails, it is called with the error. Then the node must halt.
+            catch_up: called first, on a thread. It applies entries to the other state until that is at least
+                as far as the present one, which stays unchanged meanwhile. None: the other state is an
                 installed snapshot. It contains all entries that wait to be applied, so these are dropped, and
                 the log begins after it.
         """

@@ -17,7 +17,7 @@ class Limit(NamedTuple):
     may_lead: bool
     may_read: bool
     """Whether the node may still serve its data: in reads and watches, and to peers as a snapshot."""
-    at_need: bool = False
+    as_last_resort: bool = False
     """Whether this node may lead when no healthier one does."""
     may_write: bool = True
     """Whether the node may take writes from clients."""
@@ -32,7 +32,7 @@ class Health:
     def __init__(self, on_changed: Callable[[], None]) -> None:
         self.may_lead = True
         """Whether this node may stand for election and stay leader."""
-        self.may_lead_at_need = True
+        self.may_lead_as_last_resort = True
         """Whether this node may stand for election when there has been no leader for a while."""
         self.may_read = True
         """Whether this node may serve its data."""
@@ -48,11 +48,11 @@ class Health:
         *,
         may_lead: bool = True,
         may_read: bool = True,
-        at_need: bool = False,
+        as_last_resort: bool = False,
         may_write: bool = True,
     ) -> None:
         """Report a problem, as `Limit` describes it. It replaces an earlier one of the same name (`what`)."""
-        limit = Limit(reason, may_lead, may_read, at_need, may_write)
+        limit = Limit(reason, may_lead, may_read, as_last_resort, may_write)
         if self._limits.get(what) != limit:
             self._limits[what] = limit
             self._notify()
@@ -83,7 +83,7 @@ class Health:
     def _notify(self) -> None:
         limits = self._limits.values()
         self.may_lead = all(limit.may_lead for limit in limits)
-        self.may_lead_at_need = all(limit.may_lead or limit.at_need for limit in limits)
+        self.may_lead_as_last_resort = all(limit.may_lead or limit.as_last_resort for limit in limits)
         self.may_read = all(limit.may_read for limit in limits)
         self.may_write = all(limit.may_write for limit in limits)
         self._on_changed()

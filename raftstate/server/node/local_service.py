@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from raftstate._util.threads import Workers
 from raftstate.errors import (
@@ -31,6 +31,7 @@ from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import Code, Item, ItemResult
 from raftstate.server.machine.users import Users
+from raftstate.server.node.clock import resolver
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.consensus.freshness import Confirmed, Freshness
@@ -58,7 +59,6 @@ if TYPE_CHECKING:  # so that this module can be imported without lmdb
     from raftstate.server.storage.log.log import LogStore
     from raftstate.server.storage.state.state import StateStore
 
-T = TypeVar("T")
 
 OPEN_READS_MAX = 384
 """Below LMDB's 512 reader slots, because checkpoints need two and reads must not take them."""
@@ -126,7 +126,7 @@ class LocalService(DriverPart):
         """host:port of this node's metrics, once they are served; empty: none."""
         self.stream_port = self.stream_token = 0
         """The port and the token for streams over plain TCP; 0: none."""
-        self._leader_changes: list[Callable[[int], None]] = []
+        self._leader_listeners: list[Callable[[int], None]] = []
         driver.add(self)
         self.health_changed()  # the state may have been found wrong before
 
@@ -134,7 +134,7 @@ class LocalService(DriverPart):
 
     def leader_changed(self, leader: int) -> None:
         """See `DriverPart.leader_changed`."""
-        for changed in self._leader_changes:
+        for changed in self._leader_listeners:
             changed(leader)
 
     def state_installed(self) -> None:
@@ -165,7 +165,7 @@ class LocalService(DriverPart):
 
     @property
     def birth(self) -> int:
-        """The number that tells this cluster from others with the same id; 0: it has none yet."""
+        """The number that distinguishes this cluster from others with the same id; 0: it has none yet."""
         birth = self._driver.applied.birth
         return 0 if birth is None else birth.number
 
@@ -248,7 +248,7 @@ class LocalService(DriverPart):
         and `ClosedError`. `IndefiniteError`: the outcome is unknown after `timeout_s`.
         """
         waiting: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        request = self._driver.submit(item, commands, int(timeout_s * 1e9), _resolver(waiting), client)
+        request = self._driver.submit(item, commands, int(timeout_s * 1e9), resolver(waiting), client)
         try:
             outcome = await waiting
         except asyncio.CancelledError:
@@ -299,14 +299,14 @@ class LocalService(DriverPart):
         self._before_read()  # it may halt the driver
         if not self._driver.running:
             raise ClosedError("this node is not serving")
-        self._require_shown()
+        self._require_may_read()
         self._require_state()
-        confirmed = await self._freshen(consistency, max_staleness_ms, timeout_s, min_applied_index)
+        confirmed = await self._wait_until_fresh(consistency, max_staleness_ms, timeout_s, min_applied_index)
         if self.open_reads >= OPEN_READS_MAX:
             raise ResourceExhaustedError(
                 f"{self.open_reads} reads are under way at this node, its limit; try again, or another node"
             )
-        self._require_shown()
+        self._require_may_read()
         needed = self._driver.applied_index if confirmed is not None else min_applied_index
         self.open_reads += 1
         try:
@@ -326,17 +326,17 @@ class LocalService(DriverPart):
                     self._driver.lease_clock_ms,
                     self._reads,
                     self._short_ranges,
-                    self._require_shown,
+                    self._require_may_read,
                     self._on_damage,
                 )
         finally:
             self.open_reads -= 1
 
-    def _require_shown(self) -> None:
+    def _require_may_read(self) -> None:
         if not self._driver.health.may_read:
-            raise self._hidden()
+            raise self._reads_refused_error()
 
-    def _hidden(self) -> DataLossError:
+    def _reads_refused_error(self) -> DataLossError:
         return DataLossError(f"this node can't serve reads: {self._driver.health.why_not_read()}")
 
     def health_changed(self) -> None:
@@ -344,9 +344,9 @@ class LocalService(DriverPart):
         if self._driver.health.may_read:
             self.watch_hub.show()
         else:
-            self.watch_hub.withhold(self._hidden())
+            self.watch_hub.withhold(self._reads_refused_error())
 
-    async def _freshen(
+    async def _wait_until_fresh(
         self, consistency: ReadConsistency, max_staleness_ms: int, timeout_s: float, min_applied_index: int
     ) -> Confirmed | None:
         """Wait until this node's state is fresh enough for a read. Return the state's age, if known."""
@@ -356,12 +356,12 @@ class LocalService(DriverPart):
             confirmed = await self.freshness.confirm(timeout_s)
             await self._wait_for(min_applied_index, deadline_ns)
             return confirmed
-        await self._wait_for(max(min_applied_index, self._replayed_to()), deadline_ns)
+        await self._wait_for(max(min_applied_index, self._min_index_for_reads()), deadline_ns)
         if consistency is ReadConsistency.BOUNDED:
             return await self.freshness.within(max_staleness_ms, deadline_ns)
         return self.freshness.newest()
 
-    def _replayed_to(self) -> int:
+    def _min_index_for_reads(self) -> int:
         """Return the index that must be applied before any read. Raises `DataLossError` if a damaged log
         record prevents that; other nodes are being asked for it.
         """
@@ -379,7 +379,7 @@ class LocalService(DriverPart):
             return
         waiting: asyncio.Future[int | Rejected] = asyncio.get_running_loop().create_future()
         timeout_ns = max(0, deadline_ns - self._clock.boot_ns())
-        self._driver.wait_for(index, timeout_ns, _resolver(waiting))
+        self._driver.wait_for(index, timeout_ns, resolver(waiting))
         outcome = await waiting
         if isinstance(outcome, Rejected):
             if self._driver.running:
@@ -517,7 +517,7 @@ class LocalService(DriverPart):
             if lead not in (NONE, before) and not changed.done():
                 changed.set_result(lead)
 
-        self._leader_changes.append(watch)
+        self._leader_listeners.append(watch)
         try:
             self._driver.transfer_leader(target_id)
             async with asyncio.timeout(timeout_s):
@@ -527,19 +527,17 @@ class LocalService(DriverPart):
             message = f"leadership was not handed over within {timeout_s:.1f} s; {known}"
             raise FailedPreconditionError(message) from None
         finally:
-            self._leader_changes.remove(watch)
+            self._leader_listeners.remove(watch)
 
     def _why_no_successor(self, target_id: int) -> str:
         """Return why nobody can take over from this node; empty: somebody can, or this node does not lead.
         `target_id`: see `transfer_leader`.
         """
         raft, applied = self._driver.raw.raft, self._driver.applied
-        heirs = {target_id} if target_id else {*applied.conf_state.voters} - {raft.id}
-        if raft.state is not CoreRole.LEADER or any(
-            self._driver.upkeep.knows(successor) for successor in heirs
-        ):
+        candidates = {target_id} if target_id else {*applied.conf_state.voters} - {raft.id}
+        if raft.state is not CoreRole.LEADER or candidates & self._driver.upkeep.connected():
             return ""
-        names = ", ".join(member.name for member in applied.members if member.id in heirs)
+        names = ", ".join(member.name for member in applied.members if member.id in candidates)
         if not names:
             return f"{self._name} is the only voter, so nobody can take over"
         return (
@@ -572,7 +570,7 @@ class LocalService(DriverPart):
         `IndefiniteError`: the outcome is unknown.
         """
         waiting: asyncio.Future[MembersChanged | Rejected] = asyncio.get_running_loop().create_future()
-        self._membership.submit(request, int(timeout_s * 1e9), _resolver(waiting))
+        self._membership.submit(request, int(timeout_s * 1e9), resolver(waiting))
         outcome = await waiting
         if isinstance(outcome, Rejected):
             raise self._error(outcome)
@@ -591,13 +589,3 @@ class LocalService(DriverPart):
         """End the reading threads after their current read. The driver was stopped."""
         self._reads.shutdown(cancel_futures=True)
         self._watch_reads.shutdown(cancel_futures=True)
-
-
-def _resolver(waiting: asyncio.Future[T]) -> Callable[[T], None]:
-    """Return a function that resolves a future, unless it was cancelled meanwhile."""
-
-    def resolve(outcome: T) -> None:
-        if not waiting.done():
-            waiting.set_result(outcome)
-
-    return resolve

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
@@ -17,8 +18,8 @@ from raftstate.server.node.environment import Clock
 T = TypeVar("T")
 
 SHORT_RANGE_KEYS = 256
-"""A range of so many keys is read on the event loop. On the thread, each row would wait for the interpreter
-while the loop is busy.
+"""A range of up to this many keys is read on the event loop. On the thread, each row would wait for the
+interpreter while the loop is busy.
 """
 _RANGE_KEYS_MIN = 128
 """A shorter range counts as this many keys, because each read has a fixed cost."""
@@ -46,6 +47,7 @@ class ShortRanges:
         self._taken = 0
 
 
+@dataclass(eq=False, repr=False)
 class LocalReader:
     """Reads one state, at one applied index.
 
@@ -55,37 +57,27 @@ class LocalReader:
         lease_clock_ms: returns the node's lease clock.
         executor: a single thread, for long reads.
         short_ranges: shared by all readers of the node.
-        require_shown: raises if the node may not serve its data (any more).
+        require_may_read: raises if the node may not serve its data (any more).
         on_damage: called with damage found by a read.
     """
 
-    def __init__(
-        self,
-        reader: Reader,
-        bound_us: Callable[[], int | None],
-        lease_clock_ms: Callable[[], int],
-        executor: Executor,
-        short_ranges: ShortRanges,
-        require_shown: Callable[[], None],
-        on_damage: Callable[[DataLossError], object],
-    ) -> None:
-        self._reader = reader
-        self._bound_us = bound_us
-        self._lease_clock_ms = lease_clock_ms
-        self._executor = executor
-        self._short_ranges = short_ranges
-        self._require_shown = require_shown
-        self._on_damage = on_damage
+    reader: Reader
+    bound_us: Callable[[], int | None]
+    lease_clock_ms: Callable[[], int]
+    executor: Executor
+    short_ranges: ShortRanges
+    require_may_read: Callable[[], None]
+    on_damage: Callable[[DataLossError], object]
 
     @property
     def revision(self) -> int:
         """The store's revision for these reads."""
-        return self._reader.revision
+        return self.reader.revision
 
     @property
     def applied_index(self) -> int:
         """The index of the last log entry that these reads include."""
-        return self._reader.applied_index
+        return self.reader.applied_index
 
     @property
     def staleness_bound_us(self) -> int | None:
@@ -93,7 +85,7 @@ class LocalReader:
 
         Read this after the data.
         """
-        return self._bound_us()
+        return self.bound_us()
 
     def get(self, key: bytes, *, revision: int = 0) -> KeyValue | None:
         """Return the pair under `key` at a revision (0: the latest), or None. It runs on the loop, because
@@ -102,7 +94,7 @@ class LocalReader:
         Raises `OutOfRangeError` if the revision is compacted or in the future, and `DataLossError` if the
         data is damaged.
         """
-        return self._here(lambda: self._reader.get(key, revision=revision))
+        return self._on_loop(lambda: self.reader.get(key, revision=revision))
 
     async def revision_at(self, time_ms: int) -> TimeFound:
         """Return what is known about the latest revision at a time, in ms since 1970.
@@ -110,7 +102,7 @@ class LocalReader:
         Raises `OutOfRangeError` if the time is too long ago, and `UnimplementedError` if the cluster does not
         record times yet.
         """
-        return self._here(lambda: self._reader.revision_at(time_ms))
+        return self._on_loop(lambda: self.reader.revision_at(time_ms))
 
     async def range(
         self,
@@ -132,7 +124,7 @@ class LocalReader:
         Raises the errors of `get`, and `ResourceExhaustedError` if a sorted range has too many keys.
         """
         read = partial(
-            self._reader.range,
+            self.reader.range,
             start,
             end,
             limit=limit,
@@ -142,12 +134,12 @@ class LocalReader:
             sort=sort,
         )
         is_plain = not revision and sort is None and not count_only
-        if is_plain and self._short_ranges.take(limit if skip_count else 0):
+        if is_plain and self.short_ranges.take(limit if skip_count else 0):
             if skip_count and 0 < limit <= SHORT_RANGE_KEYS:
-                return self._here(lambda: read(skip_count=True))
-            count = self._here(lambda: self._reader.count_up_to(start, end, SHORT_RANGE_KEYS + 1))
+                return self._on_loop(lambda: read(skip_count=True))
+            count = self._on_loop(lambda: self.reader.count_up_to(start, end, SHORT_RANGE_KEYS + 1))
             if count <= SHORT_RANGE_KEYS:
-                page = self._here(lambda: read(skip_count=True))
+                page = self._on_loop(lambda: read(skip_count=True))
                 return page if skip_count else RangePage(page.kvs, page.more, count)
         return await self._on_thread(lambda: read(count_only=count_only, skip_count=skip_count))
 
@@ -155,12 +147,12 @@ class LocalReader:
         """Return a lease and its keys in order, up to `keys_bytes_max` bytes of them (0: none). None: no such
         lease.
         """
-        status = self._here(lambda: self._reader.lease(lease_id, self._lease_clock_ms()))
+        status = self._on_loop(lambda: self.reader.lease(lease_id, self.lease_clock_ms()))
         if status is None:
             return None
         keys: list[bytes] = []
         if keys_bytes_max:
-            keys = await self._on_thread(lambda: self._reader.lease_keys(lease_id, keys_bytes_max))
+            keys = await self._on_thread(lambda: self.reader.lease_keys(lease_id, keys_bytes_max))
         return status, keys
 
     async def leases(
@@ -169,17 +161,17 @@ class LocalReader:
         """Return at most `limit` leases with an id above `above`, in order, and whether there are more.
         `owner`: only leases of this user; None: all.
         """
-        clock_ms = self._lease_clock_ms()
-        return await self._on_thread(lambda: self._reader.leases(above, limit, clock_ms, owner))
+        clock_ms = self.lease_clock_ms()
+        return await self._on_thread(lambda: self.reader.leases(above, limit, clock_ms, owner))
 
-    def _here(self, call: Callable[[], T]) -> T:
+    def _on_loop(self, call: Callable[[], T]) -> T:
         """Run the read at once, on the loop."""
         try:
             found = call()
         except DataLossError as error:
-            self._on_damage(error)
+            self.on_damage(error)
             raise
-        self._require_shown()
+        self.require_may_read()
         return found
 
     async def _on_thread(self, call: Callable[[], T]) -> T:
@@ -187,7 +179,7 @@ class LocalReader:
 
         The transaction must outlive the read, so even a cancelled caller waits for it.
         """
-        job = self._executor.submit(call)
+        job = self.executor.submit(call)
         running = asyncio.wrap_future(job)
         try:
             found = await asyncio.shield(running)
@@ -196,7 +188,7 @@ class LocalReader:
                 await asyncio.wait([running])
             raise
         except DataLossError as error:
-            self._on_damage(error)
+            self.on_damage(error)
             raise
-        self._require_shown()
+        self.require_may_read()
         return found

@@ -120,9 +120,10 @@ def reset_to_finish(log: Storage, applied_index: int, applied_term: int) -> Hard
     """
     saved, _ = log.initial_state()
     try:
-        found = f"that index in term {(term := log.term(applied_index))}"
+        term = log.term(applied_index)
         if term == applied_term:
             return None
+        found = f"that index in term {term}"
     except Damaged as error:
         # A later entry's term is just as good, because terms never decrease along a log.
         if next_readable_term(log.term, applied_index + 1) >= applied_term:

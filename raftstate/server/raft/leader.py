@@ -154,7 +154,7 @@ def _handle_append_response(raft: Raft, message: Message, progress: Progress) ->
 def _handle_rejection(raft: Raft, message: Message, progress: Progress) -> None:
     hint = message.reject_hint
     if message.log_term:
-        # The peer has told its term at the hint. Its log can't contain entries of ours with a higher term.
+        # The peer has sent its term at the hint. Its log can't contain entries of ours with a higher term.
         hint = raft.raft_log.find_conflict_by_term(hint, message.log_term).index
     if progress.maybe_decr_to(message.index, hint):
         if progress.state is ProgressState.REPLICATE:

@@ -3,7 +3,7 @@
 They are msgspec Structs, and peers send `Message` exactly as it is. `array_like` keeps the encoding small,
 but makes the order of the fields part of the peer protocol. So new fields go at the end, with a default.
 
-May live here: data without behaviour. Names follow the Raft paper and etcd's raft.
+May live here: data, without any logic of the protocol. Names follow the Raft paper and etcd's raft.
 """
 
 from __future__ import annotations
@@ -57,6 +57,10 @@ class ConfState(msgspec.Struct, array_like=True, frozen=True):
     voters_outgoing: tuple[int, ...] = ()
     learners_next: tuple[int, ...] = ()
     auto_leave: bool = False
+
+    def all_ids(self) -> set[int]:
+        """Return the ids of all voters and learners, in both halves of a joint configuration."""
+        return {*self.voters, *self.voters_outgoing, *self.learners, *self.learners_next}
 
 
 class SnapshotMetadata(msgspec.Struct, array_like=True, frozen=True):

@@ -37,7 +37,7 @@ class Unstable:
         return self.snapshot.metadata.index if self.snapshot is not None else None
 
     def term(self, index: int) -> int | None:
-        """The term at `index`, if an entry or the snapshot tells it."""
+        """The term at `index`, if an entry or the snapshot has that index."""
         position = index - self.offset
         if position >= 0:
             return self.entries[position].term if position < len(self.entries) else None

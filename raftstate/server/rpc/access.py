@@ -42,7 +42,7 @@ CONFIRM_S = 0.5
 
 
 class Proof(NamedTuple):
-    """The proof of a caller's identity. `certificate`: the name in the client's certificate."""
+    """The proof of a caller's identity. `certificate`: the common name in the client's certificate."""
 
     token: str = ""
     certificate: str = ""
@@ -64,7 +64,7 @@ class Caller:
         self.recheck: Callable[[], Awaitable[object]] = self.rights
         """Called when users or roles have changed. Raises if the caller's stream must end."""
         self._scope: asyncio.Timeout | None = None
-        self._why_cut: RaftstateError | None = None
+        self._end_error: RaftstateError | None = None
 
     @property
     def is_program(self) -> bool:
@@ -84,7 +84,7 @@ class Caller:
         return "(this process)" if self._gate is None else self._proof.address or "(unknown)"
 
     @property
-    def standing(self) -> tuple[str, int] | None:
+    def name_and_mark(self) -> tuple[str, int] | None:
         """The user's name, and a mark of the user's rights as this node knows them now; None: everything is
         allowed. If this changes while a request waits, the rights have changed.
         """
@@ -140,9 +140,9 @@ class Caller:
             # A user who has just lost the right to manage the cluster could use that time to regain it.
             max_age_ms = 0
         rights = await self.rights(max_age_ms=None if method == "Cluster/Status" else max_age_ms)
-        if rights is not None and missing(rights, METHODS[method](request)) is not None:
+        if rights is not None and missing_right(rights, METHODS[method](request)) is not None:
             rights = await self.rights(max_age_ms=0)
-        fault = None if rights is None else missing(rights, METHODS[method](request))
+        fault = None if rights is None else missing_right(rights, METHODS[method](request))
         if fault is not None:
             self.count_refusals("permission_denied")
             raise PermissionDeniedError(fault.message, field=fault.field)
@@ -166,19 +166,19 @@ class Caller:
                 with self._gate.tracking(self):
                     yield
         except TimeoutError:
-            if self._why_cut is None:
+            if self._end_error is None:
                 raise
-            raise self._why_cut from None
+            raise self._end_error from None
 
-    def cut(self, error: RaftstateError) -> None:
+    def end_stream(self, error: RaftstateError) -> None:
         """End the caller's stream with this error."""
-        if self._scope is not None and self._why_cut is None:
-            self._why_cut = error
+        if self._scope is not None and self._end_error is None:
+            self._end_error = error
             self._scope.reschedule(0)
 
 
-_EVERYBODY = Caller()
-asking: ContextVar[Caller] = ContextVar("asking", default=_EVERYBODY)
+_PROGRAM = Caller()
+current_caller: ContextVar[Caller] = ContextVar("current_caller", default=_PROGRAM)
 """The caller of the request or stream that is being served."""
 
 
@@ -194,7 +194,7 @@ class Gate:
         self.service = service
         self._secret_hash = hash_of(secret) if secret else b""
         self.refusals = {"unauthenticated": 0, "permission_denied": 0}
-        """Refused requests. Those on a stream end no call, so no status of gRPC tells of them."""
+        """Refused requests. Those on a stream end no call, so gRPC's status codes don't show them."""
         self._streaming: set[Caller] = set()
         self._tracking: asyncio.Task[None] | None = None
         self.origins: dict[str, str] = {}
@@ -209,8 +209,7 @@ class Gate:
         users = self.service.users
         if token_hash:
             return users.by_token(token_hash)
-        name = user_of_certificate(proof.certificate)
-        return name if name in users else None
+        return proof.certificate if proof.certificate in users else None
 
     @contextmanager
     def tracking(self, caller: Caller) -> Iterator[None]:
@@ -240,14 +239,9 @@ class Gate:
                         await caller.recheck()
                     except RaftstateError as error:
                         if caller in self._streaming:  # it may have ended meanwhile
-                            caller.cut(error)
+                            caller.end_stream(error)
         finally:
             self._tracking = None
-
-
-def user_of_certificate(name: str) -> str:
-    """Return the user named by the common name of a client's certificate."""
-    return name
 
 
 def hash_of(token: str) -> bytes:
@@ -257,18 +251,19 @@ def hash_of(token: str) -> bytes:
     return hashlib.sha256(token.encode()).digest()
 
 
-def missing(rights: Rights, needs: Iterable[Need]) -> Fault | None:
+def missing_right(rights: Rights, needs: Iterable[Need]) -> Fault | None:
     """Return a fault that names the first missing right; None: no right is missing."""
     for need in needs:
         if not rights.allow(need):
             return Fault(
                 Code.PERMISSION_DENIED,
-                f"user {rights.user} lacks the right {_named(need)}; ask somebody who may manage users",
+                f"user {rights.user} lacks the right {_describe_need(need)}; ask somebody who may manage "
+                "users",
             )
     return None
 
 
-def _named(need: Need) -> str:
+def _describe_need(need: Need) -> str:
     if need.action not in ("r", "w"):
         return need.action
     if need.end == need.start + b"\x00":
@@ -277,7 +272,7 @@ def _named(need: Need) -> str:
     return f"{need.action} to all keys from {need.start!r} to {end}"
 
 
-def judge(batch: pipeline_pb2.CommandBatch, rights: Rights | None) -> dict[int, Fault]:
+def denied_commands(batch: pipeline_pb2.CommandBatch, rights: Rights | None) -> dict[int, Fault]:
     """Return the faults of the commands that are not allowed, by position. `rights` None: everything is
     allowed.
     """
@@ -294,7 +289,7 @@ def judge(batch: pipeline_pb2.CommandBatch, rights: Rights | None) -> dict[int, 
         kind = command.WhichOneof("op")
         if kind is None:
             continue  # it is refused as invalid
-        fault = missing(rights, COMMANDS[kind](getattr(command, kind)))
+        fault = missing_right(rights, COMMANDS[kind](getattr(command, kind)))
         if fault is not None:
             faults[position] = fault
     return faults

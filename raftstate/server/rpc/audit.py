@@ -24,7 +24,7 @@ MANAGING = frozenset(
     }
 )
 _COMMANDS = frozenset({"compact", "erase"})
-_UNTOLD = frozenset({"context", "token_hash"})
+_NOT_LOGGED = frozenset({"context", "token_hash"})
 
 
 def note(
@@ -78,14 +78,14 @@ def _describe(message: Message) -> str:
     """Return a request on one line."""
     parts = []
     for field, value in message.ListFields():
-        if field.name in _UNTOLD:
+        if field.name in _NOT_LOGGED:
             continue
         values = value if field.is_repeated else (value,)
-        parts.append(f"{field.name}={','.join(map(_value, values))}")
+        parts.append(f"{field.name}={','.join(map(_describe_value, values))}")
     return " ".join(parts)
 
 
-def _value(value: object) -> str:
+def _describe_value(value: object) -> str:
     if isinstance(value, Message):
         return f"({_describe(value)})"
     return name_key(value) if isinstance(value, bytes) else str(value)

@@ -1,4 +1,4 @@
-"""Lets plain calls that arrive together share one piece of work, such as a batch or a read transaction.
+"""Lets unary calls that arrive together share one piece of work, such as a batch or a read transaction.
 
 A group starts in the next turn of the loop, so a lone call waits for nothing. Only while many calls are under
 way does the next group wait a little for them, because each round costs as much as a dozen calls.
@@ -16,8 +16,8 @@ from raftstate.server.machine.limits import BATCH_COMMANDS_MAX
 from raftstate.server.rpc.refusals import RefusedError, refusal_of_error
 
 GROUP_BYTES_MAX = 64 << 10
-DEADLINE_PART = 0.9
-"""A call keeps at least this part of its time if it shares a group with one whose deadline is earlier."""
+DEADLINE_FRACTION = 0.9
+"""A call keeps at least this fraction of its time if it shares a group with an earlier deadline."""
 BUSY_CALLS_MIN = 8
 LINGER_S_MAX = 0.015
 """While `BUSY_CALLS_MIN` calls are under way, a group waits for at most this long, and gathers more calls."""
@@ -36,10 +36,10 @@ class _Group(Generic[Request, Result]):
     calls: list[tuple[Request, asyncio.Future[Result]]] = field(default_factory=list)
     task: asyncio.Task[None] = field(init=False)
 
-    def takes(self, size_bytes: int, now_s: float, deadline_s: float) -> bool:
+    def can_take(self, size_bytes: int, now_s: float, deadline_s: float) -> bool:
         earliest_s, latest_s = min(self.earliest_s, deadline_s), max(self.latest_s, deadline_s)
         has_room = self.size_bytes + size_bytes <= GROUP_BYTES_MAX and len(self.calls) < BATCH_COMMANDS_MAX
-        return has_room and earliest_s - now_s >= (latest_s - now_s) * DEADLINE_PART
+        return has_room and earliest_s - now_s >= (latest_s - now_s) * DEADLINE_FRACTION
 
 
 class CallGroups(Generic[Key, Request, Result]):
@@ -69,7 +69,7 @@ class CallGroups(Generic[Key, Request, Result]):
         now_s, groups = loop.time(), self._open.setdefault(key, [])
         deadline_s = now_s + timeout_s
         for group in groups:
-            if group.takes(size_bytes, now_s, deadline_s):
+            if group.can_take(size_bytes, now_s, deadline_s):
                 break
         else:
             group = _Group(deadline_s, deadline_s)
@@ -92,7 +92,7 @@ class CallGroups(Generic[Key, Request, Result]):
     async def _run(self, key: Key, group: _Group[Request, Result]) -> None:
         now = asyncio.get_running_loop().time
         if sum(self._under_way.values()) >= BUSY_CALLS_MIN:
-            spare_s = (group.earliest_s - now()) * (1 - DEADLINE_PART)
+            spare_s = (group.earliest_s - now()) * (1 - DEADLINE_FRACTION)
             await asyncio.wait([next(reversed(self._under_way))], timeout=min(LINGER_S_MAX, spare_s))
         self._close(key, group)
         calls = [(request, answered) for request, answered in group.calls if not answered.done()]

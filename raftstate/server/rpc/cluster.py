@@ -15,9 +15,9 @@ from raftstate.server.node.peers.messages import (
     ReplaceMember,
 )
 from raftstate.server.node.service import member_message
-from raftstate.server.rpc.access import asking
+from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.conversion import present_header, write_header
-from raftstate.server.rpc.refusals import RefusedError, refusal_of_fault
+from raftstate.server.rpc.refusals import raise_if_fault
 
 _NEEDED_BY_CLIENTS = frozenset(
     {
@@ -25,7 +25,7 @@ _NEEDED_BY_CLIENTS = frozenset(
         *("last_log_index", "compacted_revision", "members", "wall_clock_ms", "stream_port", "stream_token"),
     }
 )
-_OF_OPERATORS = sorted(set(cluster_pb2.StatusResponse.DESCRIPTOR.fields_by_name) - _NEEDED_BY_CLIENTS)
+_OPERATOR_FIELDS = sorted(set(cluster_pb2.StatusResponse.DESCRIPTOR.fields_by_name) - _NEEDED_BY_CLIENTS)
 """Status fields for operators only. They show how much other users store, and how well the nodes work."""
 
 
@@ -41,11 +41,11 @@ class ClusterHandlers:
         """Return this node's status. This needs no leader."""
         message = self._service.status()
         message.header.CopyFrom(present_header(self._service))
-        rights = await asking.get().rights(max_age_ms=None)
+        rights = await current_caller.get().rights(max_age_ms=None)
         if rights is None:
             return message
         if not rights.operations:
-            for field in _OF_OPERATORS:
+            for field in _OPERATOR_FIELDS:
                 message.ClearField(field)
             message.restricted = True
         message.user = rights.user
@@ -75,13 +75,13 @@ class ClusterHandlers:
         self, request: cluster_pb2.MemberAddRequest, timeout_s: float
     ) -> cluster_pb2.MemberAddResponse:
         """Add a node. Return what it needs to start."""
-        asked = AddMember(
+        change = AddMember(
             request.name, request.peer_address, request.client_address, promote=not request.learner
         )
-        changed = await self._change(asked, timeout_s)
+        changed = await self._change(change, timeout_s)
         return cluster_pb2.MemberAddResponse(
             header=self._header(changed),
-            member=member_message(_only_one(changed)),
+            member=member_message(_changed_member(changed)),
             members=map(member_message, changed.members),
             times=self._service.cluster_times(),
             already=changed.already,
@@ -109,11 +109,11 @@ class ClusterHandlers:
         self, request: cluster_pb2.MemberReplaceRequest, timeout_s: float
     ) -> cluster_pb2.MemberReplaceResponse:
         """Replace a member by an empty node. Return what it needs to start."""
-        asked = ReplaceMember(request.name, request.peer_address, request.client_address)
-        changed = await self._change(asked, timeout_s)
+        change = ReplaceMember(request.name, request.peer_address, request.client_address)
+        changed = await self._change(change, timeout_s)
         return cluster_pb2.MemberReplaceResponse(
             header=self._header(changed),
-            member=member_message(_only_one(changed)),
+            member=member_message(_changed_member(changed)),
             members=map(member_message, changed.members),
             times=self._service.cluster_times(),
         )
@@ -126,16 +126,14 @@ class ClusterHandlers:
         return cluster_pb2.DefragmentResponse(header=present_header(self._service), state_bytes=state_bytes)
 
     async def _change(self, request: MemberRequest, timeout_s: float) -> MembersChanged:
-        fault = check_request(request)
-        if fault is not None:
-            raise RefusedError(refusal_of_fault(fault))
+        raise_if_fault(check_request(request))
         return await self._service.change_members(request, timeout_s=timeout_s)
 
     def _header(self, changed: MembersChanged) -> common_pb2.ResponseHeader:
         return write_header(self._service, index=changed.index, revision=self._service.revision)
 
 
-def _only_one(changed: MembersChanged) -> Member:
+def _changed_member(changed: MembersChanged) -> Member:
     """Return the member that was changed."""
     (id,) = changed.ids
     return next(member for member in changed.members if member.id == id)

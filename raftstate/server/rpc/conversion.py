@@ -24,6 +24,14 @@ from raftstate.server.node.service import STALENESS_MS_DEFAULT, WatchEnd, WatchE
 from raftstate.server.rpc.refusals import refusal_of_error, refusal_of_fault
 from raftstate.server.rpc.validation import check_consistency
 
+_ReadRequest = (
+    kv_pb2.GetRequest
+    | kv_pb2.RangeRequest
+    | kv_pb2.RevisionAtRequest
+    | lease_pb2.LeaseTimeToLiveRequest
+    | lease_pb2.LeaseListRequest
+)
+
 
 class Pairs(Protocol):
     """A repeated field of pairs."""
@@ -61,17 +69,11 @@ def write_header(service: LocalService, *, index: int, revision: int) -> common_
 
 
 def open_reader(
-    service: LocalService,
-    request: kv_pb2.GetRequest
-    | kv_pb2.RangeRequest
-    | kv_pb2.RevisionAtRequest
-    | lease_pb2.LeaseTimeToLiveRequest
-    | lease_pb2.LeaseListRequest,
-    timeout_s: float,
+    service: LocalService, request: _ReadRequest, timeout_s: float
 ) -> AbstractAsyncContextManager[LocalReader]:
     """Return a context for reads that are as fresh as a request wants. See `LocalService.reader`.
 
-    Raises `InvalidArgumentError` if no reads can be so.
+    Raises `InvalidArgumentError` if the request's consistency is unknown.
     """
     return service.reader(
         check_consistency(request.consistency),

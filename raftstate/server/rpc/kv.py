@@ -1,4 +1,6 @@
-"""The KV service: single requests."""
+"""The unary methods of the KV service. Puts are in `plain_writes`, and the stream of reads in
+`read_stream`.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,7 @@ from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2, txn_pb2
 from raftstate.server.machine.types import KeyValue, covers
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.service import STALENESS_MS_DEFAULT
-from raftstate.server.rpc.access import asking
+from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.call_groups import CallGroups
 from raftstate.server.rpc.conversion import fill_kv, fill_kvs, fill_txn, open_reader, pair_count, read_header
 from raftstate.server.rpc.pace import Pace
@@ -30,7 +32,7 @@ LARGE_BYTES_MIN = 64 << 10
 takes longer than followers wait for a heartbeat.
 """
 PAIR_BYTES = 1 << 10
-"""So many bytes of a value take about as much time as a small pair."""
+"""This many bytes of a value take about as much time as a small pair."""
 
 
 def confirm_s(request: kv_pb2.GetRequest | kv_pb2.RangeRequest, timeout_s: float) -> float:
@@ -58,10 +60,7 @@ class KVHandlers:
             )
         )
         head, answer = await self._writes.apply(command, request.context, timeout_s)
-        response = kv_pb2.DeleteResponse(
-            header=head,
-            deleted=answer.deleted,
-        )
+        response = kv_pb2.DeleteResponse(header=head, deleted=answer.deleted)
         await self._pace.spend(len(answer.prev_kvs))
         fill_kvs(response.prev_kvs, answer.prev_kvs)
         return response
@@ -118,7 +117,7 @@ class KVHandlers:
     async def plain_get(self, request: kv_pb2.GetRequest, timeout_s: float) -> kv_pb2.GetResponse:
         """Do the same as `get`. Linearizable gets that arrive together share a read transaction."""
         is_usual = not (request.consistency or request.revision or request.min_applied_index)
-        if not is_usual or asking.get().is_program:  # an embedded node answers without any wait
+        if not is_usual or current_caller.get().is_program:  # an embedded node answers without any wait
             return await self.get(request, timeout_s)
         check_get(request)
         head, kv = await self._gets.call(None, request, 0, timeout_s)

@@ -11,7 +11,7 @@ from raftstate.server.machine.types import LeaseDone
 from raftstate.server.machine.users import READ, WRITE, Rights
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.reader import LocalReader
-from raftstate.server.rpc.access import asking
+from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.conversion import fill_lease, open_reader, read_header
 from raftstate.server.rpc.plain_writes import PlainWrites
 from raftstate.server.rpc.writing import outcome
@@ -65,17 +65,17 @@ class LeaseHandlers:
             raise InvalidArgumentError("id must be that of a lease, 1 or more, got 0", field="id")
         async with open_reader(self._service, request, timeout_s) as reader:
             found = await reader.lease(request.id, keys_bytes_max=KEYS_BYTES_MAX if request.keys else 0)
-            rights = await asking.get().rights()
-            if found is not None and not await _may_see(rights, found[0], reader):
-                found = None
+            rights = await current_caller.get().rights()
+            lease, keys = found or (None, [])
+            if lease is not None and not await _may_see(rights, lease, reader):
+                lease = None
             head = read_header(self._service, reader)
-        if found is None:
+        if lease is None:
             raise LeaseNotFoundError(
                 f"there is no lease {request.id}: it was never granted, was revoked, or has expired",
                 field="id",
             )
-        lease, keys = found
-        if rights is not None and not _may(READ, rights, keys):
+        if rights is not None and not _may_access_all(READ, rights, keys):
             # A role has changed since these keys were attached, or another user attached them.
             raise PermissionDeniedError(
                 f"user {rights.user} may not read all keys of lease {lease.id}; ask without `keys`",
@@ -96,7 +96,7 @@ class LeaseHandlers:
         """Return leases in order of id."""
         async with open_reader(self._service, request, timeout_s) as reader:
             limit = min(request.limit or LEASES_PAGE_MAX, LEASES_PAGE_MAX)
-            rights = await asking.get().rights()
+            rights = await current_caller.get().rights()
             sees_all = rights is None or rights.has_all_keys or "backup" in rights.operations
             owner = None if rights is None or sees_all else rights.user
             leases, more = await reader.leases(above=request.above, limit=limit, owner=owner)
@@ -123,12 +123,14 @@ async def _may_see(rights: Rights | None, lease: LeaseStatus, reader: LocalReade
     if rights is None or rights.has_all_keys or lease.owner == rights.user:
         return True
     found = None if lease.owner else await reader.lease(lease.id, keys_bytes_max=KEYS_BYTES_MAX)
-    if found is None or len(found[1]) < lease.key_count:
-        return False  # it has ended, or has too many keys to check
-    return _may(READ, rights, found[1]) or _may(WRITE, rights, found[1])
+    if found is None:
+        return False  # it belongs to another user, or has ended
+    _, keys = found
+    is_complete = len(keys) >= lease.key_count  # otherwise it has too many keys to check
+    return is_complete and (_may_access_all(READ, rights, keys) or _may_access_all(WRITE, rights, keys))
 
 
-def _may(action: str, rights: Rights, keys: Iterable[bytes]) -> bool:
+def _may_access_all(action: str, rights: Rights, keys: Iterable[bytes]) -> bool:
     """Return whether a user may read or write all these keys. `action`: READ or WRITE."""
     prefixes = rights.keys[action].prefixes
     return all(key.startswith(prefixes) for key in keys)

@@ -50,10 +50,10 @@ class Meter:
     @property
     def under_way(self) -> Mapping[CallKind, int]:
         """Method -> unfinished calls."""
-        rest = dict(self.started)
+        unfinished = dict(self.started)
         for (kind, _), count in self.handled.items():
-            rest[kind] -= count
-        return rest
+            unfinished[kind] -= count
+        return unfinished
 
     def count_refused(self, kind: CallKind, status: grpc.StatusCode) -> None:
         """Count a call that was refused before it began."""

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from raftstate.pb.v1 import cluster_pb2, kv_pb2, lease_pb2, session_pb2, users_pb2
 from raftstate.server.node.local_service import LocalService
-from raftstate.server.rpc.access import Caller, asking
+from raftstate.server.rpc.access import Caller, current_caller
 from raftstate.server.rpc.audit import MANAGING, note
 from raftstate.server.rpc.cluster import ClusterHandlers
 from raftstate.server.rpc.kv import KVHandlers
@@ -134,12 +134,12 @@ async def call(
     try:
         message = parse(method.request, request) if isinstance(request, bytes) else request
         await caller.require(method.name, message)
-        asking.set(caller)
-        standing = caller.standing
+        current_caller.set(caller)
+        name_and_mark = caller.name_and_mark
         if method.name in MANAGING:
             user = caller.name
         response = await method.handler(message, timeout_s)
-        if not method.write and caller.standing != standing:  # for writes, the machine checks it
+        if not method.write and caller.name_and_mark != name_and_mark:  # for writes, the machine checks it
             await caller.require(method.name, message)
     except Exception as error:
         refusal = refusal_of_error(error, write=method.write)
@@ -160,7 +160,7 @@ async def serve(method: StreamMethod, stream: Stream, caller: Caller = _PROGRAM)
     watched = _WatchedStream(stream)
     try:
         await caller.rights()
-        asking.set(caller)
+        current_caller.set(caller)
         async with caller.streaming():
             await method.handler(watched)
     except Exception as error:

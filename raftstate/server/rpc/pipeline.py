@@ -21,12 +21,12 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 
 from raftstate.errors import ResourceExhaustedError
-from raftstate.pb.v1 import common_pb2, pipeline_pb2
+from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.commands.checks import check_batch, parse_batch
 from raftstate.server.machine.types import Batch, BatchResult, Fault
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
-from raftstate.server.rpc.access import asking, judge
+from raftstate.server.rpc.access import current_caller, denied_commands
 from raftstate.server.rpc.audit import note_commands, note_refused
 from raftstate.server.rpc.conversion import answer_message, pair_count, write_header
 from raftstate.server.rpc.pace import Pace
@@ -132,12 +132,12 @@ class _Pipeline:
         """Read until the client ends the stream. Return when everything is answered."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                garbage = await self._read_batches(tasks)
+                parse_fault = await self._read_batches(tasks)
         except ExceptionGroup as group:
             # The first failure cancelled all other tasks. Usually the client has disconnected.
             raise group.exceptions[0] from None
-        if garbage is not None:
-            raise RefusedError(refusal_of_fault(garbage))
+        if parse_fault is not None:
+            raise RefusedError(refusal_of_fault(parse_fault))
 
     async def _read_batches(self, tasks: asyncio.TaskGroup) -> Fault | None:
         """Start a task for each batch that arrives.
@@ -175,16 +175,16 @@ class _Pipeline:
         """Check a batch, apply it, and return its answers, whatever happens."""
         size_bytes = len(raw)
         refused: list[pipeline_pb2.Answer] = []
-        kept: int | None = None
+        checked_key: int | None = None
         try:
             check_cluster(batch.cluster_id, self._service.cluster_id)
             check = check_batch(batch, size_bytes=size_bytes)
             if check.fault is not None:
                 raise RefusedError(refusal_of_fault(check.fault))
-            denied = judge(batch, await asking.get().rights())
+            denied = denied_commands(batch, await current_caller.get().rights())
             if denied:
-                denied = judge(batch, await asking.get().rights(max_age_ms=0))
-                asking.get().count_refusals("permission_denied", len(denied))
+                denied = denied_commands(batch, await current_caller.get().rights(max_age_ms=0))
+                current_caller.get().count_refusals("permission_denied", len(denied))
             author = author_of_call(self._service)
             faults = {
                 **await refuse_too_new(self._service, batch, _timeout_s(batch)),
@@ -192,19 +192,21 @@ class _Pipeline:
                 **check.faults,
             }
             if faults:
-                note_refused(asking.get(), faults, batch)
-                refused = _take_out(batch, faults)
+                note_refused(current_caller.get(), faults, batch)
+                refused = _remove_refused(batch, faults)
                 raw = batch.SerializeToString()
             else:
-                kept = self._service.checked.add(raw, batch, check)
+                checked_key = self._service.checked.add(raw, batch, check)
             index, revision, result = await self._write(author, Batch(raw), batch)
         except Exception as error:  # noqa: BLE001 - every command gets an answer, and unexpected errors are logged
-            told = refusal_of_error(error, write=True).error
-            refused += _refuse_all(batch, told)
+            error_message = refusal_of_error(error, write=True).error
+            refused += [
+                pipeline_pb2.Answer(serial=command.serial, error=error_message) for command in batch.commands
+            ]
             return _Done(size_bytes, 0, self._service.revision, (), (), refused)
         finally:
-            if kept is not None:
-                self._service.checked.discard(kept)
+            if checked_key is not None:
+                self._service.checked.discard(checked_key)
         answers = refused
         for answer in result.answers:
             pairs = len(answer.prev_kvs) + (0 if answer.txn is None else pair_count(answer.txn))
@@ -212,7 +214,7 @@ class _Pipeline:
                 await self._pace.spend(pairs)
             answers.append(answer_message(answer))
         if answers:
-            note_commands(asking.get(), answers, batch)
+            note_commands(current_caller.get(), answers, batch)
         return _Done(size_bytes, index, revision, result.serials, result.revisions, answers)
 
     async def _write(
@@ -242,15 +244,17 @@ class _Pipeline:
             for answer in done.answers:
                 answer_bytes = answer.ByteSize()
                 if size_bytes and size_bytes + answer_bytes > REPLY_BYTES_MAX:
-                    yield self._headed(reply, index, revision)
+                    yield self._add_header(reply, index, revision)
                     reply = pipeline_pb2.BatchReply()
                     size_bytes = 0
                 reply.answers.append(answer)
                 size_bytes += answer_bytes
         if reply.serials or reply.answers:
-            yield self._headed(reply, index, revision)
+            yield self._add_header(reply, index, revision)
 
-    def _headed(self, reply: pipeline_pb2.BatchReply, index: int, revision: int) -> pipeline_pb2.BatchReply:
+    def _add_header(
+        self, reply: pipeline_pb2.BatchReply, index: int, revision: int
+    ) -> pipeline_pb2.BatchReply:
         reply.header.CopyFrom(write_header(self._service, index=index, revision=revision))
         return reply
 
@@ -259,7 +263,7 @@ def _timeout_s(batch: pipeline_pb2.CommandBatch) -> float:
     return batch.timeout_ms / 1_000 if batch.timeout_ms else TIMEOUT_S_DEFAULT
 
 
-def _take_out(batch: pipeline_pb2.CommandBatch, faults: dict[int, Fault]) -> list[pipeline_pb2.Answer]:
+def _remove_refused(batch: pipeline_pb2.CommandBatch, faults: dict[int, Fault]) -> list[pipeline_pb2.Answer]:
     """Remove the invalid commands, given by position, from a batch. Return the answers to them."""
     answers = [
         pipeline_pb2.Answer(serial=batch.commands[position].serial, error=refusal_of_fault(fault).error)
@@ -269,7 +273,3 @@ def _take_out(batch: pipeline_pb2.CommandBatch, faults: dict[int, Fault]) -> lis
     del batch.commands[:]
     batch.commands.extend(kept)
     return answers
-
-
-def _refuse_all(batch: pipeline_pb2.CommandBatch, error: common_pb2.Error) -> list[pipeline_pb2.Answer]:
-    return [pipeline_pb2.Answer(serial=command.serial, error=error) for command in batch.commands]

@@ -1,6 +1,7 @@
-"""Applies the commands of plain calls. Those that arrive together share a log entry, and puts share a batch.
+"""Applies the commands of plain calls: unary ones, as opposed to the pipeline's stream. Calls that arrive
+together share a log entry, and puts share a batch.
 
-Only what can't affect each other shares a batch:
+Only commands that can't affect each other share a batch:
 
 - Puts without a session, `prev_kv` and `needs`. Other commands count against the limits of their batch.
 - Puts of one user with the same rights. The batch names the rights by which each put was let in.
@@ -17,14 +18,14 @@ from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
 from raftstate.server.machine.commands.checks import check_put
 from raftstate.server.machine.types import Answer, Batch, BatchResult
 from raftstate.server.node.local_service import LocalService
-from raftstate.server.rpc.access import asking
+from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.call_groups import GROUP_BYTES_MAX, CallGroups
 from raftstate.server.rpc.conversion import fill_kv, write_header
 from raftstate.server.rpc.refusals import RefusedError, refusal_of_fault
 from raftstate.server.rpc.writing import Author, apply_as, author_of_call, checked_batch, only_answer
 
 SHARED_PUT_BYTES_MAX = GROUP_BYTES_MAX // 4
-"""A larger put gains nothing by sharing, and takes turns as its own client's."""
+"""A larger put gains nothing by sharing, and waits in the backlog under its own client."""
 COMMON_BYTES_MAX = 64 << 10
 PUT_BYTES_MIN = 1 << 10
 """A connection's open puts share batches with other connections up to `COMMON_BYTES_MAX`, and each counts as
@@ -63,7 +64,7 @@ class PlainWrites:
         author = author_of_call(service)  # before any wait, because rights may change meanwhile
         raw = await checked_batch(service, command, context, timeout_s)
         index, _, result = await apply_as(
-            service, author, Batch(raw), BatchResult, client=asking.get().address, timeout_s=timeout_s
+            service, author, Batch(raw), BatchResult, client=current_caller.get().address, timeout_s=timeout_s
         )
         answer = only_answer(result)
         if answer.fault is not None:
@@ -95,7 +96,7 @@ class PlainWrites:
     async def _share(
         self, request: kv_pb2.PutRequest, size_bytes: int, timeout_s: float
     ) -> kv_pb2.PutResponse:
-        address, counted_bytes = asking.get().address, max(size_bytes, PUT_BYTES_MIN)
+        address, counted_bytes = current_caller.get().address, max(size_bytes, PUT_BYTES_MIN)
         self._open_bytes[address] += counted_bytes
         try:
             flooder = address if self._open_bytes[address] > COMMON_BYTES_MAX else None
@@ -114,7 +115,7 @@ class PlainWrites:
         for serial, request in enumerate(requests, 1):
             _fill_put(batch.commands.add(serial=serial), request)
         author, flooder = key
-        # A batch from many connections takes turns as its user's.
+        # In the backlog, a batch from many connections counts for its user.
         item, client = Batch(batch.SerializeToString()), flooder or ("shared", author)
         index, _, result = await apply_as(
             service, author, item, BatchResult, client=client, commands=len(requests), timeout_s=timeout_s

@@ -18,7 +18,7 @@ from raftstate.server.machine.users import Rights
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.reader import LocalReader
 from raftstate.server.node.service import STALENESS_MS_DEFAULT, TIMEOUT_S_DEFAULT, ReadConsistency
-from raftstate.server.rpc.access import asking, missing
+from raftstate.server.rpc.access import current_caller, missing_right
 from raftstate.server.rpc.conversion import fill_kv, read_header
 from raftstate.server.rpc.kv import KVHandlers, confirm_s
 from raftstate.server.rpc.pace import Pace
@@ -40,7 +40,7 @@ RANGES_MAX = 16
 GET_PAIRS = 10
 """A get takes about as much time on the event loop as converting this many pairs."""
 
-LATE = 1.25
+TIMEOUT_FACTOR = 1.25
 """An answer is dropped after this multiple of the client's timeout. A refusal may arrive at the end of the
 timeout, so the client waits a little longer than that.
 """
@@ -75,7 +75,7 @@ class ReadHandlers:
         try:
             await self._serve(stream)
         except ExceptionGroup as group:
-            raise _first(group) from None  # it has cancelled all others
+            raise _first_error(group) from None  # it has cancelled all others
         finally:
             self._streams -= 1
 
@@ -108,7 +108,7 @@ class ReadHandlers:
         send = _while_allowed(send)
         if refused:
             await send(kv_pb2.ReadReply(answers=refused))
-        groups, others = _sorted_out(batch.reads)
+        groups, others = _group_reads(batch.reads)
         if len(groups) == 1 and not others:  # the usual case needs no further task
             await self._get(groups[0], timeout_s, send)
             return
@@ -134,10 +134,10 @@ class ReadHandlers:
 
     async def _get(self, gets: list[_Get], timeout_s: float, send: _Send) -> None:
         """Answer gets that have the same freshness requirements."""
-        first = gets[0][1]
+        _, first = gets[0]
         waiting = deque(gets)
         while waiting:
-            reply, asked = kv_pb2.ReadReply(), list(waiting)
+            reply, unanswered = kv_pb2.ReadReply(), list(waiting)
             try:
                 consistency = check_consistency(first.consistency)
                 is_bounded = consistency is ReadConsistency.BOUNDED
@@ -153,9 +153,11 @@ class ReadHandlers:
                         await self._pace.spend(GET_PAIRS * len(waiting))
                     self._fill(reply, waiting, reader)
             except Exception as error:  # noqa: BLE001 - becomes the answer to each, and unexpected errors are logged
-                told = refusal_of_error(error, write=False).error
+                error_message = refusal_of_error(error, write=False).error
                 reply = kv_pb2.ReadReply(
-                    answers=(kv_pb2.ReadAnswer(serial=serial, error=told) for serial, _ in asked)
+                    answers=(
+                        kv_pb2.ReadAnswer(serial=serial, error=error_message) for serial, _ in unanswered
+                    )
                 )
                 waiting.clear()
             if not await send(reply):
@@ -163,7 +165,8 @@ class ReadHandlers:
 
     def _fill(self, reply: kv_pb2.ReadReply, waiting: deque[_Get], reader: LocalReader) -> None:
         """Answer as many gets as fit into a reply, within this reply."""
-        size_bytes, of_past = 0, waiting[0][1].revision > 0
+        _, first = waiting[0]
+        size_bytes, of_past = 0, first.revision > 0
         answers = reply.answers
         responses: list[kv_pb2.GetResponse] = []
         while waiting:
@@ -207,7 +210,7 @@ class _Replies:
         it has given up.
         """
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s * LATE
+        deadline = loop.time() + timeout_s * TIMEOUT_FACTOR
 
         async def send(reply: kv_pb2.ReadReply) -> bool:
             async with self._turn:
@@ -223,11 +226,11 @@ def _while_allowed(send: _Send) -> _Send:
     """Return a function that sends replies while the caller's rights stay as they are now. After a change, it
     ends the stream instead, and the client asks again.
     """
-    caller = asking.get()
-    standing = caller.standing
+    caller = current_caller.get()
+    name_and_mark = caller.name_and_mark
 
     async def checked(reply: kv_pb2.ReadReply) -> bool:
-        if caller.standing != standing:
+        if caller.name_and_mark != name_and_mark:
             raise NoLeaderError("what this user may do has changed since the node was asked; ask again")
         return await send(reply)
 
@@ -236,10 +239,10 @@ def _while_allowed(send: _Send) -> _Send:
 
 async def _take_refused(batch: kv_pb2.ReadBatch) -> list[kv_pb2.ReadAnswer]:
     """Remove the reads that the caller may not do from a batch. Return the answers to them."""
-    caller = asking.get()
-    faults = _faults(batch, await caller.rights())
+    caller = current_caller.get()
+    faults = _denied_reads(batch, await caller.rights())
     if faults:
-        faults = _faults(batch, await caller.rights(max_age_ms=0))
+        faults = _denied_reads(batch, await caller.rights(max_age_ms=0))
     if not faults:
         return []
     caller.count_refusals("permission_denied", len(faults))
@@ -253,15 +256,15 @@ async def _take_refused(batch: kv_pb2.ReadBatch) -> list[kv_pb2.ReadAnswer]:
     return refused
 
 
-def _faults(batch: kv_pb2.ReadBatch, rights: Rights | None) -> dict[int, Fault]:
+def _denied_reads(batch: kv_pb2.ReadBatch, rights: Rights | None) -> dict[int, Fault]:
     """Return the faults of the reads in a batch that are not allowed, by position."""
     if rights is None:
         return {}
-    found = (missing(rights, METHODS["KV/Read"](read)) for read in batch.reads)
+    found = (missing_right(rights, METHODS["KV/Read"](read)) for read in batch.reads)
     return {position: fault for position, fault in enumerate(found) if fault is not None}
 
 
-def _sorted_out(reads: Iterable[kv_pb2.ReadCommand]) -> tuple[list[list[_Get]], list[kv_pb2.ReadCommand]]:
+def _group_reads(reads: Iterable[kv_pb2.ReadCommand]) -> tuple[list[list[_Get]], list[kv_pb2.ReadCommand]]:
     """Return the gets of a batch, grouped by their freshness requirements, and its other reads."""
     gets: defaultdict[tuple[int, int, bool, bool], list[_Get]] = defaultdict(list)
     others = []
@@ -275,6 +278,6 @@ def _sorted_out(reads: Iterable[kv_pb2.ReadCommand]) -> tuple[list[list[_Get]], 
     return list(gets.values()), others
 
 
-def _first(group: ExceptionGroup[Exception]) -> Exception:
+def _first_error(group: ExceptionGroup[Exception]) -> Exception:
     error = group.exceptions[0]
-    return _first(error) if isinstance(error, ExceptionGroup) else error
+    return _first_error(error) if isinstance(error, ExceptionGroup) else error

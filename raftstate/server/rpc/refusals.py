@@ -115,10 +115,16 @@ def refusal_of_fault(fault: Fault) -> Refusal:
     error = common_pb2.Error(
         code=common_pb2.ErrorCode.Name(fault.code),
         outcome=outcome,
-        message=_shortened(fault.message),
+        message=_shorten(fault.message),
         field=fault.field,
     )
     return Refusal(_STATUS_OF_CODE[fault.code], error)
+
+
+def raise_if_fault(fault: Fault | None) -> None:
+    """Raise the `RefusedError` for the result of a check, unless that is None."""
+    if fault is not None:
+        raise RefusedError(refusal_of_fault(fault))
 
 
 def refusal_of_error(error: Exception, *, write: bool) -> Refusal:
@@ -130,13 +136,13 @@ def refusal_of_error(error: Exception, *, write: bool) -> Refusal:
         return error.refusal
     row = next((_ROW_OF_ERROR[kind] for kind in type(error).__mro__ if kind in _ROW_OF_ERROR), None)
     if row is None or not isinstance(error, RaftstateError):
-        return _unforeseen(error, write=write)
+        return _refuse_unexpected(error, write=write)
     definite = row.error in _DEFINITE_ON_WRITES if write else row.error is not IndefiniteError
     detail = error.detail
-    told = common_pb2.Error(
+    message = common_pb2.Error(
         code=common_pb2.ErrorCode.Name(row.code),
         outcome=common_pb2.OUTCOME_NOT_APPLIED if definite else common_pb2.OUTCOME_UNKNOWN,
-        message=_shortened(error.message),
+        message=_shorten(error.message),
         field=error.field,
         term=_number(detail, "term"),
         leader_id=_number(detail, "leader_id"),
@@ -144,7 +150,7 @@ def refusal_of_error(error: Exception, *, write: bool) -> Refusal:
         leader_silent_ms=_number(detail, "leader_silent_ms"),
         compacted_revision=_number(detail, "compacted_revision"),
     )
-    return Refusal(row.status, told)
+    return Refusal(row.status, message)
 
 
 def status_text(error: common_pb2.Error) -> str:
@@ -158,7 +164,7 @@ def status_text(error: common_pb2.Error) -> str:
     return f"{error.message}; {', '.join(known)}"
 
 
-def _unforeseen(error: Exception, *, write: bool) -> Refusal:
+def _refuse_unexpected(error: Exception, *, write: bool) -> Refusal:
     """Log an unexpected exception with its traceback. The client only learns that there was one."""
     logger.error("a request failed unexpectedly", write=write, exc_info=error)
     message = f"an internal error occurred in the node ({type(error).__name__}); see its log"
@@ -166,7 +172,7 @@ def _unforeseen(error: Exception, *, write: bool) -> Refusal:
     return Refusal(grpc.StatusCode.INTERNAL, common_pb2.Error(outcome=outcome, message=message))
 
 
-def _shortened(message: str) -> str:
+def _shorten(message: str) -> str:
     if len(message) <= MESSAGE_CHARACTERS_MAX:
         return message
     return message[: MESSAGE_CHARACTERS_MAX - 3] + "..."

@@ -3,7 +3,7 @@
 A row has a function that returns the rights needed for a request. On a stream, it is called for each command,
 read or watch. Every method needs a row; a test compares the table with the contract.
 
-Deleting also requires the right to read, because the answer tells how many keys there were.
+Deleting also requires the right to read, because the answer says how many keys there were.
 """
 
 from __future__ import annotations

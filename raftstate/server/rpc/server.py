@@ -101,24 +101,28 @@ class RpcServer:
         self._public = PublicServices(self._services)
         self._handlers = Handlers(methods, self._public.handlers, self.meter, gate)
         self._server = CoreServer(_OPTIONS, self._handlers.accept)
-        self._doors: list[Acceptor] = []
-        self._port = self._bind(host, port, _port_opener(self._server, security, self._doors, gate.origins))
+        self._acceptors: list[Acceptor] = []
+        self.port = self._bind(
+            host, port, _port_opener(self._server, security, self._acceptors, gate.origins)
+        )
+        """The port that it is bound to, even if 0 was requested."""
         self._stopping = False
-        self._led = False
+        self._has_leader = False
         self._leader_lost_s: float | None = None
         self._changed = asyncio.Event()
-        self._following: asyncio.Task[None] | None = None
+        self._health_task: asyncio.Task[None] | None = None
 
     def _bind(self, host: str, port: int, open_port: Callable[[str, int], int]) -> int:
         """Listen on the same port of all addresses of a host, and return the port."""
         for address in addresses_of(host, "listen_client"):
             try:
                 # gRPC would not say why it can't listen, and print a line of its own.
-                if port != 0 and (problem := why_not(join_address(address, port))) is not None:
+                problem = why_not(join_address(address, port)) if port != 0 else None
+                if problem is not None:
                     raise problem
                 port = open_port(address, port)
             except OSError as error:
-                for acceptor in self._doors:
+                for acceptor in self._acceptors:
                     acceptor.close()
                 name = "" if address == host else f", an address of {host}"
                 option = "--listen HOST:PORT, or ?listen=HOST:PORT for an embedded store"
@@ -127,15 +131,10 @@ class RpcServer:
                 ) from error
         return port
 
-    @property
-    def port(self) -> int:
-        """The port that it is bound to, even if 0 was requested."""
-        return self._port
-
     async def start(self) -> None:
         """Start answering, and report the node's health with the health service."""
         self._public.set_health(self._health_now())
-        self._following = asyncio.create_task(self._follow_health())
+        self._health_task = asyncio.create_task(self._follow_health())
         self._server.start()
 
     def health_changed(self) -> None:
@@ -149,15 +148,15 @@ class RpcServer:
 
     async def stop(self, grace_s: float) -> None:
         """Accept no more calls, wait up to `grace_s` seconds for the open ones, and cancel the rest."""
-        if self._following is not None:
-            self._following.cancel()
-            await asyncio.wait([self._following])
-        for acceptor in self._doors:
+        if self._health_task is not None:
+            self._health_task.cancel()
+            await asyncio.wait([self._health_task])
+        for acceptor in self._acceptors:
             acceptor.stop_accepting()
         await self.stop_serving()
         await asyncio.gather(self._server.stop(grace_s), self.streams.stop(grace_s))
         await self._handlers.wait_ended()
-        for acceptor in self._doors:
+        for acceptor in self._acceptors:
             acceptor.close()
             await acceptor.wait_closed()
 
@@ -172,21 +171,22 @@ class RpcServer:
 
     def _grace_s(self) -> float | None:
         """Return how many more seconds a lost leader still counts; None: no leader was lost."""
-        if self._leader_lost_s is None or not self._led:
+        if self._leader_lost_s is None or not self._has_leader:
             return None
         return max(0.0, self._leader_lost_s + LEADERLESS_S - asyncio.get_running_loop().time())
 
-    def _is_led(self) -> bool:
+    def _has_or_expects_leader(self) -> bool:
         """Return whether there is a leader, or soon will be. Requests wait for a new leader, and clients that
         switched to another node would only come back.
         """
-        if self._service.leader()[0] != NONE:
-            self._led, self._leader_lost_s = True, None
-        elif self._led:
+        leader_id, _ = self._service.leader()
+        if leader_id != NONE:
+            self._has_leader, self._leader_lost_s = True, None
+        elif self._has_leader:
             if self._leader_lost_s is None:
                 self._leader_lost_s = asyncio.get_running_loop().time()
-            self._led = self._grace_s() != 0
-        return self._led
+            self._has_leader = self._grace_s() != 0
+        return self._has_leader
 
     def _health_now(self) -> Mapping[str, bool]:
         """Return for each service whether it works, and under the empty name whether all do.
@@ -196,38 +196,42 @@ class RpcServer:
         """
         node = self._service
         running = node.is_serving and not self._stopping
-        led = self._is_led()
-        able = {
-            name: running
-            and (name in NEEDS_NO_LEADER or (led and (name not in SHOWS_STATE or node.may_read)))
-            for name in self._services
-        }
-        return {health.OVERALL_HEALTH: all(able.values()), **able}
+        has_leader = self._has_or_expects_leader()
+
+        def works(name: str) -> bool:
+            if name in NEEDS_NO_LEADER:
+                return running
+            return running and has_leader and (name not in SHOWS_STATE or node.may_read)
+
+        by_service = {name: works(name) for name in self._services}
+        return {health.OVERALL_HEALTH: all(by_service.values()), **by_service}
 
 
 def _port_opener(
-    server: CoreServer, security: Security | None, doors: list[Acceptor], origins: dict[str, str]
+    server: CoreServer, security: Security | None, acceptors: list[Acceptor], origins: dict[str, str]
 ) -> Callable[[str, int], int]:
     """Return a function that makes the server listen on an address and port, and returns the port.
 
     A gRPC port is either plain or TLS. If both kinds of connections are accepted, gRPC gets one port of each
     kind on loopback. An `Acceptor` on the public port passes each connection on to the right one; it is added
-    to `doors`. `origins`: see `tls_listener.relay`.
+    to `acceptors`. `origins`: see `tls_listener.relay`.
     """
     if security is None:
         return lambda address, port: server.listen(join_address(address, port))
     credentials = _credentials(security)
     if not security.takes_plain:
         return lambda address, port: server.listen(join_address(address, port), credentials)
-    behind = {
+    loopback_ports = {
         True: server.listen("127.0.0.1:0", credentials),
         False: server.listen("127.0.0.1:0"),
     }
 
     def open_acceptor(address: str, port: int) -> int:
         listener = listen(address, port)
-        doors.append(
-            Acceptor([listener], lambda connection, is_tls: relay(connection, behind[is_tls], origins))
+        acceptors.append(
+            Acceptor(
+                [listener], lambda connection, is_tls: relay(connection, loopback_ports[is_tls], origins)
+            )
         )
         bound: int = listener.getsockname()[1]
         return bound
@@ -237,21 +241,21 @@ def _port_opener(
 
 def _credentials(security: Security) -> grpc.ServerCredentials:
     """Return the server's credentials. gRPC calls `renewed` for each connection, to get new certificates."""
-    shown = security.certificates.now()
+    in_use = security.certificates.now()
 
     def for_grpc(loaded: Loaded) -> grpc.ServerCertificateConfiguration:
         return grpc.ssl_server_certificate_configuration([(loaded.key, loaded.certificate)], loaded.ca)
 
     def renewed() -> grpc.ServerCertificateConfiguration | None:
-        nonlocal shown
+        nonlocal in_use
         loaded = security.certificates.now()
-        if loaded is shown:
+        if loaded is in_use:
             return None
-        shown = loaded
+        in_use = loaded
         return for_grpc(loaded)
 
     return grpc.dynamic_ssl_server_credentials(
-        for_grpc(shown), renewed, require_client_authentication=security.asks
+        for_grpc(in_use), renewed, require_client_authentication=security.asks
     )
 
 
@@ -274,13 +278,15 @@ def addresses_of(host: str, setting: str) -> list[str]:
             " this machine",
             field=setting,
         ) from error
-    addresses = dict.fromkeys(str(address[0]) for family, *_, address in found if _is_ours(family, address))
+    addresses = dict.fromkeys(
+        str(address[0]) for family, *_, address in found if _is_local_address(family, address)
+    )
     if not addresses:
         raise ListenError(f"can't listen on {host!r}: none of its addresses is this machine's", field=setting)
     return list(addresses)
 
 
-def _is_ours(family: int, address: tuple[Any, ...]) -> bool:
+def _is_local_address(family: int, address: tuple[Any, ...]) -> bool:
     """Return whether an address belongs to this machine, by binding a free port on it."""
     try:
         with socket.socket(family, socket.SOCK_STREAM) as probe:

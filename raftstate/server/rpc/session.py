@@ -8,7 +8,7 @@ from raftstate.server.machine.commands.checks import check_ttl
 from raftstate.server.machine.types import Cancel, Cancelled, Close, Closed, Register, Registered
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.rpc.conversion import answer_message, session_id, session_message, write_header
-from raftstate.server.rpc.refusals import RefusedError, refusal_of_fault
+from raftstate.server.rpc.refusals import raise_if_fault
 from raftstate.server.rpc.validation import check_cluster
 from raftstate.server.rpc.writing import apply_item
 
@@ -23,9 +23,7 @@ class SessionHandlers:
         self, request: session_pb2.RegisterRequest, timeout_s: float
     ) -> session_pb2.RegisterResponse:
         """Open a session."""
-        fault = check_ttl(request.ttl_ms)
-        if fault is not None:
-            raise RefusedError(refusal_of_fault(fault))
+        raise_if_fault(check_ttl(request.ttl_ms))
         check_cluster(request.cluster_id, self._service.cluster_id)
         item = Register(request.nonce, request.ttl_ms, request.cluster_id)
         index, revision, registered = await apply_item(self._service, item, Registered, timeout_s=timeout_s)

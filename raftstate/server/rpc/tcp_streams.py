@@ -94,7 +94,7 @@ class FrameServer(ABC):
                 await serving
                 frames.send(Kind.END)
         except RefusedError as error:
-            frames.send(Kind.REFUSED, _refused(error.refusal))
+            frames.send(Kind.REFUSED, _encode_refusal(error.refusal))
         except ConnectionResetError:
             pass  # the client has gone
         await frames.ignore_rest(CLOSE_S)
@@ -161,7 +161,7 @@ def listen(address: str, port: int) -> socket.socket:
     return socket.create_server((address, port), family=family, dualstack_ipv6=is_dual)
 
 
-def _refused(refusal: Refusal) -> bytes:
+def _encode_refusal(refusal: Refusal) -> bytes:
     number: int = refusal.status.value[0]
     return bytes((number,)) + refusal.error.SerializeToString()
 

@@ -20,7 +20,7 @@ from raftstate.server.machine.users import check_change
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.rpc.access import CONFIRM_S
 from raftstate.server.rpc.conversion import present_header, write_header
-from raftstate.server.rpc.refusals import RefusedError, refusal_of_fault
+from raftstate.server.rpc.refusals import raise_if_fault
 from raftstate.server.rpc.validation import check_cluster
 from raftstate.server.rpc.writing import apply_item
 
@@ -36,10 +36,7 @@ class UserHandlers:
         service = self._service
         await service.confirm_users(0, timeout_s=timeout_s)
         directory = service.users.directory
-        response = users_pb2.UserListResponse(
-            header=present_header(service),
-            open=service.users.is_open,
-        )
+        response = users_pb2.UserListResponse(header=present_header(service), open=service.users.is_open)
         for user in directory.users:
             response.users.add(name=user.name, roles=user.roles, tokens=len(user.token_hashes))
         for role in directory.roles:
@@ -59,9 +56,7 @@ class UserHandlers:
             )
         check_cluster(request.cluster_id, service.cluster_id)
         change = _change_of(request)
-        fault = check_change(change)
-        if fault is not None:
-            raise RefusedError(refusal_of_fault(fault))
+        raise_if_fault(check_change(change))
         item = ChangeUsers(change, request.cluster_id)
         index, revision, _ = await apply_item(service, item, Done, timeout_s=timeout_s)
         # The client's next call may come to this node, too, and must see the change. Even if this fails, the

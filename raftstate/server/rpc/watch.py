@@ -22,7 +22,7 @@ from raftstate.server.machine.users import Need, Rights
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT, WatchSpec
 from raftstate.server.node.watch.stream import Watches
-from raftstate.server.rpc.access import asking, missing
+from raftstate.server.rpc.access import current_caller, missing_right
 from raftstate.server.rpc.conversion import canceled_message, watch_message
 from raftstate.server.rpc.required_rights import METHODS
 from raftstate.server.rpc.stream import Stream
@@ -61,7 +61,7 @@ class _WatchStream:
         self._all_read = False
         self._needs: dict[int, Sequence[Need]] = {}
         """The rights that each watch requires, by watch id."""
-        self._caller = asking.get()
+        self._caller = current_caller.get()
         if not self._caller.is_program:
             self._caller.recheck = self._check_rights
         self._rights: Rights | None = None
@@ -152,7 +152,7 @@ class _WatchStream:
         if rights is self._rights or rights is None:
             return
         self._rights = rights
-        fault = missing(rights, chain.from_iterable(self._needs.values()))
+        fault = missing_right(rights, chain.from_iterable(self._needs.values()))
         if fault is not None:
             raise NoLeaderError(f"rights have changed: {fault.message}")
 

@@ -28,8 +28,8 @@ from raftstate.server.machine.types import (
 )
 from raftstate.server.machine.types import Done as DoneItem
 from raftstate.server.node.local_service import LocalService
-from raftstate.server.rpc.access import asking
-from raftstate.server.rpc.refusals import RefusedError, refusal_of_fault
+from raftstate.server.rpc.access import current_caller
+from raftstate.server.rpc.refusals import RefusedError, raise_if_fault, refusal_of_fault
 from raftstate.server.rpc.validation import check_cluster
 
 SERIAL_WITHOUT_SESSION = 1
@@ -52,7 +52,7 @@ def author_of_call(service: LocalService) -> Author:
     users = service.users
     if users.is_open:
         return None
-    user = asking.get().name
+    user = current_caller.get().name
     return user, users.mark_of(user)
 
 
@@ -60,7 +60,7 @@ async def apply_item(
     service: LocalService, item: PlainItem, expected: type[Result], *, timeout_s: float
 ) -> tuple[int, int, Result]:
     """Apply an item for the call that is being served. See `apply_as`."""
-    author, client = author_of_call(service), asking.get().address
+    author, client = author_of_call(service), current_caller.get().address
     return await apply_as(service, author, item, expected, client=client, timeout_s=timeout_s)
 
 
@@ -92,11 +92,11 @@ async def apply_as(
         RefusedError: the machine refused it.
         RaftstateError: see `LocalService.write`.
     """
-    asked: Item = item
+    to_write: Item = item
     if isinstance(item, ClientItem) and author is not None:
-        asked = ByUser(*author, item)
+        to_write = ByUser(*author, item)
     index, revision, result = await service.write(
-        asked, commands=commands, timeout_s=timeout_s, client=client
+        to_write, commands=commands, timeout_s=timeout_s, client=client
     )
     if isinstance(result, Refused):
         raise RefusedError(refusal_of_fault(result.fault))
@@ -118,9 +118,8 @@ async def checked_batch(
     if isinstance(batch, Fault):
         raise RefusedError(refusal_of_fault(batch))
     check = check_batch(batch, size_bytes=len(raw))
-    fault = check.fault or check.faults.get(0) or (await refuse_too_new(service, batch, timeout_s)).get(0)
-    if fault is not None:
-        raise RefusedError(refusal_of_fault(fault))
+    raise_if_fault(check.fault or check.faults.get(0))
+    raise_if_fault((await refuse_too_new(service, batch, timeout_s)).get(0))
     return raw
 
 
@@ -129,7 +128,7 @@ async def refuse_too_new(
 ) -> dict[int, Fault]:
     """Return the refusals of the commands that the cluster has no rules for yet, by position.
 
-    Raises `NoLeaderError` or `ClosedError` if this node can't tell, because it may be behind.
+    Raises `NoLeaderError` or `ClosedError` if this node can't confirm the version, because it may be behind.
     """
     if not too_new(batch, service.machine_version):
         return {}

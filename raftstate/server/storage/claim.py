@@ -5,7 +5,7 @@ file `host-SIDE-PID-RANDOM`, its claim, and holds the directory for as long as t
 
 - An opener makes its claim first, and then looks for others. So of two openers, at least one sees the other.
 - A claim of the opener's own side was left by a dead process, because the opener has that side's lock.
-- A running node removes all other claims once a second. That tells an opener on another side to give up.
+- A running node removes all other claims once a second. An opener on another side gives up when it sees that.
 - If that doesn't happen, the holder is dead or paused, and the opener removes its claim. A paused holder may
   still finish a write, so the opener goes on in copies of the files.
 """
@@ -39,7 +39,7 @@ class Claim:
     def __init__(self, directory: Path) -> None:
         scope = lock_scope(directory)
         self._directory = directory
-        self._found = directory.stat()
+        self._directory_stat = directory.stat()
         self._is_local = scope == LOCAL
         self._side = f"host-{xxhash.xxh32_hexdigest(scope.encode())}-"
         self._file = directory / f"{self._side}{os.getpid()}-{secrets.token_hex(4)}"
@@ -69,7 +69,7 @@ class Claim:
         """Return why the directory is no longer this process's; empty: it still is."""
         moved = f"{self._directory} was deleted or moved while it was open"
         try:
-            if not os.path.samestat(self._found, os.stat(self._directory)):
+            if not os.path.samestat(self._directory_stat, os.stat(self._directory)):
                 return moved
         except (FileNotFoundError, NotADirectoryError):
             return moved

@@ -11,7 +11,7 @@
     eio         exists after the disk failed a write of the log. The page cache may then show data that is not
                 on disk, so the log must be copied (`log.renewal`) before it is opened again
 
-May live here: these files. `log.log` and `state.state` manage the log and the state in the directory.
+This module manages only these files. `log.log` and `state.state` manage the log and the state.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ from raftstate.server.storage.files import (
     durable_remove,
     durable_write,
     fsync_directory,
-    held,
-    marked_anyway,
+    held_claims,
+    mark_unsynced_on_failure,
     read_if_there,
     remove,
 )
@@ -121,7 +121,7 @@ class DataDirectory:
         self._lock = lock
         self.listener: socket.socket | None = None
         """The socket, after `share`."""
-        held[path] = lock.claim
+        held_claims[path] = lock.claim
 
     @classmethod
     def create(
@@ -254,7 +254,7 @@ class DataDirectory:
         with suppress(OSError):  # the next holder replaces it
             check_held(self.path / SOCKET)
             (self.path / SOCKET).unlink()
-        held.pop(self.path, None)
+        held_claims.pop(self.path, None)
         _unlock(lock)
 
 
@@ -287,7 +287,7 @@ def _in_child() -> None:
     """A forked child must not keep the lock when its parent has died."""
     while _locks:
         os.close(_locks.pop().descriptor)
-    held.clear()
+    held_claims.clear()
     _not_forking.release()
 
 
@@ -306,7 +306,7 @@ def mark_eio(path: Path, reason: str) -> None:
     Raises:
         StorageError: the marker could not be written either.
     """
-    with marked_anyway(path / _EIO):
+    with mark_unsynced_on_failure(path / _EIO):
         durable_write(path / _EIO, reason.encode())
 
 
@@ -444,9 +444,9 @@ def _check_identity(path: Path, found: Identity, expected: Identity) -> None:
             f"{path} belongs to cluster {found.cluster_id:016x}, "
             f"and this node is of cluster {expected.cluster_id:016x}"
         )
-    got, wanted = (found.node_id, found.incarnation), (expected.node_id, expected.incarnation)
+
     if found.node_id != expected.node_id or found.incarnation < expected.incarnation:
         raise FailedPreconditionError(
-            f"{path} belongs to node {got[0]}, incarnation {got[1]} ({found.name!r}); "
-            f"this one is node {wanted[0]}, incarnation {wanted[1]} ({expected.name!r})"
+            f"{path} belongs to node {found.node_id}, incarnation {found.incarnation} ({found.name!r}); "
+            f"this one is node {expected.node_id}, incarnation {expected.incarnation} ({expected.name!r})"
         )

@@ -1,6 +1,6 @@
 """File operations that survive power cuts, and uniform errors for disk failures.
 
-May live here: file operations shared by the log, the state and the data directory.
+The log, the state and the data directory share these.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ def is_full(error: BaseException) -> bool:
     return isinstance(error, StorageError) and error.detail.get("errno") in FULL
 
 
-held: dict[Path, Claim] = {}
+held_claims: dict[Path, Claim] = {}
 """The data directories that this process has locked."""
 
 
@@ -109,9 +109,19 @@ def check_held(path: Path) -> None:
     there now, which this node's files would destroy.
     """
     for folder in path.parents:
-        claim = held.get(folder)
+        claim = held_claims.get(folder)
         if claim is not None:
             claim.check()
+
+
+@contextmanager
+def open_descriptor(path: Path, flags: int) -> Iterator[int]:
+    """Open an existing file with `os.open`, and close it at the end of the block. Raises `OSError`."""
+    descriptor = os.open(path, flags | os.O_CLOEXEC)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
 
 
 def fsync_directory(path: Path) -> None:
@@ -131,22 +141,22 @@ def durable_write(path: Path, content: bytes) -> None:
     Raises:
         StorageError: it can't be written or synced. The old file is unchanged.
     """
-    fresh = path.with_name(path.name + ".new")
+    temporary = path.with_name(path.name + ".new")
     with disk_errors("writing a file", path):
         check_held(path)
-        with open(fresh, "wb", opener=data_opener) as file:
+        with open(temporary, "wb", opener=data_opener) as file:
             file.write(content)
             file.flush()
             sync_file(file.fileno())
-        os.replace(fresh, path)
+        os.replace(temporary, path)
     fsync_directory(path.parent)
 
 
 @contextmanager
-def marked_anyway(marker: Path) -> Iterator[None]:
+def mark_unsynced_on_failure(marker: Path) -> Iterator[None]:
     """Create the marker of a failed sync without a sync, if the block can't write it durably.
 
-    It warns the next process of the page cache, so it need not last longer than that.
+    The marker warns the next process not to trust the page cache, so it need not outlive that cache.
     """
     try:
         yield
@@ -211,12 +221,9 @@ def _require_readable(path: Path) -> None:
     """
     at = 0
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            while chunk := len(os.pread(descriptor, _READ_BYTES, at)):
-                at += chunk
-        finally:
-            os.close(descriptor)
+        with open_descriptor(path, os.O_RDONLY) as descriptor:
+            while chunk := os.pread(descriptor, _READ_BYTES, at):
+                at += len(chunk)
     except OSError as error:
         if error.errno == errno.EIO:
             raise DataLossError(f"{path} can't be read from byte {at} on: {error}") from error

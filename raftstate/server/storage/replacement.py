@@ -11,7 +11,7 @@ markers record the progress, because a crash may follow any step:
 
 A node's first data is created in the same way, starting at `blanking`.
 
-May live here: these steps. The caller provides the blank data.
+The caller provides the blank data.
 """
 
 from __future__ import annotations

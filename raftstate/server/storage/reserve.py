@@ -2,8 +2,6 @@
 
 When the disk is full, the node deletes the file. Then it can still write small, important data: a term, a
 vote, a deletion, a marker. The file is created again once there is space.
-
-May live here: that file.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Measures free space: on the file system, and within the files of an LMDB environment.
 
-May live here: measuring. The node decides what to do when space is short.
+The node decides what to do when space is short.
 """
 
 from __future__ import annotations
@@ -63,9 +63,9 @@ def environment_space(environment: lmdb.Environment, tables_bytes: int) -> Space
     info, main = environment.info(), environment.stat()
     page_bytes = main["psize"]
     used_bytes = tables_bytes + pages_bytes(main)
-    rest = info["last_pgno"] + 1 - _META_PAGES - used_bytes // page_bytes
+    other_pages = info["last_pgno"] + 1 - _META_PAGES - used_bytes // page_bytes
     # LMDB does not report how many pages the free list itself takes.
-    free_pages = max(0, rest - rest // _FREE_PER_PAGE - 1)
+    free_pages = max(0, other_pages - other_pages // _FREE_PER_PAGE - 1)
     return Space(used_bytes, free_pages * page_bytes, info["map_size"])
 
 

@@ -55,12 +55,12 @@ MUTANTS: tuple[Mutant, ...] = (
             "raftstate/server/node/files/applier.py",
             "keys_at_once_max=KEYS_ON_LOOP_MAX\n                )\n",
             "keys_at_once_max=KEYS_ON_LOOP_MAX\n                )\n"
-            "                start = len(results) - len(work.entries)\n"
-            "                for batch in work.batches:\n"
+            "                start = len(results) - len(transaction.entries)\n"
+            "                for batch in transaction.batches:\n"
             "                    end = start + len(batch.entries)\n"
             "                    batch.done(results[max(0, start) : max(0, end)])\n"
             "                    start = end\n"
-            "                work.batches = []\n",
+            "                transaction.batches = []\n",
         ),
         caught_by="test_no_answer_is_sent_before_its_transaction_has_committed",
     ),
@@ -146,7 +146,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a leader whose digest differs from the majority's stops serving reads, but keeps leading",
         Edit(
             "raftstate/server/node/repair/integrity.py",
-            'f"{self._reason}; {what}", may_lead=False, may_read=False, at_need=True',
+            'f"{self._reason}; {what}", may_lead=False, may_read=False, as_last_resort=True',
             'f"{self._reason}; {what}", may_read=False',
         ),
         caught_by="test_a_diverged_leader_serves_no_reads_hands_over_and_is_rebuilt",
@@ -179,8 +179,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "the scrub skips buckets in which it finds no key",
         Edit(
             "raftstate/server/machine/verify.py",
-            "enumerate(sums) if total & SUM_MASK != stored[n]]",
-            "enumerate(sums) if total and total & SUM_MASK != stored[n]]",
+            "enumerate(sums) if total & SUM_MASK != stored[bucket]]",
+            "enumerate(sums) if total and total & SUM_MASK != stored[bucket]]",
         ),
         caught_by="test_a_vanished_key_is_found_during_any_writes",
     ),
@@ -255,8 +255,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "the check of a snapshot skips buckets in which it finds no key",
         Edit(
             "raftstate/server/machine/verify.py",
-            "enumerate(sums) if total & SUM_MASK != stored[n]]",
-            "enumerate(sums) if total and total & SUM_MASK != stored[n]]",
+            "enumerate(sums) if total & SUM_MASK != stored[bucket]]",
+            "enumerate(sums) if total and total & SUM_MASK != stored[bucket]]",
         ),
         caught_by="test_a_snapshot_of_a_state_that_has_lost_a_row_is_refused",
     ),
@@ -280,8 +280,8 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         Edit(
             "raftstate/server/node/files/state_swap.py",
-            "        term = self._log.term(meta.index)\n",
-            "        term = self._log.term(meta.index) if meta.index >= boundary else meta.term\n",
+            "        term = self.log_store.term(meta.index)\n",
+            "        term = self.log_store.term(meta.index) if meta.index >= boundary else meta.term\n",
         ),
         Edit(
             "raftstate/server/node/files/state_swap.py",

@@ -20,8 +20,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a member remembers the last directory id that it hears from another member, not the first",
         Edit(
             "raftstate/server/node/members/founding.py",
-            "ids.setdefault(told.member, told.directory)",
-            "ids[told.member] = told.directory",
+            "ids.setdefault(report.member, report.directory)",
+            "ids[report.member] = report.directory",
         ),
         caught_by="test_an_empty_directory_that_replaces_a_listed_one_never_founds_a_cluster",
     ),

@@ -77,7 +77,7 @@ MUTANTS = (
     Mutant(
         109,
         "a checked batch is recognised by its hash alone",
-        Edit("raftstate/server/machine/commands/checked.py", " and found[0] == raw", ""),
+        Edit("raftstate/server/machine/commands/checked.py", " if kept_raw == raw else None", ""),
         caught_by="test_a_node_that_has_checked_the_batches_before_ends_like_any_other",
     ),
     Mutant(

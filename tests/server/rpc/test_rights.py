@@ -59,7 +59,7 @@ async def test_a_client_continues_with_the_present_token_of_its_file(
                 assert [(await anext(each)).revision for each in (watch, later)] == [made.revision] * 2
             with monkeypatch.context() as patch:
                 # If the node ended the stream just then, the put's outcome would rightly be unknown.
-                patch.setattr(Caller, "cut", lambda *_: None)
+                patch.setattr(Caller, "end_stream", lambda *_: None)
                 await guarded.change(RotateToken("user2", hash_of("newer")))
                 calls = client.put(KEY, b"3"), client.get(KEY)
                 failures = await asyncio.gather(*calls, return_exceptions=True)

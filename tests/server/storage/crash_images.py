@@ -175,7 +175,7 @@ def count_exact(directory: Path, seed: int, images: int, *, protected: bool = Tr
 
 def main(directory: str, seed: str, images: str) -> None:
     """Print how many images were exact when nothing kept LMDB from reusing the checkpoint's pages."""
-    Pin.stands = lambda self: True  # type: ignore[method-assign]
+    Pin.is_registered = lambda self: True  # type: ignore[method-assign]
     try:
         print(count_exact(Path(directory), int(seed), int(images), protected=False))
     except RaftstateError as error:

@@ -24,7 +24,7 @@ def regions(data_file: Path) -> dict[str, list[int]]:
     ):
         walk = Walk(content, newest)
         rows: list[tuple[bytes, int]] = []
-        for key_at, data_at, size in walk._tree("main", newest.main):
+        for key_at, data_at, size in walk._walk_tree("main", newest.main):
             (key_bytes,) = struct.unpack_from("=H", content, key_at - 2)
             rows.append((content[key_at : key_at + key_bytes], data_at + size - 1))
             if size < newest.page_bytes // 2:

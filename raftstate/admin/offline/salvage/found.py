@@ -132,7 +132,7 @@ def read_entries(data: Path, log: LogContent | None, *, is_sole: bool) -> dict[i
     # With other nodes, freed pages may hold entries that a leader has replaced.
     if is_sole and (log is None or log.damaged):
         damaged = set() if log is None else set(map(entry_key, log.damaged))
-        pages = Remains(file, _is_record).everything(corrects=damaged.__contains__)
+        pages = Remains(file, _is_record).everything(should_correct=damaged.__contains__)
         entries = _entries_in(row for page in pages for row in page) | entries
     return dict(sorted(entries.items()))
 

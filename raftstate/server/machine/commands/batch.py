@@ -1,13 +1,17 @@
 """Runs the commands of a batch, each at most once in its session.
 
-In the order of the log, a serial below the floor is refused as stale. A serial with a stored answer gets that
-answer. A serial beyond the window, or above the floor of a session whose stored answers are too large, is
-neither run nor stored. All others run, and their answers are stored, refusals too. Without a session, nothing
-is stored.
+Each command has a *serial*, its number in the session. The session's *floor* is the lowest serial that the
+client still waits for, and its *window* is the `SESSION_WINDOW` serials from there on. In the log's order:
 
-In both cases, no more commands run once the pairs read for the batch, or repeated in its answers, exceed
-their size or number. The first command always runs, so a client can make progress with one command at a time.
-A stored answer is always returned in full.
+- A serial below the floor is refused as stale.
+- A serial with a stored answer gets that answer.
+- A serial beyond the window, or above the floor of a session whose stored answers are too large, is neither
+  run nor stored.
+- All others run, and their answers are stored, refusals too. Without a session, nothing is stored.
+
+With or without a session, no more commands run once the pairs read for the batch, or repeated in its answers,
+exceed their size or number. The first command always runs, so a client can make progress with one command at
+a time. A stored answer is always returned in full.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ import msgspec
 from raftstate.errors import InvariantError
 from raftstate.pb.v1.pipeline_pb2 import Command, CommandBatch, EraseCommand, LeaseGrantCommand
 from raftstate.pb.v1.txn_pb2 import DeleteCommand
-from raftstate.server.machine.commands.budget import answer_bytes, answer_pairs, names
+from raftstate.server.machine.commands.budget import answer_bytes, answer_pairs, contains_key
 from raftstate.server.machine.commands.checks import BatchCheck
 from raftstate.server.machine.commands.simple_txn import SimpleTxn, run_simple
 from raftstate.server.machine.commands.step import Step
@@ -83,7 +87,7 @@ def run_batch(
     serials: list[int] = []
     revisions: list[int] = []
     answers: list[Answer] = []
-    forgotten: dict[int, Answer] = {}
+    replacements: dict[int, Answer] = {}
     not_run = BatchResult([], [], [])  # repeated answers, and refusals for lack of room
     repeated_bytes = repeated_pairs = 0
     has_many_pairs = False
@@ -93,9 +97,9 @@ def run_batch(
     for position, command in enumerate(batch.commands):
         serial = command.serial
         if serial in results or serial < floor:
-            own_bytes, own_pairs = _repeat(not_run, serial, results.get(serial), keyspace.revision, floor)
-            repeated_bytes += own_bytes
-            repeated_pairs += own_pairs
+            pair_bytes, pair_count = _repeat(not_run, serial, results.get(serial), keyspace.revision, floor)
+            repeated_bytes += pair_bytes
+            repeated_pairs += pair_count
             has_many_pairs = budget.has_many_pairs(repeated_pairs)
             continue
         run_bytes = budget.answer_bytes
@@ -125,18 +129,18 @@ def run_batch(
                 answer = Answer(serial, keyspace.revision, prev_kvs=[previous])
         elif command.HasField("erase"):
             answer = _erase(keyspace, serial, command.erase)
-            forgotten |= _forgotten(command.erase.key, answers)
+            replacements |= _answers_without_key(command.erase.key, answers)
         else:
             answer = _run(keyspace, at, command, checked.simple.get(position))
             if keyspace.to_erase:
                 for key in erase_deleted(keyspace):
-                    forgotten |= _forgotten(key, (*answers, answer))
+                    replacements |= _answers_without_key(key, (*answers, answer))
         has_many_pairs = budget.has_many_pairs(repeated_pairs)
         results[serial] = answer
         answers.append(answer)
 
-    results |= forgotten
-    stored = StoredAnswers(serials, revisions, [forgotten.get(each.serial, each) for each in answers])
+    results |= replacements
+    stored = StoredAnswers(serials, revisions, [replacements.get(each.serial, each) for each in answers])
     result = BatchResult(serials + not_run.serials, revisions + not_run.revisions, answers + not_run.answers)
     return result, stored
 
@@ -212,8 +216,9 @@ def _repeat(
 
 def _run(keyspace: Keyspace, at: LogPosition, command: Command, simple: SimpleTxn | None) -> Answer:
     """Run any command but a put. `simple`: the same command, if it is a simple transaction."""
-    if simple is not None and (ran := run_simple(keyspace, simple)) is not None:
-        return Answer(command.serial, keyspace.revision, txn=ran)
+    txn_done = None if simple is None else run_simple(keyspace, simple)
+    if txn_done is not None:
+        return Answer(command.serial, keyspace.revision, txn=txn_done)
     operation = command.WhichOneof("op")
     leases = keyspace.leases
     done: Answer | Fault
@@ -262,12 +267,12 @@ def _erase(keyspace: Keyspace, serial: int, command: EraseCommand) -> Answer:
     return Answer(serial, keyspace.revision, deleted=int(was_there))
 
 
-def _forgotten(key: bytes, answers: Iterable[Answer]) -> dict[int, Answer]:
+def _answers_without_key(key: bytes, answers: Iterable[Answer]) -> dict[int, Answer]:
     """Return, by serial, the answers to store in place of those that contain a key erased later in the batch.
 
     The original answers are still sent, this once.
     """
-    return {answer.serial: without_pairs(answer) for answer in answers if names(answer, (key,))}
+    return {answer.serial: without_pairs(answer) for answer in answers if contains_key(answer, (key,))}
 
 
 def compact(keyspace: Keyspace, revision: int) -> Fault | None:

@@ -87,19 +87,19 @@ class Budget:
 
     def check_pairs(self) -> Fault | None:
         """Return a fault if the previous pairs read for the command are too many or too large."""
-        if self.answer_bytes <= self._command_end_bytes:
-            if self.pairs <= self._command_end_pairs:
-                return None
+        if self.answer_bytes > self._command_end_bytes:
+            return exhausted(
+                f"previous pairs may have {ANSWERS_BYTES_MAX} bytes in all, these have more; "
+                "delete without prev_kv, or in parts",
+                "prev_kv",
+            )
+        if self.pairs > self._command_end_pairs:
             return exhausted(
                 f"one command may answer {COMMAND_PAIRS_MAX} pairs, with these previous pairs it has more; "
                 "delete without prev_kv, or in parts",
                 "prev_kv",
             )
-        return exhausted(
-            f"previous pairs may have {ANSWERS_BYTES_MAX} bytes in all, these have more; "
-            "delete without prev_kv, or in parts",
-            "prev_kv",
-        )
+        return None
 
     def add_pairs(self, pairs: list[KeyValue]) -> Fault | None:
         """Count the pairs of a transaction's range. Return a fault if there are too many or they are too
@@ -137,12 +137,12 @@ class Budget:
     @property
     def deletes_end(self) -> int:
         """Scan limit for range deletes: one more than allowed, so that an excess is noticed."""
-        return self._end(self._deletes_left)
+        return self._scan_limit(self._deletes_left)
 
     @property
     def reads_end(self) -> int:
         """Scan limit for keys that are read or compared, like `deletes_end`."""
-        return self._end(self._reads_left)
+        return self._scan_limit(self._reads_left)
 
     def count_deletes(self, count: int) -> Fault | None:
         """Count the keys of a range delete. Return a fault if the batch has covered too many.
@@ -193,13 +193,13 @@ class Budget:
         Raises `ReadsSpentError`, `LongApply`.
         """
         self.spend(rows)
-        self._take_past(rows)
+        self._count_past_reads(rows)
 
     def begin_past_range(self) -> None:
         """Count the fixed cost of a range of the past. Raises `ReadsSpentError`."""
-        self._take_past(PAST_RANGE_KEYS)
+        self._count_past_reads(PAST_RANGE_KEYS)
 
-    def _take_past(self, count: int) -> None:
+    def _count_past_reads(self, count: int) -> None:
         left, self._reads_left = self._reads_left, max(0, self._reads_left - count)
         if count > left:
             raise ReadsSpentError(
@@ -231,7 +231,7 @@ class Budget:
         if self._work_left < 0:
             raise LongApply("ranges, leases or transactions hold more than this call was allowed")
 
-    def _end(self, left: int) -> int:
+    def _scan_limit(self, left: int) -> int:
         return 1 + (left if self._work_left is None else min(left, self._work_left // _KEY_WORK))
 
 
@@ -259,6 +259,6 @@ def answer_pairs(answer: Answer) -> list[KeyValue]:
     return pairs
 
 
-def names(answer: Answer, keys: Collection[bytes] | None) -> bool:
+def contains_key(answer: Answer, keys: Collection[bytes] | None) -> bool:
     """Return whether an answer contains a pair of one of these keys; None: of any key."""
     return any(keys is None or pair.key in keys for pair in answer_pairs(answer))

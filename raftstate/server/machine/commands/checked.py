@@ -32,4 +32,7 @@ class CheckedBatches:
     def take(self, raw: bytes) -> tuple[CommandBatch, BatchCheck] | None:
         """Remove and return the batch with exactly these bytes, and its check; None: there is none."""
         found = self._by_hash.pop(xxh3_64_intdigest(raw), None) if self._by_hash else None
-        return found[1:] if found is not None and found[0] == raw else None
+        if found is None:
+            return None
+        kept_raw, batch, check = found
+        return (batch, check) if kept_raw == raw else None

@@ -148,8 +148,8 @@ def check_batch(
         command = batch.commands[position]
         if command.HasField("txn") and (checked := as_simple(command.txn)) is not None:
             simple[position] = checked
-        elif (wrong := _check_operation(command)) is not None:
-            faults.setdefault(position, wrong)
+        elif (operation_fault := _check_operation(command)) is not None:
+            faults.setdefault(position, operation_fault)
     return BatchCheck(None, faults, simple, operations)
 
 
@@ -318,8 +318,10 @@ def _check_overlap(name: str, branch: Sequence[RequestOp]) -> Fault | None:
     for position, each in enumerate(operations_of(branch)):
         if isinstance(each, DeleteCommand):
             deletes.append((*covers(each.key, each.range_end), position))
-        elif isinstance(each, PutCommand) and (first := puts.setdefault(each.key, position)) != position:
-            return _overlap_fault(name, position, f"puts the key that {name}[{first}] puts")
+        elif isinstance(each, PutCommand):
+            first = puts.setdefault(each.key, position)
+            if first != position:
+                return _overlap_fault(name, position, f"puts the key that {name}[{first}] puts")
     if not puts or not deletes:
         return None
     deletes.sort(key=lambda interval: interval[0])
@@ -327,7 +329,9 @@ def _check_overlap(name: str, branch: Sequence[RequestOp]) -> Fault | None:
     # For each delete, in order of start: which delete up to this one reaches furthest.
     furthest = [deletes[0]]
     for interval in deletes[1:]:
-        furthest.append(interval if _reaches_further(interval[1], furthest[-1][1]) else furthest[-1])
+        (_, end, _), (_, furthest_end, _) = interval, furthest[-1]
+        reaches_further = furthest_end is not None and (end is None or end > furthest_end)
+        furthest.append(interval if reaches_further else furthest[-1])
     for key, position in puts.items():
         at = bisect_right(starts, key)
         if at:
@@ -335,10 +339,6 @@ def _check_overlap(name: str, branch: Sequence[RequestOp]) -> Fault | None:
             if end is None or key < end:
                 return _overlap_fault(name, position, f"puts a key that {name}[{delete_position}] deletes")
     return None
-
-
-def _reaches_further(end: bytes | None, other: bytes | None) -> bool:
-    return other is not None and (end is None or end > other)
 
 
 def _overlap_fault(name: str, position: int, what: str) -> Fault:
@@ -384,6 +384,11 @@ def _check_bound(field: str, bound: bytes) -> Fault | None:
 
 # ---- the batch around them
 
+_VARINT, _WITH_LENGTH = 0, 2
+"""Wire types of protobuf."""
+_FIXED_BYTES = {1: 8, 5: 4}
+"""The sizes of the wire types that have a fixed one."""
+
 
 def _check_size(raw: bytes) -> Fault | None:
     """Check a batch larger than BATCH_BYTES_MAX: it may contain only one command and little else."""
@@ -415,19 +420,18 @@ def _read_field(raw: bytes, at: int) -> tuple[int, int] | None:
     tag = _read_varint(raw, at)
     if tag is None:
         return None
-    (key, at), end = tag, None
-    match key & 7:
-        case 0:
-            value = _read_varint(raw, at)
-            end = None if value is None else value[1]
-        case 1:
-            end = at + 8
-        case 2:
-            size = _read_varint(raw, at)
-            end = None if size is None else size[0] + size[1]
-        case 5:
-            end = at + 4
-    return None if end is None or end > len(raw) else (key >> 3, end)
+    key, at = tag
+    wire_type = key & 7
+    if wire_type in _FIXED_BYTES:
+        end = at + _FIXED_BYTES[wire_type]
+    else:
+        varint = _read_varint(raw, at) if wire_type in (_VARINT, _WITH_LENGTH) else None
+        if varint is None:
+            return None
+        number, end = varint
+        if wire_type == _WITH_LENGTH:
+            end += number
+    return None if end > len(raw) else (key >> 3, end)
 
 
 def _read_varint(raw: bytes, at: int) -> tuple[int, int] | None:
@@ -492,9 +496,9 @@ def _find_unknown(message: Message, path: str) -> tuple[str, int] | None:
     for descriptor, value in message.ListFields():
         if descriptor.message_type is None:
             continue
-        below = f"{path}.{descriptor.name}" if path else descriptor.name
+        nested_path = f"{path}.{descriptor.name}" if path else descriptor.name
         for each in value if descriptor.is_repeated else (value,):
-            found = _find_unknown(each, below)
+            found = _find_unknown(each, nested_path)
             if found is not None:
                 return found
     return None

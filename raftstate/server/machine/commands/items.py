@@ -23,7 +23,7 @@ from raftstate.server.machine.commands.checks import check_batch, check_ttl, par
 from raftstate.server.machine.commands.step import Step
 from raftstate.server.machine.commands.version_gate import too_new
 from raftstate.server.machine.keyspace import Keyspace
-from raftstate.server.machine.leases import Asking, Leases
+from raftstate.server.machine.leases import Caller, Leases
 from raftstate.server.machine.limits import SESSION_TTL_MS_DEFAULT, SESSIONS_MAX
 from raftstate.server.machine.rows.hot_rows import StoredAnswers
 from raftstate.server.machine.sessions import Session, Sessions
@@ -57,13 +57,13 @@ from raftstate.server.machine.types import (
     failed_precondition,
     plain,
 )
-from raftstate.server.machine.users import OWNER, WRITE, Rights, Users, changed, check_change
+from raftstate.server.machine.users import OWNER, WRITE, Rights, Users, apply_change, check_change
 
 _NAME_THEIR_CLUSTER = Register, Cancel, Close, ChangeUsers
 
 
 class Items:
-    """The part of a `Machine` that applies single items."""
+    """The base class of `Machine` that applies single items. `Machine` sets these attributes."""
 
     cluster_id: int
     machine_version: int
@@ -82,36 +82,36 @@ class Items:
         if isinstance(rights, Fault):
             return Refused(rights)
         self._sessions.user = "" if rights is None else rights.user
-        self._leases.asking = (
-            None if rights is None else Asking(rights, partial(self._may_write_keys, keyspace, rights))
+        self._leases.caller = (
+            None if rights is None else Caller(rights, partial(self._may_write_keys, keyspace, rights))
         )
-        asked = plain(item)
-        if isinstance(asked, _NAME_THEIR_CLUSTER):
-            fault = self._check_cluster(asked.cluster_id)
+        inner = plain(item)
+        if isinstance(inner, _NAME_THEIR_CLUSTER):
+            fault = self._check_cluster(inner.cluster_id)
             if fault is not None:
                 return Refused(fault)
-        match asked:
+        match inner:
             case Batch():
-                done = self._apply_batch(keyspace, index, position, asked)
+                done = self._apply_batch(keyspace, index, position, inner)
             case Register():
-                done = self._register(index, asked)
+                done = self._register(index, inner)
             case Cancel():
-                done = self._cancel(keyspace, index, position, asked)
+                done = self._cancel(keyspace, index, position, inner)
             case Close():
-                done = self._close(asked)
+                done = self._close(inner)
             case Expire():
-                done = self._expire(asked)
+                done = self._expire(inner)
             case ExpireLease():
-                done = self._expire_lease(keyspace, asked)
+                done = self._expire_lease(keyspace, inner)
             case CompactTo():
-                done = self._compact_to(keyspace, asked)
+                done = self._compact_to(keyspace, inner)
             case MoveTo():
-                done = self._move_to(asked)
+                done = self._move_to(inner)
             case GiveBirth():
-                self.birth = self.birth or Birth(asked.number, index, asked.was_older)
+                self.birth = self.birth or Birth(inner.number, index, inner.was_older)
                 done = Done()
             case ChangeUsers():
-                done = self._change_users(asked)
+                done = self._change_users(inner)
         return Refused(done) if isinstance(done, Fault) else done
 
     def _rights_for(self, item: Item) -> Rights | Fault | None:
@@ -140,7 +140,8 @@ class Items:
     # -- items: each returns its result, or the fault that refuses it as a whole
 
     def _apply_batch(self, keyspace: Keyspace, index: int, position: int, item: Batch) -> BatchResult | Fault:
-        if (known := self.checked.take(item.raw)) is not None:
+        known = self.checked.take(item.raw)
+        if known is not None:
             batch, checked = known
             keyspace.budget.spend_operations(checked.operations)
         else:
@@ -178,8 +179,8 @@ class Items:
         """Remove the keys erased by a batch from all stored answers."""
         keys = keyspace.take_erased()
         if keys:
-            takes_all = keyspace.requires_needs and CLEAR_TEXT in keys
-            self._sessions.erase(keyspace.tables, None if takes_all else keys, keyspace.budget)
+            erases_all = keyspace.requires_needs and CLEAR_TEXT in keys
+            self._sessions.erase(keyspace.tables, None if erases_all else keys, keyspace.budget)
             self.last_erase_index = index
 
     def _register(self, index: int, item: Register) -> Registered | Fault:
@@ -264,7 +265,7 @@ class Items:
         fault = check_change(item.change)
         if fault is not None:
             return fault
-        directory = changed(self.users.directory, item.change)
+        directory = apply_change(self.users.directory, item.change)
         if isinstance(directory, Fault):
             return directory
         self.users = Users(directory)
@@ -280,12 +281,12 @@ class Items:
             "session",
         )
 
-    def _check_cluster(self, asked: int) -> Fault | None:
-        if asked in (0, self.cluster_id):
+    def _check_cluster(self, cluster_id: int) -> Fault | None:
+        if cluster_id in (0, self.cluster_id):
             return None
         return Fault(
             Code.WRONG_CLUSTER,
-            f"this is cluster {self.cluster_id:016x}, the request is for cluster {asked:016x}; not run; "
+            f"this is cluster {self.cluster_id:016x}, the request is for cluster {cluster_id:016x}; not run; "
             "check the addresses that the client was given",
             "cluster_id",
         )

@@ -1,7 +1,7 @@
-"""The short way for simple transactions, which compare, put and delete single keys. They may also compare
-ranges, as long as these are empty. Models send few others.
+"""The fast path for simple transactions, which compare, put and delete single keys. They may also compare
+ranges, as long as these are empty. Nearly all transactions of the models are of this kind.
 
-One pass checks such a transaction and turns it into tuples. Whatever could refuse it is looked at before its
+One pass checks such a transaction and turns it into tuples. All reasons for a refusal are checked before the
 first write, so it needs no undo. This module refuses nothing itself: it leaves all doubtful cases to `checks`
 and `txn`. Rows, results and digests are the same either way, as they must be on nodes of earlier releases.
 """
@@ -17,11 +17,23 @@ import msgspec
 from raftstate.pb.v1.txn_pb2 import RequestOp, TxnCommand
 from raftstate.server.machine.keyspace import NEVER, Keyspace
 from raftstate.server.machine.limits import KEY_BYTES_MAX, TXN_OPERATIONS_MAX, VALUE_BYTES_MAX
+from raftstate.server.machine.rows.layout import (
+    CREATE_REVISION,
+    LEASE,
+    REVISION,
+    VERSION,
+)
 from raftstate.server.machine.types import DeleteDone, KeyValue, OperationDone, PutDone, TxnDone
 
 HOLDS: tuple[Callable[[Any, Any], bool], ...] = (eq, ne, gt, lt)
 """Indexed by `Compare.Result`."""
-COMPARED = {"mod_revision": 0, "create_revision": 2, "version": 3, "lease": 4, "value": None}
+COMPARED = {
+    "mod_revision": REVISION,
+    "create_revision": CREATE_REVISION,
+    "version": VERSION,
+    "lease": LEASE,
+    "value": None,
+}
 """The position of each target in an index row. The value is not there."""
 
 _Compare = tuple[bytes, bytes, int | None, Callable[[Any, Any], bool], int | bytes]
@@ -56,15 +68,14 @@ _EMPTY = _Branch([], reads=False)
 def as_simple(txn: TxnCommand) -> SimpleTxn | None:
     """Check a transaction, except for unknown fields. None: it is not simple, or not valid."""
     # A slice of a repeated field is a list. A loop over the field itself takes several times as long.
-    asked, on_success, on_failure = txn.compares[:], txn.success[:], txn.failure[:]
-    if len(asked) + len(on_success) + len(on_failure) > TXN_OPERATIONS_MAX:
+    requested, on_success, on_failure = txn.compares[:], txn.success[:], txn.failure[:]
+    if len(requested) + len(on_success) + len(on_failure) > TXN_OPERATIONS_MAX:
         return None
     compares: list[_Compare] = []
-    for each in asked:
+    for each in requested:
         key, range_end, target, result = each.key, each.range_end, each.WhichOneof("target"), each.result
-        if target is None or not (
-            0 < len(key) <= KEY_BYTES_MAX >= len(range_end) and 0 <= result < len(HOLDS)
-        ):
+        has_valid_keys = 0 < len(key) <= KEY_BYTES_MAX and len(range_end) <= KEY_BYTES_MAX
+        if target is None or not has_valid_keys or not 0 <= result < len(HOLDS):
             return None
         compares.append((key, range_end, COMPARED[target], HOLDS[result], getattr(each, target)))
     success = _as_branch(on_success) if on_success else _EMPTY

@@ -1,8 +1,8 @@
-"""A step: reads and writes at one revision that succeed or are undone together.
+"""A step: one command's reads and writes at one revision, which succeed or are undone together.
 
-The writes of a step are gathered with all others, and undoing removes them again. So nothing may be flushed
-during a step. A step that reads ranges flushes everything before it begins, and merges its own writes into
-what it reads.
+`Keyspace` gathers writes in memory until it flushes them to the tables. A step's writes are gathered with all
+others, and undoing removes them again. So nothing may be flushed during a step. A step that reads ranges
+flushes everything before it begins, and merges its own writes into what it reads.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from raftstate.server.machine.digest import BUCKET_MASK, SUM_MASK
 from raftstate.server.machine.keyspace import NEVER, Keyspace
 from raftstate.server.machine.leases import Lease
 from raftstate.server.machine.rows.layout import (
+    CHANGE_CHECKSUM,
+    LEASE,
     MILESTONE_REVISION_BYTES,
     IndexRow,
     checksum,
@@ -57,11 +59,13 @@ class Step:
         for key, before, was_gathered in reversed(self._written):
             now = keyspace.live[key] or NEVER
             bucket = checksum(key) & BUCKET_MASK
-            keyspace.sums[bucket] = (keyspace.sums[bucket] - now[5] + before[5]) & SUM_MASK
+            keyspace.sums[bucket] = (
+                keyspace.sums[bucket] - now[CHANGE_CHECKSUM] + before[CHANGE_CHECKSUM]
+            ) & SUM_MASK
             if keyspace.sum_changes is not None:
-                keyspace.sum_changes.append((key, before[5] - now[5]))
-            if now[4] != before[4]:
-                keyspace.leases.move(key, now[4], before[4])
+                keyspace.sum_changes.append((key, before[CHANGE_CHECKSUM] - now[CHANGE_CHECKSUM]))
+            if now[LEASE] != before[LEASE]:
+                keyspace.leases.move(key, now[LEASE], before[LEASE])
             if was_gathered:
                 keyspace.live[key] = None if before is NEVER else before
             else:
@@ -113,8 +117,8 @@ class Step:
                 at += 1
             else:
                 yield key, read_index(key, row)
-        for own in range(at, keys_end):
-            yield keys[own], live[keys[own]]
+        for position in range(at, keys_end):
+            yield keys[position], live[keys[position]]
 
     # -- writing
 
@@ -148,8 +152,8 @@ class Step:
             if fault is not None:
                 return fault
         else:
-            own = self.find(key)
-            found = [] if own is None else [(key, own)]
+            row = self.find(key)
+            found = [] if row is None else [(key, row)]
             if found:
                 self._keyspace.note_delete(key)
         pairs: list[KeyValue] = []
@@ -170,7 +174,7 @@ class Step:
         found = []
         for key in self._keyspace.leases.keys(self._keyspace.tables, lease.id):
             live = self.find(key)
-            if live is None or live[4] != lease.id:
+            if live is None or live[LEASE] != lease.id:
                 raise DataLossError(
                     f"{name_key(key)} is attached to lease {lease.id}, and its index row denies it"
                 )
@@ -187,9 +191,9 @@ class Step:
         self._keyspace.delete_keys(found, first_sub)
         if found:
             # Only the keys in between are sorted again, and the range covered them anyway.
-            start = bisect_left(self._keys, found[0][0])
-            end = bisect_left(self._keys, found[-1][0])
-            self._keys[start:end] = sorted(self._keys[start:end] + [key for key, _ in found])
+            deleted = [key for key, _ in found]
+            start, end = bisect_left(self._keys, deleted[0]), bisect_left(self._keys, deleted[-1])
+            self._keys[start:end] = sorted(self._keys[start:end] + deleted)
 
 
 class _View:
@@ -254,6 +258,6 @@ class _Past(_View):
             yield key, row
 
     def _is_counted(self, row_key: bytes) -> bool:
-        own = row_key[:-MILESTONE_REVISION_BYTES]
-        before, self._milestone_of = self._milestone_of, own
-        return own == before
+        key_part = row_key[:-MILESTONE_REVISION_BYTES]
+        before, self._milestone_of = self._milestone_of, key_part
+        return key_part == before

@@ -3,7 +3,7 @@
 First, the keys that the puts of both branches need must exist. The other checks run in etcd's order: the
 compares, and then, for the branch that they chose, the leases of its puts and the revisions of its ranges.
 Some problems only show while it runs (too many keys, too many bytes, a full lease), and then everything is
-undone. `simple_txn` has a short way for most transactions.
+undone. `simple_txn` has a fast path for most transactions.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 Every row is a checksum and a body. The checksum is the xxh3-64 of the body, seeded with the xxh3-64 of the
 row's key, so an intact body under a wrong key counts as damage, too. Every read verifies it. Numbers in keys
-are big-endian, so that they sort correctly. Numbers in bodies are little-endian.
+are big-endian, so that they sort correctly. Numbers in bodies are little-endian. `sub` is the number
+of a change within its revision, from 0.
 
     CHANGES     revision u64, sub u32                -> kind u8, key length u16, create, version, lease,
                                                         previous revision u64, previous sub u32, key, value
@@ -60,7 +61,9 @@ _MILESTONES_END = b"\xff" * MILESTONE_REVISION_BYTES
 _INDEX, _CHANGES = Table.INDEX, Table.CHANGES
 
 IndexRow = tuple[int, int, int, int, int, int]
-"""revision, sub, create revision, version, lease, checksum of the change. A plain tuple is faster."""
+"""A decoded row of INDEX, often called `live`. A plain tuple is faster than a named one."""
+REVISION, SUB, CREATE_REVISION, VERSION, LEASE, CHANGE_CHECKSUM = range(6)
+"""The positions in an `IndexRow`."""
 
 
 class VanishedError(DataLossError):
@@ -116,7 +119,7 @@ def unseal(table: Table, row_key: bytes, row: bytes) -> bytes:
     """Return the body of a row. Raises `DataLossError`, naming the row, if its checksum does not match."""
     body = row[CHECKSUM_BYTES:]
     if len(row) < CHECKSUM_BYTES or CHECKSUM.unpack_from(row)[0] != checksum(body, checksum(row_key)):
-        raise _damage(table, row_key, row)
+        raise _damage_error(table, row_key, row)
     return body
 
 
@@ -134,7 +137,7 @@ def name_row(table: Table, row_key: bytes) -> str:
     return f"#{checksum(row_key):016x}"
 
 
-def _damage(table: Table, row_key: bytes, row: bytes) -> DataLossError:
+def _damage_error(table: Table, row_key: bytes, row: bytes) -> DataLossError:
     expected = CHECKSUM.pack(checksum(row[CHECKSUM_BYTES:], checksum(row_key)))
     return DataLossError(
         f"row {name_row(table, row_key)} of table {table.name} is damaged: its {len(row)} bytes hold "
@@ -162,8 +165,8 @@ def change_row(
     one.
     """
     body = CHANGE_HEADER.pack(kind, len(key), *live, *previous) + key + value
-    own = checksum(body, checksum(row_key))
-    return CHECKSUM.pack(own) + body, own
+    row_checksum = checksum(body, checksum(row_key))
+    return CHECKSUM.pack(row_checksum) + body, row_checksum
 
 
 _KINDS = {int(kind): kind for kind in ChangeKind}
@@ -175,8 +178,14 @@ def read_change(row_key: bytes, row: bytes) -> KeyChange:
     body = unseal(Table.CHANGES, row_key, row)
     kind, key_bytes, create, version, lease, previous_revision, previous_sub = CHANGE_HEADER.unpack_from(body)
     value_at = CHANGE_HEADER.size + key_bytes
-    key, value, own = body[CHANGE_HEADER.size : value_at], body[value_at:], CHECKSUM.unpack_from(row)[0]
-    return KeyChange(_KINDS[kind], key, value, create, version, lease, previous_revision, previous_sub, own)
+    key, value, row_checksum = (
+        body[CHANGE_HEADER.size : value_at],
+        body[value_at:],
+        CHECKSUM.unpack_from(row)[0],
+    )
+    return KeyChange(
+        _KINDS[kind], key, value, create, version, lease, previous_revision, previous_sub, row_checksum
+    )
 
 
 def read_change_key(row_key: bytes) -> tuple[int, int]:
@@ -197,7 +206,7 @@ def read_head(row_key: bytes, row: bytes) -> tuple[ChangeHead, bytes]:
         head = _CHANGE_ROW_HEADER.unpack_from(row)
         if head[0] == checksum(memoryview(row)[CHECKSUM_BYTES:], checksum(row_key)):
             return head, row[CHANGE_KEY_AT : CHANGE_KEY_AT + head[2]]
-    raise _damage(Table.CHANGES, row_key, row)
+    raise _damage_error(Table.CHANGES, row_key, row)
 
 
 def verified_head(row: bytes) -> tuple[ChangeHead, bytes]:
@@ -212,8 +221,10 @@ def read_live_change(tables: ReadTables, key: bytes, live: IndexRow) -> KeyChang
     Raises `DataLossError` if it is missing, damaged, or not the change that the index row belongs to.
     """
     head, value = read_live_value(tables, key, live)
-    own, kind, _, create, version, lease, previous_revision, previous_sub = head
-    return KeyChange(_KINDS[kind], key, value, create, version, lease, previous_revision, previous_sub, own)
+    row_checksum, kind, _, create, version, lease, previous_revision, previous_sub = head
+    return KeyChange(
+        _KINDS[kind], key, value, create, version, lease, previous_revision, previous_sub, row_checksum
+    )
 
 
 def read_live_value(tables: ReadTables, key: bytes, live: IndexRow) -> tuple[ChangeHead, bytes]:
@@ -246,8 +257,8 @@ def read_index(key: bytes, row: bytes) -> IndexRow:
     # This runs for each write. So the fields are unpacked together with the checksum, and `unseal` is only
     # called to report damage.
     if len(row) == _INDEX_ROW.size:
-        own, revision, sub, create, version, lease, change = _INDEX_ROW.unpack(row)
-        if own == checksum(row[CHECKSUM_BYTES:], checksum(key)):
+        row_checksum, revision, sub, create, version, lease, change = _INDEX_ROW.unpack(row)
+        if row_checksum == checksum(row[CHECKSUM_BYTES:], checksum(key)):
             return revision, sub, create, version, lease, change
     return INDEX_BODY.unpack(unseal(_INDEX, key, row))
 
@@ -259,10 +270,10 @@ def read_index_links(key: bytes, row: bytes, hashed: int) -> tuple[bytes, int, i
     Raises `DataLossError`.
     """
     if len(row) == _INDEX_ROW.size:
-        own, change, lease, change_checksum = _INDEX_LINKS.unpack(row)
-        if own == checksum(row[CHECKSUM_BYTES:], hashed):
+        row_checksum, change, lease, change_checksum = _INDEX_LINKS.unpack(row)
+        if row_checksum == checksum(row[CHECKSUM_BYTES:], hashed):
             return change, lease, change_checksum
-    raise _damage(_INDEX, key, row)
+    raise _damage_error(_INDEX, key, row)
 
 
 def milestone_key(key: bytes, revision: int) -> bytes:

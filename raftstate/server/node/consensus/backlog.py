@@ -20,27 +20,27 @@ from raftstate.server.node.consensus.request import Request
 
 HELD_BYTES_MAX = 64 << 20
 """The maximum size of the requests that wait for a leader or for their turn."""
-MODEST_BYTES_MAX = 256 << 10
+SMALL_QUEUE_BYTES_MAX = 256 << 10
 RESERVE_BYTES = 16 << 20
-"""Room beyond `HELD_BYTES_MAX` for clients that have at most `MODEST_BYTES_MAX` waiting. So a node that
-uploads have filled refuses the uploads, not everybody.
+"""Room beyond `HELD_BYTES_MAX` for clients that have at most `SMALL_QUEUE_BYTES_MAX` waiting. So a node
+that is full of uploads refuses further uploads, but still takes small writes.
 """
-HOPELESS_PART = 0.8
-"""A request is refused at once if it would wait for more than this part of its time."""
+WAIT_FRACTION_MAX = 0.8
+"""A request is refused at once if it would wait for more than this fraction of its timeout."""
 RENEWALS_BYTES_MAX = 16 << 10
 """Larger batches are not searched for renewals of leases. Some hundreds of renewals fit."""
 COMMAND_BYTES = 8 << 10
 """A command takes about as much time as this many bytes of a large value."""
 URGENT = "urgent"
-"""Stands in place of the client for requests that pass all others."""
+"""Used instead of a client's identity for requests that go ahead of all others."""
 
 
 def only_renews(item: Item) -> bool:
     """Return whether an item does nothing but renew leases."""
-    asked = plain(item)
-    if not isinstance(asked, Batch) or len(asked.raw) > RENEWALS_BYTES_MAX:
+    inner = plain(item)
+    if not isinstance(inner, Batch) or len(inner.raw) > RENEWALS_BYTES_MAX:
         return False
-    batch = parse_batch(asked.raw)
+    batch = parse_batch(inner.raw)
     if isinstance(batch, Fault) or not batch.commands:
         return False
     return all(command.HasField("lease_renew") for command in batch.commands)
@@ -48,7 +48,7 @@ def only_renews(item: Item) -> bool:
 
 @dataclass(slots=True)
 class _Queue:
-    """The requests of one client, each with the number of those that were ahead of it when it came."""
+    """The requests of one client, each with the length that this queue had when it arrived."""
 
     last_tag: int
     size_bytes: int = 0
@@ -122,8 +122,8 @@ class Backlog:
     def why_full(self, client: Hashable, size_bytes: int) -> str:
         """Return why there is no room for a client's next request; empty: there is."""
         queue = self._queues.get(client)
-        own_bytes = size_bytes + (0 if queue is None else queue.size_bytes)
-        reserve_bytes = RESERVE_BYTES if own_bytes <= MODEST_BYTES_MAX else 0
+        client_bytes = size_bytes + (0 if queue is None else queue.size_bytes)
+        reserve_bytes = RESERVE_BYTES if client_bytes <= SMALL_QUEUE_BYTES_MAX else 0
         if self.size_bytes + size_bytes <= HELD_BYTES_MAX + reserve_bytes:
             return ""
         return (
@@ -141,8 +141,8 @@ class Backlog:
         if queue is None:
             return ""
         oldest, ahead = queue.requests[0]
-        wait_ns = now_ns - oldest.came_ns
-        if not 0 < ahead <= len(queue.requests) or wait_ns <= timeout_ns * HOPELESS_PART:
+        wait_ns = now_ns - oldest.arrived_ns
+        if not 0 < ahead <= len(queue.requests) or wait_ns <= timeout_ns * WAIT_FRACTION_MAX:
             return ""
         return (
             f"this client's writes wait {wait_ns / 1e9:.2f} s for their turn, and this one has only "
@@ -151,4 +151,4 @@ class Backlog:
 
     def longest_wait_ns(self, now_ns: int) -> int:
         """Return for how long the oldest open request has waited; 0: there is none."""
-        return max((now_ns - request.came_ns for request in self if request.is_open), default=0)
+        return max((now_ns - request.arrived_ns for request in self if request.is_open), default=0)

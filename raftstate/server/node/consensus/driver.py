@@ -107,7 +107,7 @@ class Driver:
         self.halted: BaseException | None = None
         self.running = True
         """False once the driver was stopped or has halted."""
-        self._retired = ""
+        self._retire_reason = ""
         self._role = raw.raft.state
         self._lead = raw.raft.lead
         self.ticked_ns = now_ns
@@ -134,7 +134,7 @@ class Driver:
             Message: self._receive_message,
             Forward: self.requests.receive,
             ForwardReply: self.requests.replied,
-            LeaseStamp: lambda sender, stamp: self._go_by(sender, stamp.lease_clock_ms),
+            LeaseStamp: lambda sender, stamp: self._follow_stamp(sender, stamp.lease_clock_ms),
             TransferLeader: self._receive_transfer,
         }
         self._handlers.update(self.snapshots.handlers)
@@ -181,7 +181,7 @@ class Driver:
 
     def retire(self, reason: str) -> None:
         """Refuse new requests, because this node is about to stop and clients would lose time with it."""
-        self._retired = reason
+        self._retire_reason = reason
 
     def halt(self, error: BaseException) -> None:
         """Stop for good, because `error` keeps this node from continuing."""
@@ -235,7 +235,7 @@ class Driver:
         self, item: Item, commands: int, timeout_ns: int, reply: Reply, client: Hashable = None
     ) -> Request | None:
         """Apply an item, and call `reply` once with the outcome. See `Requests.submit`."""
-        if not self.running or self._retired:
+        if not self.running or self._retire_reason:
             reply(self._not_running())
             return None
         request = self.requests.submit(item, commands, timeout_ns, reply, client)
@@ -244,7 +244,7 @@ class Driver:
 
     def read(self, timeout_ns: int, done: ReadDone) -> None:
         """Confirm a linearizable read, and call `done` once. A sole voter may do so before this returns."""
-        if not self.running or self._retired:
+        if not self.running or self._retire_reason:
             done(self._not_running())
             return
         index = self.raw.read_index_if_alone()
@@ -260,7 +260,7 @@ class Driver:
 
     def wait_for(self, index: int, timeout_ns: int, done: ReadDone) -> None:
         """Wait until the entry at `index` is applied here, and call `done` once."""
-        if not self.running or self._retired:
+        if not self.running or self._retire_reason:
             done(self._not_running())
             return
         self.world.applier.apply_now()
@@ -269,12 +269,12 @@ class Driver:
         self._schedule_deadline_check()
 
     def ask_for_commits(self) -> None:
-        """As a follower, let the leader tell each new commit index at once for a while; see `Appends`."""
+        """As a follower, ask the leader to send each new commit index at once for a while; see `Appends`."""
         if self.running and self.raw.raft.state is not Role.LEADER and self.reads.ask():
             self.schedule_turn()
 
     def _not_running(self) -> Rejected:
-        reason = self._retired or "this node is not running"
+        reason = self._retire_reason or "this node is not running"
         return refused(Code.NO_LEADER, reason)
 
     def receive(self, sender: int, body: PeerBody) -> None:
@@ -305,7 +305,7 @@ class Driver:
         """The index of the last entry that this node knows to be committed."""
         return self.raw.raft.raft_log.committed
 
-    def came_to(self, index: int) -> None:
+    def note_applied(self, index: int) -> None:
         """Take note that the machine has applied the entries up to `index`, and maybe more."""
         self.applied = AppliedState.of(self.machine)
         self.applied_index = index
@@ -319,7 +319,7 @@ class Driver:
         self.applied = AppliedState.of(self.machine)
         for part in self.parts:
             self.guard(part.state_exchanged)
-        self.requests.passed_over(index, "this node's state was rebuilt, and the write may be in it")
+        self.requests.skipped_to(index, "this node's state was rebuilt, and the write may be in it")
         self.schedule_turn()
 
     def _receive_transfer(self, _sender: int, transfer: TransferLeader) -> None:
@@ -331,9 +331,9 @@ class Driver:
 
     def _receive_message(self, sender: int, message: Message) -> None:
         # The core takes a message without a term for one of its own, and does not check its term.
-        is_own = not message.term and message.type is not MessageType.READ_INDEX
-        is_ours = message.from_ == sender and message.to == self.raw.raft.id
-        if is_own or not is_ours or message.type in _NOT_FOR_PEERS:
+        looks_local = not message.term and message.type is not MessageType.READ_INDEX
+        is_addressed_correctly = message.from_ == sender and message.to == self.raw.raft.id
+        if looks_local or not is_addressed_correctly or message.type in _NOT_FOR_PEERS:
             log.warning(
                 "message ignored",
                 sender=sender,
@@ -343,7 +343,7 @@ class Driver:
                 term=message.term,
             )
             return
-        if self.applied.is_blank and self._is_beyond_blank(message):
+        if self.applied.is_blank and self._must_ignore_while_blank(message):
             return
         if message.type is MessageType.READ_INDEX:
             self._ready.appends.asked(sender)
@@ -351,9 +351,9 @@ class Driver:
         if sender == self.raw.raft.lead:
             self.leadership.heard_leader()
             if message.type is MessageType.APP and message.term == self.raw.raft.term:
-                self._go_by(sender, last_stamp(message.entries))
+                self._follow_stamp(sender, last_stamp(message.entries))
 
-    def _is_beyond_blank(self, message: Message) -> bool:
+    def _must_ignore_while_blank(self, message: Message) -> bool:
         """Whether to ignore a message because this node is joining and has no state yet."""
         if message.type is MessageType.APP:
             # The leader's log may still begin with the first entry, but this node lacks the initial state to
@@ -363,7 +363,7 @@ class Driver:
         # incarnation acknowledged.
         return message.type is MessageType.HEARTBEAT and message.commit > self.raw.raft.raft_log.last_index()
 
-    def _go_by(self, sender: int, stamp_ms: int | None) -> None:
+    def _follow_stamp(self, sender: int, stamp_ms: int | None) -> None:
         """Set the lease clock to a stamp, if the leader sent it."""
         if sender == self.raw.raft.lead and stamp_ms is not None:
             self.lease_clock.set(self._clock.monotonic_ns(), stamp_ms)
@@ -376,7 +376,7 @@ class Driver:
 
     def link_made(self, peer: int, machine_version: int) -> None:
         """Handle a new connection to or from `peer`, whose code supports this machine version."""
-        self.upkeep.met(peer, machine_version)
+        self.upkeep.note_version(peer, machine_version)
         self.guard(self.raw.send_heartbeats)
         self.schedule_turn()
 
@@ -387,7 +387,7 @@ class Driver:
         if not self.running:
             return
         self.requests.link_lost(peer)
-        self.upkeep.lost(peer)
+        self.upkeep.forget_version(peer)
         self.guard(self.raw.report_unreachable, peer)
         for part in self.parts:
             self.guard(part.link_lost, peer)

@@ -1,4 +1,4 @@
-"""Tells how old this node's state can be at most. This needs no synchronised clocks.
+"""Bounds the age of this node's state, for reads with a maximum staleness. It needs no synchronised clocks.
 
 When a read is confirmed, this node's state has every write that was acknowledged before the leader was asked
 for the confirmation. That stays true while the state grows. So the state's age is at most the time since the
@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raftstate.errors import DeadlineError, NoLeaderError, RaftstateError
+from raftstate.server.node.clock import resolver
 from raftstate.server.node.consensus.read_index import ReadDone
 from raftstate.server.node.environment import Clock
 from raftstate.server.node.peers.messages import Rejected
@@ -28,7 +29,7 @@ STEP_NS_MAX = 1_000_000
 a clock was set. Then the elapsed time is unknown.
 """
 
-LOOKS_MAX = 10
+CLOCK_READS_MAX = 10
 """How often to read both clocks again if another process ran between the two readings. Such a delay would
 look like a clock that was set.
 """
@@ -78,7 +79,7 @@ class Freshness:
         self._applied_index = applied_index
         self._error_of = error_of
         self._newest: Confirmed | None = None
-        self._wanted_ns: int | None = None
+        self._last_read_ns: int | None = None
         """The time of the last bounded read (boot time)."""
         self.is_renewing = False
         """Whether the node renews the confirmation by itself, because bounded reads come often."""
@@ -108,11 +109,7 @@ class Freshness:
         """
         waiting: asyncio.Future[Confirmed | Rejected] = asyncio.get_running_loop().create_future()
 
-        def answered(outcome: Confirmed | Rejected) -> None:
-            if not waiting.done():  # the caller may have been cancelled
-                waiting.set_result(outcome)
-
-        self._ask(int(timeout_s * 1e9), answered)
+        self._ask(int(timeout_s * 1e9), resolver(waiting))
         outcome = await waiting
         if isinstance(outcome, Rejected):
             raise self._error_of(outcome)
@@ -132,7 +129,7 @@ class Freshness:
 
     async def find(self, staleness_ms_max: int, deadline_ns: int) -> Confirmed:
         """Do the same as `within`, but without renewals. For callers that ask seldom or allow a high age."""
-        if (known := self._known(staleness_ms_max)) is not None:
+        if (known := self._young_enough(staleness_ms_max)) is not None:
             self.young += 1
             return known
         self.waited += 1
@@ -143,31 +140,31 @@ class Freshness:
             except NoLeaderError as error:
                 refusal = error
             # Another caller may have asked later, and got a younger confirmation.
-            if (known := self._known(staleness_ms_max)) is not None:
+            if (known := self._young_enough(staleness_ms_max)) is not None:
                 return known
             if refusal is not None:
-                message = f"{self._too_old(staleness_ms_max)}: {refusal.message}"
+                message = f"{self._describe_too_old(staleness_ms_max)}: {refusal.message}"
                 raise NoLeaderError(message, field="max_staleness_ms", detail=refusal.detail) from refusal
             if self._clock.boot_ns() >= deadline_ns:
                 raise DeadlineError(
-                    f"{self._too_old(staleness_ms_max)}: the leader answers too late; allow more",
+                    f"{self._describe_too_old(staleness_ms_max)}: the leader answers too late; allow more",
                     field="max_staleness_ms",
                 )
 
     def _wall_ahead_ns(self) -> int:
-        for _ in range(LOOKS_MAX):
+        for _ in range(CLOCK_READS_MAX):
             boot_ns, wall_ns = self._clock.boot_ns(), self._clock.wall_ns()
             if self._clock.boot_ns() - boot_ns <= READING_NS:
                 break
         return wall_ns - boot_ns
 
-    def _known(self, staleness_ms_max: int) -> Confirmed | None:
+    def _young_enough(self, staleness_ms_max: int) -> Confirmed | None:
         """Return the newest confirmation, if it is young enough."""
         newest = self.newest()
         bound_us = None if newest is None else self.bound_us(newest)
         return newest if bound_us is not None and bound_us <= staleness_ms_max * 1_000 else None
 
-    def _too_old(self, staleness_ms_max: int) -> str:
+    def _describe_too_old(self, staleness_ms_max: int) -> str:
         newest = self.newest()
         bound_us = None if newest is None else self.bound_us(newest)
         age = "of unknown age" if bound_us is None else f"up to {bound_us / 1_000:,.0f} ms old"
@@ -195,8 +192,8 @@ class Freshness:
         """Take note of a bounded read. If such reads come often, begin to renew the confirmation for the next
         ones.
         """
-        now_ns, before_ns = self._clock.boot_ns(), self._wanted_ns
-        self._wanted_ns = now_ns
+        now_ns, before_ns = self._clock.boot_ns(), self._last_read_ns
+        self._last_read_ns = now_ns
         if not self.is_renewing and before_ns is not None and now_ns - before_ns <= KEPT_NS:
             self.is_renewing = True
             self._renew()
@@ -205,9 +202,9 @@ class Freshness:
         self._ask(ANSWER_NS_MAX, self._renewed)
 
     def _renewed(self, outcome: Confirmed | Rejected) -> None:
-        assert self._wanted_ns is not None
+        assert self._last_read_ns is not None
         now_ns = self._clock.boot_ns()
-        unused_ns = now_ns - self._wanted_ns
+        unused_ns = now_ns - self._last_read_ns
         if isinstance(outcome, Rejected) or unused_ns > KEPT_NS:
             self.is_renewing = False
             return

@@ -33,21 +33,21 @@ class LeaderLogging(DriverPart):
         if silent_s < self._report_s:
             return
         self._report_s += min(self._report_s, REPORT_S_MAX)
-        own = driver.raw.raft.id
+        node_id = driver.raw.raft.id
         not_reached = [
             member.name
             for member in driver.applied.members
-            if member.id != own and not driver.upkeep.knows(member.id)
+            if member.id != node_id and not driver.upkeep.version_of(member.id)
         ]
-        log.warning(f"no leader for {silent_s} s", node=own, not_reached=not_reached)
+        log.warning(f"no leader for {silent_s} s", node=node_id, not_reached=not_reached)
 
     def leader_changed(self, leader: int) -> None:
         """See `DriverPart.leader_changed`."""
         if leader == NONE:
             return
-        own = self._driver.raw.raft.id
-        if self._lead == own != leader and self._driver.leadership.transferred_to == leader:
+        node_id = self._driver.raw.raft.id
+        if self._lead == node_id and leader != node_id and self._driver.leadership.transferred_to == leader:
             member = self._driver.applied.member(leader)
-            log.info(f"leadership handed to {member.name if member else leader}", node=own)
+            log.info(f"leadership handed to {member.name if member else leader}", node=node_id)
         self._lead = leader
         self._report_s = REPORT_FIRST_S

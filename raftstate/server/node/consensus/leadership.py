@@ -33,17 +33,17 @@ LOG_WRITE_STALLS_UNTIL_STEP_DOWN = 4
 """The leader steps down after this many times `LOG_WRITE_STALL_NS` if nobody has taken over. The others elect
 no new leader while they hear from it. Afterwards, clients wait for an election instead of the disk.
 """
-NEED_ELECTION_TIMEOUTS = 10
-"""After this many election timeouts without a leader, nodes that should lead only at need stand for election,
-too.
+LAST_RESORT_ELECTION_TIMEOUTS = 10
+"""After this many election timeouts without a leader, nodes with a minor problem (see `Health`) stand for
+election, too.
 """
-REST_ELECTION_TIMEOUTS = 2
-"""If a leader that should not lead has offered leadership to all others in vain, it leads on for this many
-election timeouts before it tries again. It takes no writes while it hands over. A node that was just starting
-may accept the next offer.
+PAUSE_ELECTION_TIMEOUTS = 2
+"""If an unhealthy leader has offered leadership to all others without success, it pauses the offers for this
+many election timeouts, because it takes no writes while it hands over. A node that was just starting may
+accept the next offer.
 """
-REST_ELECTION_TIMEOUTS_MAX = 20
-"""This pause doubles after each vain round, up to this many election timeouts."""
+PAUSE_ELECTION_TIMEOUTS_MAX = 20
+"""This pause doubles after each unsuccessful round, up to this many election timeouts."""
 EARLY_CAMPAIGN_S = 0.02
 """A follower waits this long after the connection to the leader broke. If the leader is alive, it says so at
 once, because it has noticed that, too.
@@ -62,10 +62,10 @@ class Leadership:
         self._raw = driver.raw
         self._clock = driver.world.clock
         election_timeout_ns = driver.timing.election_timeout_ms * 1_000_000
-        self._need_ns = NEED_ELECTION_TIMEOUTS * election_timeout_ns
-        self._rest_ns_min = REST_ELECTION_TIMEOUTS * election_timeout_ns
-        self._rest_ns_max = REST_ELECTION_TIMEOUTS_MAX * election_timeout_ns
-        self._rest_ns = self._rest_ns_min
+        self._last_resort_ns = LAST_RESORT_ELECTION_TIMEOUTS * election_timeout_ns
+        self._pause_ns_min = PAUSE_ELECTION_TIMEOUTS * election_timeout_ns
+        self._pause_ns_max = PAUSE_ELECTION_TIMEOUTS_MAX * election_timeout_ns
+        self._pause_ns = self._pause_ns_min
         self.last_leader = NONE
         self.leader_heard_ns = self._clock.monotonic_ns()
         self.leader_changes = 0
@@ -78,7 +78,7 @@ class Leadership:
         """The node with the last offer, until the outcome is known."""
         self._declined: set[int] = set()
         """Nodes that had the whole log but did not take over. They have reasons, which may last."""
-        self._asks_again_ns = 0
+        self._next_round_ns = 0
 
     def began_to_lead(self) -> None:
         """Reset, because this node has become leader."""
@@ -86,8 +86,8 @@ class Leadership:
         self._asked.clear()
         self._offered = NONE
         self._declined.clear()
-        self._asks_again_ns = 0
-        self._rest_ns = self._rest_ns_min
+        self._next_round_ns = 0
+        self._pause_ns = self._pause_ns_min
 
     def led_by(self, leader: int) -> None:
         """Take note of a new leader."""
@@ -121,8 +121,8 @@ class Leadership:
 
     @property
     def may_campaign(self) -> bool:
-        """Whether this node may stand for election: always if it is fit to lead, otherwise at need, if there
-        has been no leader for long.
+        """Whether this node may stand for election: always if it is healthy, otherwise only as a last resort,
+        if there has been no leader for long.
         """
         if self._log_stalled_ns():
             return False
@@ -130,8 +130,8 @@ class Leadership:
             return True
         # If all disks are full, a leader at least makes reads possible. Healthier nodes had their chance.
         return (
-            self._driver.health.may_lead_at_need
-            and self._clock.monotonic_ns() - self.leader_heard_ns > self._need_ns
+            self._driver.health.may_lead_as_last_resort
+            and self._clock.monotonic_ns() - self.leader_heard_ns > self._last_resort_ns
         )
 
     def check(self) -> bool:
@@ -149,30 +149,30 @@ class Leadership:
         if self._raw.raft.lead_transferee != NONE:
             return True
         offered, self._offered = self._offered, NONE
-        if offered != NONE and self._holds_all(offered):  # the log has not grown since the offer
+        if offered != NONE and self._has_whole_log(offered):  # the log has not grown since the offer
             self._declined.add(offered)
         if not stalled_ns and self._driver.health.may_lead:
             return True
         if not stalled_ns and self._raw.raft.election_elapsed < self._raw.raft.heartbeat_ticks:
             return True  # activity is counted again at each election timeout; nobody was heard yet
-        self._declined &= self._answering()
+        self._declined &= self._active_voters()
         # Nodes that were asked before and still don't lead may be no healthier than this one.
-        successor = self._most_up_to_date(but=self._asked)
+        successor = self._most_up_to_date(avoid=self._asked)
         if successor not in self._asked:
             if stalled_ns:
                 log.warning("log write stalled; handing leadership over", stalled_ms=stalled_ns // 1_000_000)
             self._asked.add(successor)
             self._offered = successor
-            self._asks_again_ns = self._clock.monotonic_ns() + self._rest_ns
+            self._next_round_ns = self._clock.monotonic_ns() + self._pause_ns
             self.transfer(successor)
             return True
-        could = {peer for peer in self._answering() if self._holds_all(peer)}
-        rests = self._clock.monotonic_ns() < self._asks_again_ns and could <= self._declined
-        if stalled_ns or not rests:
+        up_to_date = {peer for peer in self._active_voters() if self._has_whole_log(peer)}
+        is_pausing = self._clock.monotonic_ns() < self._next_round_ns and up_to_date <= self._declined
+        if stalled_ns or not is_pausing:
             self._asked.clear()
-            self._rest_ns = min(2 * self._rest_ns, self._rest_ns_max)
+            self._pause_ns = min(2 * self._pause_ns, self._pause_ns_max)
             return True
-        if self._driver.health.may_lead_at_need or not self._can_be_spared():
+        if self._driver.health.may_lead_as_last_resort or not self._can_be_spared():
             return True
         # Step down even without a successor. The problem of this node may also keep the others from catching
         # up, for example if only this node has an entry and that is damaged.
@@ -197,27 +197,27 @@ class Leadership:
         elif raft.lead != NONE:
             self._driver.world.network.send(raft.lead, TransferLeader(target, knows_users))
 
-    def _most_up_to_date(self, *, but: Collection[int] = ()) -> int:
-        """Return the voter that should take leadership; NONE: there is no other. `but`: voters to avoid if
+    def _most_up_to_date(self, *, avoid: Collection[int] = ()) -> int:
+        """Return the voter that should take leadership; NONE: there is no other. `avoid`: voters to avoid if
         possible.
         """
         tracker = self._raw.raft.tracker
         # The core's configuration may be ahead of the applied one, and only its voters can take over.
         voters = set(tracker.conf_state().voters) - {self._raw.raft.id}
-        # A node that does not answer can't take over, however much of the log it had when it was last heard.
-        candidates = [
-            (tracker.progress[peer].recent_active, peer not in but, tracker.progress[peer].match, peer)
-            for peer in sorted(voters)
-        ]
-        return max(candidates)[3] if candidates else NONE
 
-    def _answering(self) -> set[int]:
+        # A node that does not answer can't take over, however much of the log it had when it was last heard.
+        def rank(peer: int) -> tuple[bool, bool, int, int]:
+            return tracker.progress[peer].recent_active, peer not in avoid, tracker.progress[peer].match, peer
+
+        return max(voters, key=rank, default=NONE)
+
+    def _active_voters(self) -> set[int]:
         """Return the other voters that answer."""
         tracker = self._raw.raft.tracker
         voters = {*tracker.conf_state().voters} - {self._raw.raft.id}
         return {peer for peer in voters if tracker.progress[peer].recent_active}
 
-    def _holds_all(self, peer: int) -> bool:
+    def _has_whole_log(self, peer: int) -> bool:
         """Whether a voter has the whole log."""
         progress = self._raw.raft.tracker.progress.get(peer)
         return progress is not None and progress.match >= self._raw.raft.raft_log.last_index()
@@ -248,11 +248,11 @@ class Leadership:
         Forgetting it lets this node promise its vote at once, instead of after an election timeout.
         """
         raft = self._raw.raft
-        gone = raft.lead
-        if gone == NONE or raft.state is not Role.FOLLOWER or raft.is_learner:
+        lost_leader = raft.lead
+        if lost_leader == NONE or raft.state is not Role.FOLLOWER or raft.is_learner:
             return
         self._driver.guard(self._raw.forget_leader)
-        survivors = sorted({*self._driver.applied.conf_state.voters, raft.id} - {gone})
+        survivors = sorted({*self._driver.applied.conf_state.voters, raft.id} - {lost_leader})
         delay_s = EARLY_CAMPAIGN_S + EARLY_CAMPAIGN_STEP_S * survivors.index(raft.id)
         self._clock.call_later(delay_s, self._campaign_if_leaderless)
 

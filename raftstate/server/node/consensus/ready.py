@@ -60,7 +60,7 @@ class ReadyWork:
         """Responses to the log writes since an install began; None: no install is in progress."""
         self._unapplied: dict[int, Message] = {}
         """The messages whose entries the applier has not applied yet, by their last index."""
-        self._with_members = driver.applied
+        self._at_last_member_change = driver.applied
         """The applied state when the parts last heard of a change of the members. One transaction may apply
         that change together with entries before it, so the state before the change may never be seen."""
 
@@ -109,7 +109,7 @@ class ReadyWork:
         self._world.log_disk.append(hard_state, message.entries, done)
 
     def _respond(self, responses: Sequence[Message]) -> None:
-        own = self._raw.raft.id
+        node_id = self._raw.raft.id
         for response in responses:
             if not self._driver.running:
                 return
@@ -117,7 +117,7 @@ class ReadyWork:
             if damaged and response.type is MessageType.APP_RESP and not response.reject:
                 # An acknowledgement covers all entries up to its index, so it must end before the damage.
                 response = msgspec.structs.replace(response, index=min(response.index, damaged[0] - 1))
-            if response.to == own:
+            if response.to == node_id:
                 self._step_own(response)
             else:
                 self._world.network.send(response.to, response)
@@ -176,7 +176,7 @@ class ReadyWork:
     def _installed(self, index: int) -> None:
         driver = self._driver
         driver.check_log_damage()  # the damaged records may be gone with the old log
-        driver.came_to(index)
+        driver.note_applied(index)
         driver.lease_clock.raise_to(driver.applied.lease_clock_ms)
         for part in driver.parts:
             part.state_installed()
@@ -189,7 +189,7 @@ class ReadyWork:
         for message in unapplied.values():
             self._respond(message.responses)
         driver.snapshots.installed()
-        before, now = self._with_members, driver.applied
+        before, now = self._at_last_member_change, driver.applied
         if (before.conf_state, before.members) != (now.conf_state, now.members):
             self._membership_changed()
         driver.reads.applied(index)
@@ -208,7 +208,7 @@ class ReadyWork:
 
         def done(results: list[EntryResult]) -> None:
             del self._unapplied[last]
-            driver.came_to(last)
+            driver.note_applied(last)
             if conf_states:
                 driver.guard(self._membership_changed)
             driver.guard(self._applied, message.responses, results)
@@ -259,7 +259,7 @@ class ReadyWork:
     def _membership_changed(self) -> None:
         driver = self._driver
         driver.seen_elsewhere_index = self._raw.raft.raft_log.last_index()
-        before, self._with_members = self._with_members, driver.applied
+        before, self._at_last_member_change = self._at_last_member_change, driver.applied
         log.info("members", members=[f"{m.name}{' (learner)' * m.learner}" for m in driver.applied.members])
         driver.snapshots.own.membership_changed(driver.applied_index)
         for part in driver.parts:

@@ -22,12 +22,12 @@ READ_HEARTBEATS = 3
 reads or watches need new entries, it asks at least once per heartbeat.
 """
 FINE_NS, FINE_MAX = 1_000_000, 2_000
-"""The minimum time between two notes, and how many are kept. They cover at least the last two seconds, with a
-precision of a millisecond.
+"""The minimum time between two samples of the log's length, and how many are kept. They cover at least the
+last two seconds, with a precision of a millisecond.
 """
 COARSE_NS, COARSE_MAX = 100_000_000, 6_000
 """The same for at least the last ten minutes, with a precision of a tenth of a second. If a follower is
-further behind, the age of the oldest note is reported.
+further behind, the age of the oldest sample is reported.
 """
 
 
@@ -43,35 +43,35 @@ class Appends:
         """When each follower last asked for a read index (monotonic)."""
         self._entries_ns: dict[int, int] = {}
         """When entries were last sent to each follower (monotonic)."""
-        self._left_out: dict[int, Message] = {}
+        self._withheld: dict[int, Message] = {}
         """The last append for each follower, if it was not sent."""
 
     def asked(self, peer: int) -> None:
-        """Take note that a follower has asked for a read index, and tell it what was left out.
+        """Take note that a follower has asked for a read index, and send it the withheld append.
 
         A sole voter sends no heartbeat with its answer.
         """
         self._asked_ns[peer] = self._clock.monotonic_ns()
-        left_out = self._left_out.pop(peer, None)
-        if left_out is not None:
-            self._network.send(peer, left_out)
+        withheld = self._withheld.pop(peer, None)
+        if withheld is not None:
+            self._network.send(peer, withheld)
 
     def send(self, message: Message) -> None:
         """Send an append, unless it has no entries and nobody waits for it."""
-        self._left_out.pop(message.to, None)
+        self._withheld.pop(message.to, None)
         if message.entries:
             self._entries_ns[message.to] = self._clock.monotonic_ns()
         elif not self._is_awaited(message):
-            self._left_out[message.to] = message
+            self._withheld[message.to] = message
             return
         if not self._network.send(message.to, message):
             self._raw.report_unreachable(message.to)
 
     def send_all(self) -> None:
-        """Send what was left out, because all followers need the newest commit index."""
-        for message in self._left_out.values():
+        """Send the withheld appends, because all followers need the newest commit index."""
+        for message in self._withheld.values():
             self._network.send(message.to, message)
-        self._left_out.clear()
+        self._withheld.clear()
 
     def _is_awaited(self, message: Message) -> bool:
         """Return whether an append without entries must be sent."""
@@ -85,20 +85,20 @@ class Appends:
         return now_ns - self._asked_ns.get(peer, -1 << 63) < READ_HEARTBEATS * self._heartbeat_ns
 
 
-class _Notes:
-    """Notes when the log reached which index, with a minimum time between two notes."""
+class _Samples:
+    """Records when the log reached which index, with a minimum time between two samples."""
 
-    def __init__(self, interval_ns: int, notes_max: int) -> None:
+    def __init__(self, interval_ns: int, samples_max: int) -> None:
         self._interval_ns = interval_ns
-        self.notes: deque[tuple[int, int]] = deque(maxlen=notes_max)
-        """(last index, time of the first entry after the previous note), both ascending."""
+        self.samples: deque[tuple[int, int]] = deque(maxlen=samples_max)
+        """(last index, time of the first entry after the previous sample), both ascending."""
 
     def note(self, now_ns: int, last_index: int) -> None:
-        notes = self.notes
-        if notes and now_ns - notes[-1][1] < self._interval_ns:
-            notes[-1] = (last_index, notes[-1][1])
+        samples = self.samples
+        if samples and now_ns - samples[-1][1] < self._interval_ns:
+            samples[-1] = (last_index, samples[-1][1])
         else:
-            notes.append((last_index, now_ns))
+            samples.append((last_index, now_ns))
 
 
 class LogAges:
@@ -109,7 +109,7 @@ class LogAges:
 
     def clear(self) -> None:
         """Forget everything, because the node has just become leader."""
-        self._fine, self._coarse = _Notes(FINE_NS, FINE_MAX), _Notes(COARSE_NS, COARSE_MAX)
+        self._fine, self._coarse = _Samples(FINE_NS, FINE_MAX), _Samples(COARSE_NS, COARSE_MAX)
 
     def note(self, now_ns: int, last_index: int) -> None:
         """Note that the log has grown to `last_index`."""
@@ -119,13 +119,13 @@ class LogAges:
     def behind_ns(self, now_ns: int, match_index: int) -> int:
         """Return the age of the first entry after `match_index`, in ns; 0: there is none.
 
-        The result is too high by at most the time between two notes. Entries that are older than this node's
-        leadership count from its beginning.
+        The result is too high by at most the time between two samples. Entries that are older than this
+        node's leadership count from its beginning.
         """
-        for notes in (self._fine.notes, self._coarse.notes):
-            position = bisect_right(notes, match_index, key=lambda note: note[0])
-            if position == len(notes):
+        for samples in (self._fine.samples, self._coarse.samples):
+            position = bisect_right(samples, match_index, key=lambda sample: sample[0])
+            if position == len(samples):
                 return 0
-            if position > 0:  # otherwise the entry may be older than the first note
+            if position > 0:  # otherwise the entry may be older than the first sample
                 break
-        return max(0, now_ns - notes[position][1])
+        return max(0, now_ns - samples[position][1])

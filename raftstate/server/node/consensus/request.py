@@ -44,10 +44,10 @@ class Request:
     sent_ns: int = 0
     """When it was proposed here (monotonic)."""
     tally: Tally = field(default_factory=Tally)
-    came_ns: int = 0
+    arrived_ns: int = 0
     """When this node took it (monotonic)."""
     client: Hashable = None
-    """Clients take turns."""
+    """Identifies the sender, so that clients can take turns in the backlog."""
 
     @property
     def is_open(self) -> bool:
@@ -72,5 +72,5 @@ class Request:
 
 def size_of(item: Item) -> int:
     """Return about how many bytes an item takes in the log."""
-    asked = plain(item)
-    return len(asked.raw) if isinstance(asked, Batch) else 64
+    inner = plain(item)
+    return len(inner.raw) if isinstance(inner, Batch) else 64

@@ -55,12 +55,12 @@ PROPOSED_BYTES_MAX = 16 << 20
 its followers' answers. More would fill memory, disks and network, but finish no write sooner. A follower
 forwards as much at most, so that its clients take turns, too.
 """
-PROPOSED_BYTES_BESIDE_LEASES_MAX = 4 << 20
+PROPOSED_BYTES_WITH_LEASES_MAX = 4 << 20
 """The same limit while leases exist. A renewal can't pass what is in the log, and a slow disk takes a second
 for 16 MiB.
 """
-TRICKLE_PART = 0.25
-"""While at most this part of the limit is on its way, a request of any size may follow. Small writes and
+TRICKLE_FRACTION = 0.25
+"""While at most this fraction of the limit is in flight, a request of any size may follow. Small writes and
 renewals may overlap for ever, and a large request that waited for a gap would hold up all behind it.
 """
 PROPOSED_COMMANDS_MAX = 2_048
@@ -126,12 +126,8 @@ class Requests:
 
     @property
     def has_deadlines(self) -> bool:
-        """Whether requests were taken whose deadline is still to be looked at."""
+        """Whether any request has a deadline that must still be checked."""
         return bool(self._deadlines)
-
-    def longest_wait_ns(self, now_ns: int) -> int:
-        """Return for how long the oldest held request has waited; 0: there is none."""
-        return self.held.longest_wait_ns(now_ns)
 
     def submit(
         self,
@@ -174,7 +170,7 @@ class Requests:
             reply,
             forwarded,
             tally=self.tally,
-            came_ns=now_ns,
+            arrived_ns=now_ns,
             client=client,
         )
         self.held.append(request)
@@ -217,11 +213,11 @@ class Requests:
         raft = self._raw.raft
         if raft.state is Role.LEADER:
             if self._may_propose():
-                self._propose(self._take_turns(raft.uncommitted_bytes, self._proposed_commands()))
+                self._propose(self._take_due(raft.uncommitted_bytes, self._proposed_commands()))
         elif raft.lead != NONE:
             sent = [request for request in self._forwarded.values() if request.sent_to == raft.lead]
             size_bytes = sum([request.size_bytes for request in sent])
-            for request in self._take_turns(size_bytes, sum([request.commands for request in sent])):
+            for request in self._take_due(size_bytes, sum([request.commands for request in sent])):
                 if request.forwarded:
                     request.answer(self._not_leading())
                 else:
@@ -241,18 +237,20 @@ class Requests:
         # Entries of earlier terms may be gone from the log, and then nothing would end the wait for them.
         term_now, applied_index = self._raw.raft.term, self._driver.applied_index
         groups = [
-            group for at, (term, group) in self._proposed.items() if term == term_now and at > applied_index
+            group
+            for index, (term, group) in self._proposed.items()
+            if term == term_now and index > applied_index
         ]
         return sum([request.commands for group in groups for request in group])
 
-    def _take_turns(self, size_bytes: int, commands: int) -> list[Request]:
+    def _take_due(self, size_bytes: int, commands: int) -> list[Request]:
         """Remove the held requests whose turn has come, and return them. `size_bytes` and `commands` are on
         their way already. If nothing is, return at least one.
         """
-        bytes_max = PROPOSED_BYTES_BESIDE_LEASES_MAX if self._driver.applied.leases else PROPOSED_BYTES_MAX
+        bytes_max = PROPOSED_BYTES_WITH_LEASES_MAX if self._driver.applied.leases else PROPOSED_BYTES_MAX
         taken: list[Request] = []
         while (request := self.held.first()) is not None:
-            has_many_bytes = size_bytes > max(bytes_max - request.size_bytes, bytes_max * TRICKLE_PART)
+            has_many_bytes = size_bytes > max(bytes_max - request.size_bytes, bytes_max * TRICKLE_FRACTION)
             has_many_commands = commands and commands + request.commands > self.proposed_commands_max
             # Renewals may exceed the limits, but only twofold, so that reads don't fall behind.
             may_exceed = request.client is URGENT and commands < 2 * self.proposed_commands_max
@@ -351,13 +349,14 @@ class Requests:
         del self._forwarded[reply.id]
         request.answer(reply.executed or reply.rejected or unknown("the leader sent an empty answer"))
 
-    def passed_over(self, index: int, reason: str) -> None:
+    def skipped_to(self, index: int, reason: str) -> None:
         """Answer *unknown* to the requests up to `index`. Their entries came with a state that was built
         elsewhere, so their results are not known.
         """
         # Requests whose entries were applied here are answered already.
-        for proposed in [at for at in self._proposed if at <= index]:
-            for request in self._proposed.pop(proposed)[1]:
+        for skipped in [proposed for proposed in self._proposed if proposed <= index]:
+            _, requests = self._proposed.pop(skipped)
+            for request in requests:
                 request.answer(unknown(reason))
 
     def link_lost(self, peer: int) -> None:
@@ -371,7 +370,7 @@ class Requests:
 
     def led_by(self, leader: int) -> None:
         """Limit the wait for answers from previous leaders. Such a leader may be dead although its
-        connections still stand.
+        connections are still open.
         """
         soon_ns = self._now_ns() + REPLACED_NS_MAX
         for request in self._forwarded.values():
@@ -436,11 +435,10 @@ class Requests:
         """Answer *unknown* to all proposed requests, because a snapshot has replaced this node's log. Without
         the log, it can't tell which of their entries were committed.
         """
+        outcome = unknown("this node lost leadership, and was sent a snapshot of the state since")
         for _, requests in self._proposed.values():
             for request in requests:
-                request.answer(
-                    unknown("this node lost leadership, and was sent a snapshot of the state since")
-                )
+                request.answer(outcome)
         self._proposed.clear()
 
     def stop(self, reason: str) -> None:

@@ -101,7 +101,7 @@ class Upkeep:
         self._machine = driver.machine
         self._lease_clock = driver.lease_clock
         self._propose = driver.requests.propose_own
-        self._longest_wait_ns = driver.requests.longest_wait_ns
+        self._longest_wait_ns = driver.requests.held.longest_wait_ns
         self._draw_number = partial(driver.world.random.getrandbits, 64)
         retention_ns = driver.history_retention_ns
         self._ages = RevisionAges(retention_ns) if retention_ns else None
@@ -124,17 +124,17 @@ class Upkeep:
         if self._ages is not None:
             self._ages.note(now_ns, self._machine.revision)
 
-    def met(self, peer: int, machine_version: int) -> None:
+    def note_version(self, peer: int, machine_version: int) -> None:
         """Take note of the newest machine version that a peer's code supports."""
         self._versions[peer] = machine_version
 
-    def lost(self, peer: int) -> None:
+    def forget_version(self, peer: int) -> None:
         """Forget a peer's version, because a connection broke. The peer may come back with other code, and
         then says so.
         """
         self._versions.pop(peer, None)
 
-    def knows(self, peer: int) -> int:
+    def version_of(self, peer: int) -> int:
         """Return the newest machine version that a peer's code supports; 0: the peer is not connected."""
         return self._versions.get(peer, 0)
 
@@ -142,7 +142,7 @@ class Upkeep:
         """Return whether a peer is connected, and its code can read this node's state. Older releases take
         any state, and lose what they don't know of it.
         """
-        return self.knows(peer) >= self._machine.machine_version
+        return self.version_of(peer) >= self._machine.machine_version
 
     def connected(self) -> set[int]:
         """Return the connected peers."""
@@ -163,15 +163,16 @@ class Upkeep:
             return
         self._check_due_ns = now_ns + CHECK_NS
         if self._move_index <= applied_index:
-            self._propose_move()
+            self._propose_version_and_birth()
         if self._compaction_index <= applied_index:
             self._propose_compaction(now_ns)
         if self._leases_index <= applied_index:
             self._end_leases(now_ns)
-        lives = self._machine.session_count or self._machine.lease_count
-        if now_ns >= self._tick_due_ns and lives and self._tick_index <= applied_index:
-            # A folder's host may live for less than a tick, and the time after its last entry is lost.
-            age_ns = TICK_NS if self._others() else now_ns - self._leads_since_ns
+        needs_ticks = self._machine.session_count or self._machine.lease_count
+        if now_ns >= self._tick_due_ns and needs_ticks and self._tick_index <= applied_index:
+            # The process that runs an embedded node may end within a tick, and the time after its last
+            # entry is lost. So a lone node ticks more often at first.
+            age_ns = TICK_NS if self._other_members() else now_ns - self._leads_since_ns
             self._tick_due_ns = now_ns + min(TICK_NS, age_ns)
             self._propose_tick(now_ns)
 
@@ -206,15 +207,16 @@ class Upkeep:
     def _expiry_clock_ms(self, now_ns: int) -> int:
         """Return the time up to which leases and sessions may end now."""
         clock_ms = self._lease_clock.step(now_ns)  # this also notices a stall
-        # An end would pass the requests that wait for their turn, and a timely renewal may be among them.
+        # An expiry would overtake the requests in the backlog, and a timely renewal may be among them.
         waited_ms = self._longest_wait_ns(now_ns) // 1_000_000
         clock_ms = max(0, clock_ms - waited_ms)
         if now_ns >= max(self._leads_since_ns, self._lease_clock.stalled_ns) + GRACE_NS:
             return clock_ms
-        if self._others() or self._lease_clock.stalled_ns > self._leads_since_ns:
+        if self._other_members() or self._lease_clock.stalled_ns > self._leads_since_ns:
             # A leader may have set this clock back since those ticks, so they alone prove nothing.
             return max(0, min(clock_ms - GRACE_MS_MAX, self._led_ticks_ms[0] - waited_ms))
-        # The processes of a folder may take turns faster than the grace. So it counts over all their turns.
+        # Processes may take turns running an embedded node, each for less than the grace. So the grace is
+        # measured on the lease clock, which goes on from one process to the next.
         return max(0, clock_ms - GRACE_NS // 1_000_000)
 
     def _propose_tick(self, now_ns: int) -> None:
@@ -229,14 +231,15 @@ class Upkeep:
         if revision is not None and revision > max(FIRST_REVISION, self._machine.compacted_revision):
             self._compaction_index = self._propose([CompactTo(revision)]) or 0
 
-    def _propose_move(self) -> None:
+    def _propose_version_and_birth(self) -> None:
         """Propose the newest machine version that all members know, once all of them are connected, and the
         cluster's birth.
 
-        The move has an entry of its own. A node that goes back to an older release meanwhile stops at it. If
-        the entry had anything that such a release can't decode, it would be skipped, and the states differ.
+        The new version (`MoveTo`) has an entry of its own, at which a node that was downgraded meanwhile
+        stops. If the entry had anything that an older release can't decode, that node would skip it, and the
+        states would differ.
         """
-        known = min([MACHINE_VERSION, *(self._versions.get(peer, 0) for peer in self._others())])
+        known = min([MACHINE_VERSION, *(self._versions.get(peer, 0) for peer in self._other_members())])
         machine = self._machine
         if known > machine.machine_version:
             self._move_index = self._propose([MoveTo(known)]) or 0
@@ -246,7 +249,5 @@ class Upkeep:
             birth = GiveBirth(self._draw_number(), was_older=machine.machine_version < BIRTH_SINCE)
             self._move_index = self._propose([birth]) or self._move_index
 
-    def _others(self) -> set[int]:
-        state = self._machine.conf_state()
-        members = {*state.voters, *state.learners, *state.voters_outgoing, *state.learners_next}
-        return members - {self._raw.raft.id}
+    def _other_members(self) -> set[int]:
+        return self._machine.conf_state().all_ids() - {self._raw.raft.id}

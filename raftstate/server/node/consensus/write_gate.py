@@ -46,14 +46,14 @@ class Admitted:
     def reply_through(self, reply: Reply) -> Reply:
         """Return a reply function that also answers the removed commands."""
 
-        def tell(outcome: Outcome) -> None:
+        def reply_with_refused(outcome: Outcome) -> None:
             if isinstance(outcome, Executed) and isinstance(outcome.result, BatchResult):
                 result = outcome.result
                 answers = [*result.answers, *self.refused]
                 outcome = replace(outcome, result=replace(result, answers=answers))
             reply(outcome)
 
-        return tell
+        return reply_with_refused
 
 
 class Gate:
@@ -97,5 +97,5 @@ class Gate:
         if not split.rest_commands:
             return fault
         rest = Batch(split.rest)
-        left = replace(item, item=rest) if isinstance(item, ByUser) else rest
-        return Admitted(left, split.rest_commands, [Answer(serial, 0, fault) for serial in split.taking])
+        reduced = replace(item, item=rest) if isinstance(item, ByUser) else rest
+        return Admitted(reduced, split.rest_commands, [Answer(serial, 0, fault) for serial in split.taking])

@@ -2,7 +2,7 @@
 
 Entries are applied on the event loop. All that wait at a time share one LMDB transaction. These transactions
 don't wait for the disk. A thread would be slower, because it would compete with the loop for the interpreter
-at each call of LMDB. Whatever else touches the state takes turns with them: see `state_queue`.
+at each call of LMDB. All other users of the state take turns with these transactions: see `state_queue`.
 
 If the disk has no room for a transaction, its entries are kept and applied again later. No answer has left by
 then, and reads go on.
@@ -48,8 +48,8 @@ class _Batch(msgspec.Struct, frozen=True):
     done: Callable[[list[EntryResult]], None]
 
 
-class _Work:
-    """Portions of entries that share a transaction."""
+class _Transaction:
+    """Batches of entries that are applied together."""
 
     def __init__(self, batches: list[_Batch]) -> None:
         self.batches = batches
@@ -118,14 +118,15 @@ class StateApplier:
             may_cut=lambda: self._events.may_cut(),
             on_halt=self._fail,
         )
-        self._threads = thread("raftstate-apply"), thread("raftstate-checkpoint")
-        self._queue = StateQueue(self._threads[0])
+        apply_thread, checkpoint_thread = thread("raftstate-apply"), thread("raftstate-checkpoint")
+        self._threads = apply_thread, checkpoint_thread
+        self._queue = StateQueue(apply_thread)
         self.checkpoints = Checkpoints(
             machine,
             state,
             clock,
             self._queue,
-            self._threads[1],
+            checkpoint_thread,
             finished=self._checkpointed,
             damaged=self._stall,
             on_halt=self._fail,
@@ -137,7 +138,7 @@ class StateApplier:
             self._queue,
             may_write=self._may_write,
             needs_before=lambda revision: self._events.needs_before(revision),
-            made=self.checkpoints.take_if_due,
+            on_slice=self.checkpoints.take_if_due,
             failed=self._sweep_failed,
         )
         self._waiting: list[_Batch] = []
@@ -145,6 +146,7 @@ class StateApplier:
         self.commands_applied = 0
         """Number of commands applied since the start."""
         self._notified = (machine.revision, machine.compacted_revision)
+        """The two revisions at the last call of `ApplierEvents.changed`."""
         self.is_stalled = False
         """Whether damage keeps entries from being applied until the state is replaced."""
         self.full: str | None = None
@@ -187,39 +189,44 @@ class StateApplier:
 
     def apply_now(self) -> None:
         """See `environment.Applier.apply_now`."""
-        self._queue.put(self._work)
+        self._queue.put(self._apply_waiting)
 
-    def _work(self) -> None:
+    def _apply_waiting(self) -> None:
         """Apply all waiting entries in one transaction, because each commit writes a dozen pages."""
         if self._lazy_timer is not None:
             self._lazy_timer.cancel()
             self._lazy_timer = None
         if not self._waiting or not self._may_write():
             return
-        work = _Work(self._waiting)
+        transaction = _Transaction(self._waiting)
         self._waiting = []
         began_ns = self._clock.monotonic_ns()
         try:
             with self._state.write() as tables:
                 results = self._machine.apply(
-                    tables, work.entries, work.conf_states, keys_at_once_max=KEYS_ON_LOOP_MAX
+                    tables, transaction.entries, transaction.conf_states, keys_at_once_max=KEYS_ON_LOOP_MAX
                 )
         except LongApply:
             # This could block the event loop for so long that followers miss heartbeats.
             self._queue.end_on_thread(
-                lambda: self._apply_again(work), lambda result: self._worked(work, began_ns, result)
+                lambda: self._apply_on_thread(transaction),
+                lambda result: self._finish(transaction, began_ns, result),
             )
         except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node, or is tried again
-            self._worked(work, began_ns, error)
+            self._finish(transaction, began_ns, error)
         else:
-            self._worked(work, began_ns, results)
+            self._finish(transaction, began_ns, results)
 
-    def _apply_again(self, work: _Work) -> list[EntryResult]:
+    def _apply_on_thread(self, transaction: _Transaction) -> list[EntryResult]:
         # This undoes the attempt on the loop. With many leases, that takes long, too.
+        self._reload_machine()
+        with self._state.write() as tables:
+            return self._machine.apply(tables, transaction.entries, transaction.conf_states)
+
+    def _reload_machine(self) -> None:
+        """Undo the effects of an aborted transaction on the machine's memory."""
         with self._state.read() as tables:
             self._machine.load(tables)
-        with self._state.write() as tables:
-            return self._machine.apply(tables, work.entries, work.conf_states)
 
     def _may_write(self) -> bool:
         """Return whether a transaction may begin now. If not, `_resume` is called when that changes."""
@@ -229,24 +236,26 @@ class StateApplier:
         self.apply_now()
         self._sweep.resume()
 
-    def _worked(self, work: _Work, began_ns: int, result: list[EntryResult] | BaseException) -> None:
+    def _finish(
+        self, transaction: _Transaction, began_ns: int, result: list[EntryResult] | BaseException
+    ) -> None:
         """Handle the end of a transaction. If it was committed, send its answers: readers see it by now.
         Otherwise, its entries wait until they can be applied."""
         if isinstance(result, BaseException):
-            self._waiting[:0] = work.batches
+            self._waiting[:0] = transaction.batches
             if isinstance(result, DataLossError):
                 self._stall(result)
             else:
                 self._wait_for_room(result)
             return
         self.apply_seconds.observe_ns(self._clock.monotonic_ns() - began_ns)
-        self._has_room()
-        commands = sum(map(_commands, result))
+        self._clear_full()
+        commands = sum(map(_count_commands, result))
         self.commands_applied += commands
-        self.log.applied(work.entries[-1].index, payload_bytes(work.entries))
+        self.log.applied(transaction.entries[-1].index, payload_bytes(transaction.entries))
         # If the state was replaced, the new one may already contain the first entries. These have no results.
-        start = len(result) - len(work.entries)
-        for batch in work.batches:
+        start = len(result) - len(transaction.entries)
+        for batch in transaction.batches:
             end = start + len(batch.entries)
             batch.done(result[max(0, start) : max(0, end)])
             start = end
@@ -256,11 +265,12 @@ class StateApplier:
         self.checkpoints.applied(commands)
 
     def _notify(self) -> None:
-        now = (self._machine.revision, self._machine.compacted_revision)
-        if now != self._notified:
-            if now[1] != self._notified[1]:
+        revisions = (self._machine.revision, self._machine.compacted_revision)
+        if revisions != self._notified:
+            _, compacted_before = self._notified
+            if self._machine.compacted_revision != compacted_before:
                 self._sweep.compacted()
-            self._notified = now
+            self._notified = revisions
             self._events.changed()
 
     # -- other jobs
@@ -270,16 +280,16 @@ class StateApplier:
         self._resume()
 
     def replace(
-        self, adopt: Callable[[], None], done: Done, *, bring_up: Callable[[], None] | None = None
+        self, adopt: Callable[[], None], done: Done, *, catch_up: Callable[[], None] | None = None
     ) -> None:
         """See `environment.Applier.replace`."""
 
         def begin() -> None:
-            if bring_up is None:
+            if catch_up is None:
                 self._waiting.clear()
                 switch(None)
             else:
-                self._queue.end_on_thread(bring_up, switch)
+                self._queue.end_on_thread(catch_up, switch)
 
         def switch(error: BaseException | None) -> None:
             if self._queue.is_closed:
@@ -294,7 +304,7 @@ class StateApplier:
             except Exception as failure:  # noqa: BLE001 - not swallowed: it is passed on
                 done(failure)
                 return
-            if bring_up is None:
+            if catch_up is None:
                 self.log.restart(self._machine.applied_index)
             self.is_stalled = False
             self.checkpoints.restart()
@@ -322,8 +332,7 @@ class StateApplier:
         # The sweep met a damaged row, so it stops. Entries are applied as long as they don't need that row.
         log.error("history not deleted", error=str(error))
         try:
-            with self._state.read() as tables:
-                self._machine.load(tables)
+            self._reload_machine()
         except DataLossError:
             self.is_stalled = True
         if not self._events.damaged(error) and self.is_stalled:
@@ -336,10 +345,9 @@ class StateApplier:
             self._fail(error)
             return
         try:
-            with self._state.read() as tables:
-                self._machine.load(tables)
-        except RaftstateError as unread:
-            self._fail(unread)
+            self._reload_machine()
+        except RaftstateError as load_error:
+            self._fail(load_error)
             return
         if self.full is None:
             log.error("no room to apply", reason=str(error))
@@ -354,9 +362,9 @@ class StateApplier:
         self._waits_for_room = False
         self._resume()
         if not self._waiting:
-            self._has_room()
+            self._clear_full()
 
-    def _has_room(self) -> None:
+    def _clear_full(self) -> None:
         if self.full is not None:
             log.info("there is room again", node_applied=self._machine.applied_index)
             self.full = None
@@ -386,7 +394,7 @@ class StateApplier:
         return not self._failed
 
 
-def _commands(result: EntryResult) -> int:
+def _count_commands(result: EntryResult) -> int:
     return sum(
         len(item.serials) + len(item.answers) if isinstance(item, BatchResult) else 1 for item in result.items
     )

@@ -1,12 +1,13 @@
 """Takes the checkpoints of a running node's state: see `raftstate.server.storage.state.checkpoint` for their
 steps.
 
-A checkpoint begins and ends within jobs of the state's queue. Its sync runs beside them, on a thread.
+A checkpoint begins and ends within jobs of the state's queue. Its sync runs in parallel, on a thread.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
 
 from raftstate._util.histogram import Histogram
 from raftstate._util.logs import get_logger
@@ -32,6 +33,7 @@ FULL_RETRY_S = 0.2
 """Delay before the next attempt when the disk had no room."""
 
 
+@dataclass(eq=False, repr=False)
 class Checkpoints:
     """Decides when a checkpoint is due, and takes one at a time. Use it within jobs of the queue.
 
@@ -43,32 +45,23 @@ class Checkpoints:
         on_halt: called with an error after which the node can't go on.
     """
 
-    def __init__(
-        self,
-        machine: Machine,
-        state: StateStore,
-        clock: Clock,
-        queue: StateQueue,
-        thread: Thread,
-        *,
-        finished: Callable[[], None],
-        damaged: Callable[[DataLossError], None],
-        on_halt: Callable[[BaseException], None],
-    ) -> None:
-        self._machine = machine
-        self._state = state
-        self._clock = clock
-        self._queue = queue
-        self._thread = thread
-        self._finished = finished
-        self._damaged = damaged
-        self._on_halt = on_halt
+    machine: Machine
+    state: StateStore
+    clock: Clock
+    queue: StateQueue
+    thread: Thread
+    _: KW_ONLY
+    finished: Callable[[], None]
+    damaged: Callable[[DataLossError], None]
+    on_halt: Callable[[BaseException], None]
+
+    def __post_init__(self) -> None:
         self.is_under_way = False
-        self._then: Job | None = None
+        self._pending_switch: Job | None = None
         """The switch to another state. It waits for the checkpoint in progress, and no other one begins."""
         self._check_scheduled = False
         self._commands = 0
-        self._began_ns = self._durable_as_of_ns = clock.monotonic_ns()
+        self._began_ns = self._durable_as_of_ns = self.clock.monotonic_ns()
         self.seconds = Histogram()
         """Durations of checkpoints, from the start until they are durable."""
 
@@ -76,28 +69,28 @@ class Checkpoints:
     def age_ns(self) -> int:
         """The longest time for which an applied entry can have been missing from the durable checkpoint. 0:
         none is missing."""
-        return self._clock.monotonic_ns() - self._durable_as_of_ns if self._state.dirtied_bytes else 0
+        return self.clock.monotonic_ns() - self._durable_as_of_ns if self.state.dirtied_bytes else 0
 
     def may_write(self) -> bool:
         """Return whether a transaction may begin. If so much has changed since the last checkpoint that more
         writes would only pile up at the disk, they wait until the next one is finished."""
-        if self._state.dirtied_bytes <= WAIT_BYTES:
+        if self.state.dirtied_bytes <= WAIT_BYTES:
             return True
         self.take()
         return False
 
     def applied(self, commands: int) -> None:
-        """Take note that so many more commands were applied."""
+        """Take note that this many more commands were applied."""
         self._commands += commands
         self.take_if_due()
 
     def take_if_due(self) -> None:
         """Begin a checkpoint if one is due. If not, look again later, even if nothing more is applied."""
-        dirtied_bytes = self._state.dirtied_bytes
+        dirtied_bytes = self.state.dirtied_bytes
         if self.is_under_way or not dirtied_bytes:
             return
         if (
-            self._clock.monotonic_ns() - self._began_ns >= CHECKPOINT_NS
+            self.clock.monotonic_ns() - self._began_ns >= CHECKPOINT_NS
             or self._commands >= CHECKPOINT_COMMANDS
             or dirtied_bytes >= CHECKPOINT_BYTES
         ):
@@ -108,42 +101,42 @@ class Checkpoints:
     def _check_later(self) -> None:
         def check() -> None:
             self._check_scheduled = False
-            self._queue.put(self.take_if_due)
+            self.queue.put(self.take_if_due)
 
         if not self._check_scheduled:
             self._check_scheduled = True
-            self._clock.call_later(CHECKPOINT_NS / 1e9, check)
+            self.clock.call_later(CHECKPOINT_NS / 1e9, check)
 
     def take(self) -> None:
         """Begin a checkpoint, unless one is in progress, the state is about to be replaced, or the node is
         stopping and will take the last one itself.
         """
-        if self.is_under_way or self._then is not None or self._queue.is_closed:
+        if self.is_under_way or self._pending_switch is not None or self.queue.is_closed:
             return
         try:
-            checkpoint = self._state.begin_checkpoint(self._machine.applied_index)
+            checkpoint = self.state.begin_checkpoint(self.machine.applied_index)
         except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node, or is tried again
-            self._not_begun(error)
+            self._handle_begin_error(error)
             return
         self.is_under_way = True
-        self._began_ns = self._clock.monotonic_ns()
+        self._began_ns = self.clock.monotonic_ns()
         self._commands = 0
         self._sync(checkpoint)
 
-    def _not_begun(self, error: Exception) -> None:
-        if isinstance(error, ResourceExhaustedError) or (is_shortage(error) and self._state.failure is None):
+    def _handle_begin_error(self, error: Exception) -> None:
+        if isinstance(error, ResourceExhaustedError) or (is_shortage(error) and self.state.failure is None):
             # No reader slot is free, or the disk has no room for the buffered rows. The log keeps everything
             # until a later checkpoint.
             log.warning("checkpoint postponed", reason=str(error))
             self._check_later()
         elif isinstance(error, DataLossError):
-            self._damaged(error)
+            self.damaged(error)
         else:
-            self._on_halt(error)
+            self.on_halt(error)
 
     def _sync(self, checkpoint: Checkpoint) -> None:
-        self._thread.run(
-            checkpoint.sync, lambda error: self._queue.put_end(lambda: self._synced(checkpoint, error))
+        self.thread.run(
+            checkpoint.sync, lambda error: self.queue.put_end(lambda: self._synced(checkpoint, error))
         )
 
     def _synced(self, checkpoint: Checkpoint, error: BaseException | None) -> None:
@@ -153,33 +146,33 @@ class Checkpoints:
         try:
             checkpoint.finish()
         except Exception as failure:  # noqa: BLE001 - not swallowed: it halts the node
-            self._on_halt(failure)
+            self.on_halt(failure)
             return
         self.is_under_way = False
         self._durable_as_of_ns = self._began_ns
-        self.seconds.observe_ns(self._clock.monotonic_ns() - self._began_ns)
-        if self._then is not None:
-            self._queue.put(self._then)
-        self._finished()
+        self.seconds.observe_ns(self.clock.monotonic_ns() - self._began_ns)
+        if self._pending_switch is not None:
+            self.queue.put(self._pending_switch)
+        self.finished()
         self.take_if_due()
 
     def _sync_again_or_halt(self, checkpoint: Checkpoint, error: BaseException) -> None:
         """Handle a failed sync. If a shortage has hit the checkpoint's small file, write that again
         later. The checkpoint stays in progress until then. Otherwise halt."""
-        if not is_shortage(error) or self._state.failure is not None:
-            self._on_halt(error)
+        if not is_shortage(error) or self.state.failure is not None:
+            self.on_halt(error)
             return
         log.warning("checkpoint waits for room", reason=str(error))
-        self._clock.call_later(FULL_RETRY_S, lambda: self._queue.put(lambda: self._sync(checkpoint)))
+        self.clock.call_later(FULL_RETRY_S, lambda: self.queue.put(lambda: self._sync(checkpoint)))
 
-    def end(self, then: Job) -> None:
-        """Begin no more checkpoints of this state. Put `then` into the queue when none is in progress."""
-        self._then = then
+    def end(self, switch: Job) -> None:
+        """Begin no more checkpoints of this state. Put `switch` into the queue when none is in progress."""
+        self._pending_switch = switch
         if not self.is_under_way:
-            self._queue.put(then)
+            self.queue.put(switch)
 
     def restart(self) -> None:
         """Continue with another state, which has a checkpoint."""
-        self._then = None
-        self._began_ns = self._clock.monotonic_ns()
+        self._pending_switch = None
+        self._began_ns = self.clock.monotonic_ns()
         self._commands = 0

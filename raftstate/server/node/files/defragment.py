@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 
 from raftstate._util.logs import get_logger
@@ -31,7 +31,7 @@ from raftstate.server.storage.state.state import StateStore
 
 log = get_logger("raftstate.node.files.defragment")
 
-REST_S = 0.002
+PAUSE_S = 0.002
 """Pause of the thread after a millisecond or two of work. So the event loop gets about half of the time."""
 AUTO_CHECK_S = 60.0
 """Interval between checks whether half of a large file is free."""
@@ -51,6 +51,7 @@ class Rewritten:
 Done = Callable[[Rewritten | RaftstateError], None]
 
 
+@dataclass(eq=False, repr=False)
 class Defragmenter:
     """Rewrites the state of one node. All methods and callbacks run on the node's event loop.
 
@@ -62,24 +63,16 @@ class Defragmenter:
         bytes_min: a state file larger than this is rewritten automatically when half of it is free. 0: never.
     """
 
-    def __init__(
-        self,
-        state: StateStore,
-        rebuilder: StateRebuilder,
-        clock: Clock,
-        data_directory: Path,
-        *,
-        why_not: Callable[[], str],
-        on_halt: Callable[[BaseException], None],
-        bytes_min: int,
-    ) -> None:
-        self._state = state
-        self._rebuilder = rebuilder
-        self._clock = clock
-        self._data_directory = data_directory
-        self._why_not = why_not
-        self._on_halt = on_halt
-        self._bytes_min = bytes_min
+    state: StateStore
+    rebuilder: StateRebuilder
+    clock: Clock
+    data_directory: Path
+    _: KW_ONLY
+    why_not: Callable[[], str]
+    on_halt: Callable[[BaseException], None]
+    bytes_min: int
+
+    def __post_init__(self) -> None:
         self._thread = Workers("raftstate-defragment")
         self._task: asyncio.Task[None] | None = None
         self._closing = False
@@ -91,36 +84,36 @@ class Defragmenter:
 
     def start(self) -> None:
         """Begin to check regularly whether half of a large file is free."""
-        if self._bytes_min:
-            self._clock.call_later(AUTO_CHECK_S, self._poll)
+        if self.bytes_min:
+            self.clock.call_later(AUTO_CHECK_S, self._poll)
 
     def free_bytes(self) -> int:
         """Return how many bytes of the state's file nothing uses. Raises `StorageError`."""
-        with self._state.read() as tables:
+        with self.state.read() as tables:
             used_bytes = sum(map(tables.stored_bytes, Table))
-        return max(0, self._state.size_bytes() - used_bytes)
+        return max(0, self.state.size_bytes() - used_bytes)
 
     def _poll(self) -> None:
         if self._closing:
             return
-        self._clock.call_later(AUTO_CHECK_S, self._poll)
-        size_bytes = self._state.size_bytes()
+        self.clock.call_later(AUTO_CHECK_S, self._poll)
+        size_bytes = self.state.size_bytes()
         if (
-            size_bytes <= self._bytes_min
+            size_bytes <= self.bytes_min
             or self.why
-            or self._clock.monotonic_ns() < self._auto_after_ns
+            or self.clock.monotonic_ns() < self._auto_after_ns
             or self.free_bytes() <= size_bytes // 2
         ):
             return
         try:
-            self.begin("defragment", self._polled)
+            self.begin("defragment", self._auto_rewrite_ended)
         except RaftstateError as error:
-            self._polled(error)
+            self._auto_rewrite_ended(error)
 
-    def _polled(self, result: Rewritten | RaftstateError) -> None:
+    def _auto_rewrite_ended(self, result: Rewritten | RaftstateError) -> None:
         if isinstance(result, RaftstateError):
             log.warning("not defragmented", reason=str(result))
-            self._auto_after_ns = self._clock.monotonic_ns() + int(AUTO_RETRY_S * 1e9)
+            self._auto_after_ns = self.clock.monotonic_ns() + int(AUTO_RETRY_S * 1e9)
 
     # -- one rewrite
 
@@ -139,10 +132,10 @@ class Defragmenter:
         """
         if self._closing:
             raise ClosedError("this node is stopping")
-        why_not = self._why_not()
+        why_not = self.why_not()
         if why_not:
             raise FailedPreconditionError(f"this node's files are not rewritten now: {why_not}")
-        if self.why or self._rebuilder.is_under_way:
+        if self.why or self.rebuilder.is_under_way:
             what = self.why or "from another node's state"
             raise FailedPreconditionError(
                 f"the files of this node's state are being rewritten already ({what}); wait for that"
@@ -150,46 +143,46 @@ class Defragmenter:
         self._check_room()
         self.why = why
         self.done_bytes = self.total_bytes = 0
-        bytes_before = self._state.size_bytes()
+        bytes_before = self.state.size_bytes()
         log.info("state rewrite begun", why=why, bytes=bytes_before)
-        self._rebuilder.hold_log(self._state.durable_applied_index)
+        self.rebuilder.hold_log(self.state.durable_applied_index)
         self._task = asyncio.get_running_loop().create_task(self._rewrite(bytes_before, done))
         return bytes_before
 
     def _check_room(self) -> None:
-        with self._state.read() as tables:
-            no_room = why_no_room(self._data_directory, content_of(tables)[1])
+        with self.state.read() as tables:
+            no_room = why_no_room(self.data_directory, content_of(tables)[1])
         if no_room:
             raise ResourceExhaustedError(no_room)
 
     async def _rewrite(self, bytes_before: int, done: Done) -> None:
-        began_ns = self._clock.monotonic_ns()
-        copied = self._state.path
+        began_ns = self.clock.monotonic_ns()
+        source = self.state.path
 
         def check(_index: int, _digest: int) -> None:
             # If the state was replaced because it was wrong, its copy must not replace the new one.
-            if self._state.path != copied:
+            if self.state.path != source:
                 raise FailedPreconditionError("another state took the place of the one that was copied")
 
         result: Rewritten | RaftstateError
         try:
             try:
-                prepared, clean_index = await self._thread.call(self._copy, copied)
+                prepared, clean_index = await self._thread.call(self._copy, source)
             except BaseException:
-                self._rebuilder.release_log()
+                self.rebuilder.release_log()
                 raise
-            await self._rebuilder.rebuild_from(prepared, check)
-            result = Rewritten(clean_index, bytes_before, self._state.size_bytes())
+            await self.rebuilder.rebuild_from(prepared, check)
+            result = Rewritten(clean_index, bytes_before, self.state.size_bytes())
         except RaftstateError as error:
             result = error
             log.warning("state not rewritten", why=self.why, error=str(error))
         except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node
-            self._on_halt(error)
+            self.on_halt(error)
             return
         finally:
             why, self.why = self.why, ""
         if isinstance(result, Rewritten):
-            took_s = (self._clock.monotonic_ns() - began_ns) / 1e9
+            took_s = (self.clock.monotonic_ns() - began_ns) / 1e9
             log.info(
                 "state rewritten",
                 why=why,
@@ -200,18 +193,18 @@ class Defragmenter:
         if not self._closing:
             done(result)
 
-    def _copy(self, copied: Path) -> tuple[PreparedGeneration, int]:
+    def _copy(self, source: Path) -> tuple[PreparedGeneration, int]:
         """Copy all rows and verify them, on the thread. Return the copy and its `Rewritten.clean_index`."""
-        erased_index = read_erased(copied)
-        builder = self._state.build()
+        erased_index = read_erased(source)
+        builder = self.state.build()
         try:
-            with self._state.read() as tables:
+            with self.state.read() as tables:
                 meta = read_meta(tables)
-                about = describe(tables, meta)
-                self.total_bytes = about.raw_bytes
+                description = describe(tables, meta)
+                self.total_bytes = description.raw_bytes
                 is_swept = not pending(tables, meta.compacted_revision)
-                feed_state(tables, about, builder.feed, self._rest, self._fed)
-            prepared = builder.finish(lambda tables: check_state(tables, self._rest))
+                feed_state(tables, description, builder.feed, self._pause, self._count_copied)
+            prepared = builder.finish(lambda tables: check_state(tables, self._pause))
         except BaseException:
             builder.discard()
             raise
@@ -220,13 +213,13 @@ class Defragmenter:
             write_erased(prepared.path, erased_index)
         return prepared, max(erased_index, meta.last_erase_index if is_swept else 0)
 
-    def _fed(self, size_bytes: int) -> None:
+    def _count_copied(self, size_bytes: int) -> None:
         self.done_bytes += size_bytes
 
-    def _rest(self) -> None:
+    def _pause(self) -> None:
         if self._closing:
             raise ClosedError("this node is stopping")
-        time.sleep(REST_S)
+        time.sleep(PAUSE_S)
 
     async def close(self) -> None:
         """Cancel a rewrite in progress, and end the thread. Close the rebuilder before."""

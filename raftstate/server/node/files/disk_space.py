@@ -11,16 +11,14 @@
 The room is the free space of the file system, plus free pages within the files. An entry takes pages in both
 the log's file and the state's, and each can use only its own. So the file with fewer free pages counts.
 
-Limits are lifted without anybody's help. Each ends only when there is clearly more room than where it began,
+Limits are lifted automatically. Each ends only when there is clearly more room than where it began,
 so that the node does not switch back and forth.
 
 A thread measures the room regularly. After many proposals it is measured at once, because the disk could fill
 up before the next regular measurement.
 
 This module also checks the readers of the state's file, because readers keep old pages from being used again.
-It clears those whose process has died, and reports those that stand still.
-
-May live here: the measurements, the limits, and who is told of them.
+It clears those whose process has died, and reports those that keep an old read open.
 """
 
 from __future__ import annotations
@@ -63,7 +61,7 @@ HARD_FLOOR_BYTES_MAX, HARD_FLOOR_PART = 256 << 20, 10
 RESERVE_BYTES_MAX, RESERVE_PART = 16 << 20, 100
 """Defaults for the floors and the reserve: `..._BYTES_MAX`, but at most one part in `..._PART` of the
 disk."""
-QUOTA_REST_BYTES_MAX, LOG_REST_BYTES_MAX, REST_PART = 1 << 30, 256 << 20, 8
+QUOTA_HEADROOM_BYTES_MAX, LOG_HEADROOM_BYTES_MAX, HEADROOM_PART = 1 << 30, 256 << 20, 8
 """How much of the state's map and of the log's map is kept free, by the same rule. Deleting needs free pages
 before it frees others, and pages that somebody still reads can't be used again yet."""
 ROOM_PER_BYTE = 4
@@ -75,7 +73,7 @@ about 0.1 ms."""
 SLACK_PART = 4
 """A floor is lifted when the room is a quarter above it."""
 
-_WHAT_GOES_ON = "reads, deletions, compaction, renewals and ends of leases go on"
+_STILL_ALLOWED = "reads, deletions, compaction, renewals and ends of leases go on"
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,13 +106,15 @@ class Limits:
             soft = max(hard, min(SOFT_FLOOR_BYTES_MAX, disk.total_bytes // SOFT_FLOOR_PART))
         quota = settings.quota_bytes
         if quota is None:
-            quota = state_map_bytes - min(QUOTA_REST_BYTES_MAX, state_map_bytes // REST_PART)
-        return cls(soft, hard, quota, log_map_bytes - min(LOG_REST_BYTES_MAX, log_map_bytes // REST_PART))
+            quota = state_map_bytes - min(QUOTA_HEADROOM_BYTES_MAX, state_map_bytes // HEADROOM_PART)
+        return cls(
+            soft, hard, quota, log_map_bytes - min(LOG_HEADROOM_BYTES_MAX, log_map_bytes // HEADROOM_PART)
+        )
 
 
-def reserve_bytes_for(asked: int | None, disk: FileSystem) -> int:
-    """Return the size of the reserve: `asked`, or a default by the size of the disk."""
-    return min(RESERVE_BYTES_MAX, disk.total_bytes // RESERVE_PART) if asked is None else asked
+def reserve_bytes_for(setting: int | None, disk: FileSystem) -> int:
+    """Return the size of the reserve: `setting`, or a default by the size of the disk."""
+    return min(RESERVE_BYTES_MAX, disk.total_bytes // RESERVE_PART) if setting is None else setting
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,46 +168,46 @@ class SpacePolicy:
         self.limits: Limits | None = None
         """The limits at the last measurement."""
 
-    def judge(self, seen: Measured) -> dict[str, Verdict]:
+    def judge(self, measured: Measured) -> dict[str, Verdict]:
         """Return a verdict for each limit that holds, by the limit's name."""
-        limits = Limits.of(self._settings, seen.disk, seen.state.map_bytes, seen.log.map_bytes)
+        limits = Limits.of(self._settings, measured.disk, measured.state.map_bytes, measured.log.map_bytes)
         self.limits = limits
-        found: dict[str, Verdict] = {}
-        disk = self._judge_disk(seen, limits)
+        verdicts: dict[str, Verdict] = {}
+        disk = self._judge_disk(measured, limits)
         if disk is not None:
-            found["disk"] = disk
+            verdicts["disk"] = disk
         quota = limits.quota_bytes
-        if self._quota.check(quota - seen.state.used_bytes, 1, quota // REST_PART // SLACK_PART):
-            found["quota"] = Verdict(
+        if self._quota.check(quota - measured.state.used_bytes, 1, quota // HEADROOM_PART // SLACK_PART):
+            verdicts["quota"] = Verdict(
                 Writes.FREEING,
-                f"the state takes {_size(seen.state.used_bytes)}, its quota is {_size(quota)}: no puts and "
-                f"no new leases are taken; {_WHAT_GOES_ON}. Delete keys and compact, or start the node again "
-                "with a larger quota_bytes or state_map_bytes",
+                f"the state takes {_size(measured.state.used_bytes)}, its quota is {_size(quota)}: no puts "
+                f"and no new leases are taken; {_STILL_ALLOWED}. Delete keys and compact, or start the node "
+                "again with a larger quota_bytes or state_map_bytes",
             )
-        rest = seen.log.map_bytes - limits.log_bytes
-        if self._log.check(limits.log_bytes - seen.log.used_bytes, 1, rest // SLACK_PART):
-            found["log"] = Verdict(
+        headroom = measured.log.map_bytes - limits.log_bytes
+        if self._log.check(limits.log_bytes - measured.log.used_bytes, 1, headroom // SLACK_PART):
+            verdicts["log"] = Verdict(
                 Writes.FREEING,
-                f"the log takes {_size(seen.log.used_bytes)} of its map of {_size(seen.log.map_bytes)}: no "
-                f"puts and no new leases are taken; {_WHAT_GOES_ON}. It is cut as soon as it may be; "
-                "otherwise start the node again with a larger log_map_bytes",
+                f"the log takes {_size(measured.log.used_bytes)} of its map of "
+                f"{_size(measured.log.map_bytes)}: no puts and no new leases are taken; {_STILL_ALLOWED}. It "
+                "is cut as soon as it may be; otherwise start the node again with a larger log_map_bytes",
             )
-        return found
+        return verdicts
 
-    def left_bytes(self, seen: Measured) -> int:
+    def left_bytes(self, measured: Measured) -> int:
         """Return how many bytes can still be used before a limit holds."""
-        limits = Limits.of(self._settings, seen.disk, seen.state.map_bytes, seen.log.map_bytes)
+        limits = Limits.of(self._settings, measured.disk, measured.state.map_bytes, measured.log.map_bytes)
         return min(
-            seen.room_bytes - limits.soft_floor_bytes,
-            limits.quota_bytes - seen.state.used_bytes,
-            limits.log_bytes - seen.log.used_bytes,
+            measured.room_bytes - limits.soft_floor_bytes,
+            limits.quota_bytes - measured.state.used_bytes,
+            limits.log_bytes - measured.log.used_bytes,
         )
 
-    def _judge_disk(self, seen: Measured, limits: Limits) -> Verdict | None:
-        room, soft, hard = seen.room_bytes, limits.soft_floor_bytes, limits.hard_floor_bytes
+    def _judge_disk(self, measured: Measured, limits: Limits) -> Verdict | None:
+        room, soft, hard = measured.room_bytes, limits.soft_floor_bytes, limits.hard_floor_bytes
         is_hard = self._hard.check(room, hard, hard // SLACK_PART)
         is_soft = self._soft.check(room, soft, soft // SLACK_PART)
-        full = seen.log_full or seen.state_full
+        full = measured.log_full or measured.state_full
         if full is not None:
             return Verdict(
                 Writes.NONE, f"there was no room for a write: only reads go on. {full}", may_lead=False
@@ -223,7 +223,7 @@ class SpacePolicy:
             return Verdict(
                 Writes.FREEING,
                 f"{_size(room)} of room are left, the soft floor is {_size(soft)}: no puts and no new leases "
-                f"are taken; {_WHAT_GOES_ON}. Delete keys and compact, or free or add disk space",
+                f"are taken; {_STILL_ALLOWED}. Delete keys and compact, or free or add disk space",
             )
         return None
 
@@ -262,12 +262,11 @@ class DiskWatch(DriverPart):
         self._reserve = reserve
         self._clock = driver.world.clock
         self._path = path
-        self._judge = SpacePolicy(settings)
+        self._policy = SpacePolicy(settings)
         self._readers = OldReaders(self._clock.monotonic_ns)
         self._thread = Workers("raftstate-disk")
         self._timer: Timer | None = None
-        self._looking: asyncio.Future[Measured] | None = None
-        self._told: dict[str, tuple[Writes, bool]] = {}
+        self._reported: dict[str, tuple[Writes, bool]] = {}
         """For each limit that holds: which writes it allows, and whether this node may lead."""
         self._old_reader = ""
         self._polls = 0
@@ -288,13 +287,13 @@ class DiskWatch(DriverPart):
     def _measure_now(self) -> Measured | None:
         """Measure on the event loop, because the result is needed at once."""
         try:
-            seen = self._measure()
+            measured = self._measure()
         except RaftstateError as error:
             log.warning("room not measured", reason=str(error))
             self._driver.requests.gate.left_bytes = CHECK_BYTES_MIN
             return None
-        self._found(seen)
-        return seen
+        self._enforce_limits(measured)
+        return measured
 
     def close(self) -> None:
         """Stop measuring. This waits for a measurement in progress."""
@@ -306,41 +305,40 @@ class DiskWatch(DriverPart):
     @property
     def limits(self) -> Limits | None:
         """The limits at the last measurement."""
-        return self._judge.limits
+        return self._policy.limits
 
     def _check_later(self) -> None:
         if not self._closed:
-            delay_s = POLL_NEAR_S if self._told or self._is_near() else POLL_S
+            delay_s = POLL_NEAR_S if self._reported or self._is_near() else POLL_S
             self._timer = self._clock.call_later(delay_s, self._poll)
 
     def _is_near(self) -> bool:
-        if self.measured is None or self._judge.limits is None:
+        if self.measured is None or self._policy.limits is None:
             return True
-        return self.measured.room_bytes < NEAR_SOFT_FLOORS * self._judge.limits.soft_floor_bytes
+        return self.measured.room_bytes < NEAR_SOFT_FLOORS * self._policy.limits.soft_floor_bytes
 
     def _poll(self) -> None:
         if not self._closed:
-            self._looking = self._thread.call(self._inspect)
-            self._looking.add_done_callback(self._polled)
+            self._thread.call(self._inspect).add_done_callback(self._polled)
 
     def _polled(self, polling: asyncio.Future[Measured]) -> None:
         if self._closed:
             polling.exception()
             return
         try:
-            self._found(polling.result())
+            self._enforce_limits(polling.result())
         except RaftstateError as error:
             log.warning("room not measured", reason=str(error))
         self._check_later()
 
     def _inspect(self) -> Measured:
         """Measure, check the readers if that is due, and look after the reserve. Runs on the thread."""
-        seen = self._measure()
+        measured = self._measure()
         if self._polls % POLLS_PER_READER_CHECK == 0:
             self._check_readers()
         self._polls += 1
-        self._reserve_if_there_is_room(seen)
-        return seen
+        self._reserve_if_there_is_room(measured)
+        return measured
 
     def _measure(self) -> Measured:
         return Measured(
@@ -361,15 +359,15 @@ class DiskWatch(DriverPart):
                 raise
             return self.measured.state
 
-    def _reserve_if_there_is_room(self, seen: Measured | None) -> None:
-        limits = self._judge.limits
-        if seen is None or limits is None:
+    def _reserve_if_there_is_room(self, measured: Measured | None) -> None:
+        limits = self._policy.limits
+        if measured is None or limits is None:
             return
-        if seen.state_full is not None:
+        if measured.state_full is not None:
             self._reserve.release()
             return
         wanted = self._reserve.size_bytes + limits.hard_floor_bytes
-        if not self._reserve.held and seen.log_full is None and seen.disk.free_bytes > wanted:
+        if not self._reserve.held and measured.log_full is None and measured.disk.free_bytes > wanted:
             self._reserve.make()
 
     def _check_readers(self) -> None:
@@ -378,54 +376,55 @@ class DiskWatch(DriverPart):
             log.warning("dead readers cleared", count=cleared)
         self._old_reader = self._readers.check(*self._state.readers())
 
-    def _found(self, seen: Measured) -> None:
-        self.measured = seen
+    def _enforce_limits(self, measured: Measured) -> None:
+        self.measured = measured
         health = self._driver.health
-        found = self._judge.judge(seen)
+        verdicts = self._policy.judge(measured)
         alone = len(self._driver.applied.conf_state.voters) == 1
-        for name in self._told.keys() - found.keys():
+        for name in self._reported.keys() - verdicts.keys():
             log.info("enough room again", limit=name)
             health.lift(f"room: {name}")
-            del self._told[name]
-        for name, verdict in found.items():
-            holds = (verdict.writes, verdict.may_lead or alone)
-            if self._told.get(name) == holds:
-                continue  # operators are told only once, with the figures from when the limit began
-            self._told[name] = holds
-            log.warning("little room", limit=name, reason=verdict.reason)
+            del self._reported[name]
+        for name, verdict in verdicts.items():
             may_lead = verdict.may_lead or alone
-            health.limit(f"room: {name}", verdict.reason, may_lead=may_lead, at_need=True)
-        strictest = max(found.values(), key=lambda verdict: verdict.writes, default=None)
+            if self._reported.get(name) == (verdict.writes, may_lead):
+                continue  # operators are told only once, with the figures from when the limit began
+            self._reported[name] = verdict.writes, may_lead
+            log.warning("little room", limit=name, reason=verdict.reason)
+            health.limit(f"room: {name}", verdict.reason, may_lead=may_lead, as_last_resort=True)
+        strictest = max(verdicts.values(), key=lambda verdict: verdict.writes, default=None)
         raft, gate = self._driver.raw.raft, self._driver.requests.gate
         if strictest is None:
             # The measurement does not include entries that are still on their way to the disk.
-            left_bytes = self._judge.left_bytes(seen) // ROOM_PER_BYTE - raft.uncommitted_bytes
+            left_bytes = self._policy.left_bytes(measured) // ROOM_PER_BYTE - raft.uncommitted_bytes
             gate.set(Writes.ALL, "", max(left_bytes, CHECK_BYTES_MIN))
         else:
             gate.set(strictest.writes, f"node {raft.id}, the leader: {strictest.reason}", UNLIMITED)
-        self._applier.log.set_space_short(short="disk" in found or "log" in found)
-        if seen.old_reader:
-            health.limit("readers", seen.old_reader)
+        self._applier.log.set_space_short(short="disk" in verdicts or "log" in verdicts)
+        if measured.old_reader:
+            health.limit("readers", measured.old_reader)
         else:
             health.lift("readers")
 
 
 class OldReaders:
-    """Finds readers in other processes that stand still."""
+    """Finds readers in other processes that keep an old read open."""
 
     def __init__(self, now_ns: Callable[[], int]) -> None:
         self._now_ns = now_ns
         self._since: dict[Reader, int] = {}
 
     def check(self, readers: list[Reader], newest: int) -> str:
-        """Return a sentence about the reader that has stood still the longest. Empty: none has for a minute.
+        """Return a sentence about the reader with the oldest open read. Empty: none is open for a minute.
 
         `newest`: the id of the newest commit. A reader of that commit keeps no pages from being used.
         """
         now_ns = self._now_ns()
-        others = [each for each in readers if each.pid != os.getpid() and each.transaction_id < newest]
-        self._since = {each: self._since.get(each, now_ns) for each in others}
-        oldest = min(self._since, key=lambda each: self._since[each], default=None)
+        others = [
+            reader for reader in readers if reader.pid != os.getpid() and reader.transaction_id < newest
+        ]
+        self._since = {reader: self._since.get(reader, now_ns) for reader in others}
+        oldest = min(self._since, key=lambda reader: self._since[reader], default=None)
         if oldest is None or now_ns - self._since[oldest] < OLD_READER_NS:
             return ""
         return (

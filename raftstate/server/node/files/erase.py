@@ -7,8 +7,7 @@ contain the data, until these steps are done:
     the state is rewritten, because the pages of its file still contain deleted rows
     the log is cut after the erase's entry, and rewritten
     the node checks that nothing else is left: old generations, snapshots, files put aside
-    the file `erased` in the generation records that all is removed (see
-    raftstate.server.storage.state.erased)
+    the file `erased` in the generation records that all is removed (see `storage.state.erased`)
 
 Regular checks find the next step to take. So the work continues after a failure or a restart.
 
@@ -29,7 +28,7 @@ from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.environment import Clock, Timer
 from raftstate.server.node.files.defragment import Rewritten
 from raftstate.server.node.files.erase_files import NodeFiles
-from raftstate.server.storage.files import disk_failure
+from raftstate.server.storage.files import disk_errors
 from raftstate.server.storage.state.erased import read_erased
 
 log = get_logger("raftstate.node.files.erase")
@@ -37,7 +36,7 @@ log = get_logger("raftstate.node.files.erase")
 POLL_S = 0.25
 """Interval between checks for the next step."""
 QUIET_NS = 1_000_000_000
-"""The steps begin when there was no new erase for so long, so that erases in a row share them."""
+"""The steps begin when there was no new erase for this long, so that erases in a row share them."""
 QUIET_NS_MAX = 10_000_000_000
 """The longest wait for that."""
 FOLLOWERS_NS_MAX = 10_000_000_000
@@ -73,11 +72,14 @@ class Eraser(DriverPart):
         """The clean index at which older snapshots were last retired."""
         self._old_snapshots: set[str] = set()
         """Names of the snapshots that were retired then."""
-        self._seen_index = self._seen_ns = self._first_ns = 0
-        self._cut_from_ns = 0
+        self._latest_erase_index = self._latest_erase_ns = self._first_erase_ns = 0
+        """The newest erase and when it was noticed, and when the first one of this round was."""
+        self._cut_wanted_ns = 0
+        """Since when the cut of the log waits for followers; 0: it doesn't."""
         self._busy = self._is_rewriting = False
         self._epoch = 0
-        self._retry_ns, self._pause_ns = 0, RETRY_NS_MIN
+        """Counts the replacements of the state, so that results of earlier steps can be ignored."""
+        self._retry_ns, self._retry_delay_ns = 0, RETRY_NS_MIN
         self._timer: Timer | None = None
         self._closing = False
 
@@ -132,7 +134,7 @@ class Eraser(DriverPart):
         # from ever being cut.
         if self._clean_index <= self.erased_index:
             if is_quiet and not self._machine.sweep_pending:
-                self._begin(self._files.rewrite_state, self._state_rewritten, is_rewriting=True)
+                self._begin_step(self._files.rewrite_state, self._state_rewritten, is_rewriting=True)
             return
         target = self._clean_index
         if self._retired_for < target:
@@ -142,35 +144,35 @@ class Eraser(DriverPart):
         if self._log_clean_index < target:
             self._clean_log(target, now_ns)
             return
-        left = list(self._leftovers())
-        if left:
+        leftovers = list(self._leftovers())
+        if leftovers:
             self._files.alarm(
-                f"erased data may still be in {', '.join(left)}, which is being read or written, or was"
+                f"erased data may still be in {', '.join(leftovers)}, which is being read or written, or was"
                 " kept by `raftstate recover` for you to delete"
             )
             return
-        self._begin(lambda done: self._files.write_erased(target, done), lambda: self._erased(target))
+        self._begin_step(lambda done: self._files.write_erased(target, done), lambda: self._erased(target))
 
     def _is_quiet(self, now_ns: int) -> bool:
         """Return whether no more erases are expected right now, or they have been awaited for long enough."""
-        if self._seen_index != self._machine.last_erase_index:
-            if self._seen_index <= self.erased_index:
-                self._first_ns = now_ns
-            self._seen_index = self._machine.last_erase_index
-            self._seen_ns = now_ns
-        return now_ns - self._seen_ns >= QUIET_NS or now_ns - self._first_ns >= QUIET_NS_MAX
+        if self._latest_erase_index != self._machine.last_erase_index:
+            if self._latest_erase_index <= self.erased_index:
+                self._first_erase_ns = now_ns
+            self._latest_erase_index = self._machine.last_erase_index
+            self._latest_erase_ns = now_ns
+        return now_ns - self._latest_erase_ns >= QUIET_NS or now_ns - self._first_erase_ns >= QUIET_NS_MAX
 
     def _clean_log(self, target: int, now_ns: int) -> None:
         if self._files.durable_index() < target:
             return
         if self._files.log_boundary() < target:
-            self._cut_from_ns = self._cut_from_ns or now_ns
-            if self._files.followers_lack(target) and now_ns - self._cut_from_ns < FOLLOWERS_NS_MAX:
+            self._cut_wanted_ns = self._cut_wanted_ns or now_ns
+            if self._files.followers_lack(target) and now_ns - self._cut_wanted_ns < FOLLOWERS_NS_MAX:
                 return
-            self._cut_from_ns = 0
-            self._begin(lambda done: self._files.cut_log(target, done), lambda: None)
+            self._cut_wanted_ns = 0
+            self._begin_step(lambda done: self._files.cut_log(target, done), lambda: None)
             return
-        self._begin(self._files.rewrite_log, lambda: self._log_rewritten(target))
+        self._begin_step(self._files.rewrite_log, lambda: self._log_rewritten(target))
 
     def _leftovers(self) -> Iterable[str]:
         """Yield names in the data directory that may hold erased data."""
@@ -180,21 +182,19 @@ class Eraser(DriverPart):
                 yield name
 
     def _names(self) -> list[str]:
-        try:
+        with disk_errors("listing the data directory", self._data_directory):
             return sorted(os.listdir(self._data_directory))
-        except OSError as error:
-            raise disk_failure("listing the data directory", self._data_directory, error) from error
 
     # -- steps that take a while
 
-    def _begin(
+    def _begin_step(
         self,
         step: Callable[[Callable[[object], None]], None],
-        then: Callable[..., None],
+        on_success: Callable[..., None],
         *,
         is_rewriting: bool = False,
     ) -> None:
-        """Begin a step. `then` is called if it succeeds, unless the state was replaced meanwhile."""
+        """Begin a step. `on_success` is called if it succeeds, unless the state was replaced meanwhile."""
         epoch = self._epoch
         self._busy, self._is_rewriting = True, is_rewriting
 
@@ -205,11 +205,11 @@ class Eraser(DriverPart):
             if isinstance(result, BaseException):
                 self._failed(result)
                 return
-            self._retry_ns, self._pause_ns = 0, RETRY_NS_MIN
+            self._retry_ns, self._retry_delay_ns = 0, RETRY_NS_MIN
             if isinstance(result, Rewritten):
-                then(result)
+                on_success(result)
             else:
-                then()
+                on_success()
 
         try:
             step(done)
@@ -229,7 +229,7 @@ class Eraser(DriverPart):
         log.info("erased from all files", index=target)
 
     def _failed(self, error: BaseException) -> None:
-        self._retry_ns = self._clock.monotonic_ns() + self._pause_ns
-        self._pause_ns = min(2 * self._pause_ns, RETRY_NS_MAX)
+        self._retry_ns = self._clock.monotonic_ns() + self._retry_delay_ns
+        self._retry_delay_ns = min(2 * self._retry_delay_ns, RETRY_NS_MAX)
         log.warning("erased data not removed from files yet", error=str(error))
         self._files.alarm(f"erased data is still in files of this node, which will try again: {error}")

@@ -14,7 +14,7 @@ from raftstate.server.storage.state.state import StateStore
 log = get_logger("raftstate.node.files.log_compaction")
 
 CUT_ENTRIES_MIN = 2_000
-"""The log is cut only when at least so many entries can go, or as many as the margin has. Each cut costs a
+"""The log is cut only when at least this many entries can go, or as many as the margin has. Each cut costs a
 transaction."""
 SCARCE_MARGIN_BYTES, SCARCE_MARGIN_ENTRIES = 8 << 20, 1_000
 """The margin while disk space is short."""
@@ -58,7 +58,7 @@ class LogCompaction:
         self.is_under_way = False
         self.space_is_short = False
         self._closing = False
-        self._applied_bytes = self._cut_bytes = self._last_outside = 0
+        self._applied_bytes = self._cut_bytes = self._before_margin_index = 0
         self._sizes: deque[tuple[int, int]] = deque()
         """(last index, bytes applied by then) for each transaction in the margin."""
 
@@ -69,7 +69,7 @@ class LogCompaction:
 
     def restart(self, index: int) -> None:
         """Take note that the log was emptied, and continues after the entry `index`."""
-        self._cut_to = self.boundary = self._last_outside = index
+        self._cut_to = self.boundary = self._before_margin_index = index
         self._cut_bytes = self._applied_bytes
         self._sizes.clear()
 
@@ -94,9 +94,13 @@ class LogCompaction:
 
     def _index_before_margin(self, margin_bytes: int) -> int:
         """Return the last index that is followed by more than `margin_bytes`. 0: there is none."""
-        while self._sizes and self._applied_bytes - self._sizes[0][1] > margin_bytes:
-            self._last_outside, _ = self._sizes.popleft()
-        return self._last_outside
+        while self._sizes:
+            index, applied_bytes = self._sizes[0]
+            if self._applied_bytes - applied_bytes <= margin_bytes:
+                break
+            self._before_margin_index = index
+            self._sizes.popleft()
+        return self._before_margin_index
 
     def cut(self) -> None:
         """Cut the log up to the last checkpoint, except for the margin. Does nothing while a cut is in
@@ -108,9 +112,9 @@ class LogCompaction:
             return
         if not self.space_is_short and not self._may_cut():
             return
-        large = self._applied_bytes - self._cut_bytes > self._margin_bytes or self.space_is_short
-        worthwhile = min(CUT_ENTRIES_MIN, self.margin_entries)
-        if to_index - self._cut_to < worthwhile and self._cut_to and not large:
+        is_urgent = self._applied_bytes - self._cut_bytes > self._margin_bytes or self.space_is_short
+        entries_min = min(CUT_ENTRIES_MIN, self.margin_entries)
+        if to_index - self._cut_to < entries_min and self._cut_to and not is_urgent:
             return
         self.is_under_way = True
         self.boundary = to_index

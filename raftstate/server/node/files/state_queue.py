@@ -1,10 +1,10 @@
-"""Orders what touches a node's state.
+"""A queue that runs all operations on a node's state one after another.
 
 Each transaction is a job, and so are the first and the last step of a checkpoint, and the switch to another
 state. A job is done before the next one begins. It runs on the event loop, and may end on a thread.
 
-Only one thing runs beside the jobs: a checkpoint's sync, because it waits for the disk. A switch to another
-state waits for it (`Checkpoints.end`).
+Only one thing runs in parallel to the jobs: a checkpoint's sync, because it waits for the disk. A switch to
+another state waits for it (`Checkpoints.end`).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class StateQueue:
             self._run()
 
     def put_end(self, job: Job) -> None:
-        """Run a job that ends something which has begun: before all that wait, and even after `close`."""
+        """Run the last step of earlier work. It goes ahead of waiting jobs, and runs even after `close`."""
         self._jobs.appendleft(job)
         self._run()
 

@@ -17,6 +17,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
@@ -43,17 +44,17 @@ these few milliseconds."""
 PAUSE_S = 0.001
 """Pause between two such transactions."""
 CHECKPOINT_BYTES = 32 << 20
-"""A checkpoint of the copy is made after so many changed bytes, as for the state in use. This limits what the
-disk gets at once, and what a crash makes the node do again."""
+"""A checkpoint of the copy is made after this many changed bytes, as for the state in use. This limits what
+the disk gets at once, and what a crash makes the node do again."""
 LAST_BYTES = 1 << 20
 """Entries in one transaction while the node applies nothing else."""
 FEW_ENTRIES = 100
-"""So many entries may be left for the moment when the node applies nothing else. They take about 10 ms, or a
-second if all are large."""
+"""This many entries may be left for the last step, in which the node applies nothing else. They take about
+10 ms, or a second if all are large."""
 ROUNDS_MAX = 20
 """How often the thread tries, after the checkpoint, to get down to few entries. If it still fails, entries
 come faster than they can be applied twice. Then the node applies nothing else until the copy has all."""
-REACH_S = 60.0
+APPLY_WAIT_S = 60.0
 """How long to wait for this node to apply the entries that the copy contains. The copy may be ahead, because
 the cluster went on while it was made."""
 POLL_S = 0.02
@@ -129,6 +130,7 @@ class Replay:
             self._machine.apply(tables, entries, conf_states)
 
 
+@dataclass(eq=False, repr=False)
 class StateRebuilder:
     """Replaces the state of one node, one replacement at a time. Use it on the node's event loop.
 
@@ -138,23 +140,17 @@ class StateRebuilder:
         on_halt: called with an error after which the node can't go on.
     """
 
-    def __init__(
-        self,
-        state: StateStore,
-        log_store: LogStore,
-        applier: StateApplier,
-        driver: Driver,
-        on_halt: Callable[[BaseException], None],
-    ) -> None:
-        self._state = state
-        self._log = log_store
-        self._applier = applier
-        self._driver = driver
-        self._on_halt = on_halt
+    state: StateStore
+    log_store: LogStore
+    applier: StateApplier
+    driver: Driver
+    on_halt: Callable[[BaseException], None]
+
+    def __post_init__(self) -> None:
         self._thread = Workers("raftstate-rebuild")
         self._needed_from: dict[str, int] = {}
         """For each owner of a copy, the index from which the log must be kept."""
-        self._turn = asyncio.Lock()
+        self._replacing = asyncio.Lock()
         self._switching: asyncio.Future[None] | None = None
         self._closing = False
 
@@ -163,7 +159,7 @@ class StateRebuilder:
 
         If the log fills more than half of its map, copies no longer keep it. They may then fail, but the node
         need not refuse writes."""
-        if self._needed_from and self._log.size_bytes() > self._log.map_bytes // 2:
+        if self._needed_from and self.log_store.size_bytes() > self.log_store.map_bytes // 2:
             return None
         return min(self._needed_from.values(), default=None)
 
@@ -209,7 +205,7 @@ class StateRebuilder:
         index = prepared.meta.index
         self._needed_from[owner] = min(index, self._needed_from.get(owner, index))
         try:
-            async with self._turn:
+            async with self._replacing:
                 await self._replace(prepared, check, switched)
         finally:
             del self._needed_from[owner]
@@ -220,14 +216,14 @@ class StateRebuilder:
         check: Callable[[int, int], None],
         switched: Callable[[], None],
     ) -> None:
-        instead_of = self._state.path
+        instead_of = self.state.path
         try:
-            replay = await self._bring_up(prepared, check)
+            replay = await self._verify_and_catch_up(prepared, check)
             await self._on_thread(
-                lambda: self._state.make_current(prepared, instead_of=instead_of, wait_s=ADOPT_S)
+                lambda: self.state.make_current(prepared, instead_of=instead_of, wait_s=ADOPT_S)
             )
             for _ in range(ROUNDS_MAX):
-                if self._driver.applied_index - replay.applied_index <= FEW_ENTRIES:
+                if self.driver.applied_index - replay.applied_index <= FEW_ENTRIES:
                     break
                 await self._replay(replay)
             await self._switch(prepared, replay, switched)
@@ -235,27 +231,29 @@ class StateRebuilder:
             if not prepared.is_offered:
                 await self._on_thread(prepared.discard, even_when_closing=True)
             elif isinstance(error, Exception) and not isinstance(error, ClosedError):
-                self._on_halt(error)  # the next start would use this generation, but this node can't
+                self.on_halt(error)  # the next start would use this generation, but this node can't
             raise
 
-    async def _bring_up(self, prepared: PreparedGeneration, check: Callable[[int, int], None]) -> Replay:
+    async def _verify_and_catch_up(
+        self, prepared: PreparedGeneration, check: Callable[[int, int], None]
+    ) -> Replay:
         meta = prepared.meta
-        boundary = self._log.first_index() - 1
+        boundary = self.log_store.first_index() - 1
         if meta.index < boundary:
             raise FailedPreconditionError(
                 f"the copy of the state ends with entry {meta.index}, and the log begins behind {boundary}: "
                 "a newer copy is needed"
             )
-        await self._until_reached(meta.index)
-        term = self._log.term(meta.index)
+        await self._wait_until_applied(meta.index)
+        term = self.log_store.term(meta.index)
         if term != meta.term:
             raise DataLossError(
                 f"the copy of the state ends with entry {meta.index} of term {meta.term}, and the log holds "
                 f"that entry in term {term}: they are not of one history"
             )
-        replay: Replay = await self._on_thread(lambda: Replay(prepared, self._log))
+        replay: Replay = await self._on_thread(lambda: Replay(prepared, self.log_store))
         await self._replay(replay)
-        while self._driver.applied_index - replay.applied_index > FEW_ENTRIES:
+        while self.driver.applied_index - replay.applied_index > FEW_ENTRIES:
             await self._replay(replay)
         check(replay.applied_index, replay.digest)
         # A cut of the log may have begun before `hold_log`. It removes at most what the old state's last
@@ -264,22 +262,22 @@ class StateRebuilder:
         return replay
 
     async def _replay(self, replay: Replay) -> None:
-        to_index = self._driver.applied_index
+        to_index = self.driver.applied_index
         await self._on_thread(lambda: replay.run_paced(to_index, self._pause))
 
-    async def _until_reached(self, index: int) -> None:
+    async def _wait_until_applied(self, index: int) -> None:
         """Wait until this node has applied the entry `index`. If damage keeps it from applying, wait until
         its log has the entry and the entry is committed."""
-        deadline_s = time.monotonic() + REACH_S
-        while self._driver.applied_index < index:
-            if self._applier.is_stalled:
-                known = min(self._driver.committed_index, self._log.last_index())
+        deadline_s = time.monotonic() + APPLY_WAIT_S
+        while self.driver.applied_index < index:
+            if self.applier.is_stalled:
+                known = min(self.driver.committed_index, self.log_store.last_index())
                 if known >= index:
                     return
             if time.monotonic() > deadline_s:
                 raise FailedPreconditionError(
                     f"the copy of the state ends with entry {index}, and this node has applied "
-                    f"{self._driver.applied_index} only, {REACH_S:g} s later"
+                    f"{self.driver.applied_index} only, {APPLY_WAIT_S:g} s later"
                 )
             self._require_open()
             await asyncio.sleep(POLL_S)
@@ -290,13 +288,13 @@ class StateRebuilder:
         self._require_open()
         ended = self._switching = asyncio.get_running_loop().create_future()
 
-        def bring_up() -> None:
+        def catch_up() -> None:
             # The node applies nothing meanwhile, so this index stays the last one.
-            replay.run(self._driver.applied_index)
+            replay.run(self.driver.applied_index)
 
         def done(error: BaseException | None) -> None:
             if error is None:
-                self._driver.state_rebuilt(replay.applied_index)
+                self.driver.state_rebuilt(replay.applied_index)
                 switched()
             if ended.done():
                 return
@@ -305,7 +303,7 @@ class StateRebuilder:
             else:
                 ended.set_exception(error)
 
-        self._applier.replace(lambda: adopt(self._state, prepared, self._thread), done, bring_up=bring_up)
+        self.applier.replace(lambda: adopt(self.state, prepared, self._thread), done, catch_up=catch_up)
         try:
             await ended
         finally:
@@ -322,7 +320,7 @@ class StateRebuilder:
         time.sleep(PAUSE_S)
 
     def _require_open(self) -> None:
-        if self._closing or not self._driver.running:
+        if self._closing or not self.driver.running:
             raise ClosedError("this node is stopping")
 
     def close(self) -> None:

@@ -7,6 +7,7 @@ between them. The pauses get shorter if compactions come faster than the sweep.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
 
 from raftstate._util.logs import get_logger
 from raftstate.server.machine.machine import Machine
@@ -31,6 +32,7 @@ PAUSE_S_MIN = 0.003
 work."""
 
 
+@dataclass(eq=False, repr=False)
 class Sweep:
     """Sweeps one node's state. All methods and callbacks run on the node's event loop.
 
@@ -38,30 +40,21 @@ class Sweep:
         queue: each slice is a job of its own.
         may_write: returns whether a transaction may begin now. If not, `resume` must be called once it may.
         needs_before: see `ApplierEvents.needs_before`.
-        made: called after each slice.
-        failed: called with the error if a slice fails. The sweep then rests until `resume`.
+        on_slice: called after each slice.
+        failed: called with the error if a slice fails. The sweep then pauses until `resume`.
     """
 
-    def __init__(
-        self,
-        machine: Machine,
-        state: StateStore,
-        clock: Clock,
-        queue: StateQueue,
-        *,
-        may_write: Callable[[], bool],
-        needs_before: Callable[[int], bool],
-        made: Callable[[], None],
-        failed: Callable[[Exception], None],
-    ) -> None:
-        self._machine = machine
-        self._state = state
-        self._clock = clock
-        self._queue = queue
-        self._may_write = may_write
-        self._needs_before = needs_before
-        self._made = made
-        self._failed = failed
+    machine: Machine
+    state: StateStore
+    clock: Clock
+    queue: StateQueue
+    _: KW_ONLY
+    may_write: Callable[[], bool]
+    needs_before: Callable[[int], bool]
+    on_slice: Callable[[], None]
+    failed: Callable[[Exception], None]
+
+    def __post_init__(self) -> None:
         self._is_scheduled = False
         self._changes = CHANGES
         self._is_busy = False
@@ -80,7 +73,7 @@ class Sweep:
 
     def resume(self) -> None:
         """Schedule the next slice after a pause, if anything is left to sweep."""
-        self._is_pending = self._machine.sweep_pending
+        self._is_pending = self.machine.sweep_pending
         if not self._is_pending:
             self._compactions_behind = 0
         elif not self._is_scheduled:
@@ -89,27 +82,27 @@ class Sweep:
             pause_s = max(PAUSE_S_MIN, pause_s / (1 + self._compactions_behind))
             self._is_busy = False
             self._is_scheduled = True
-            self._clock.call_later(pause_s, self._put_slice)
+            self.clock.call_later(pause_s, self._put_slice)
 
     def _put_slice(self) -> None:
-        self._queue.put(self._make_slice)
+        self.queue.put(self._make_slice)
 
     def _make_slice(self) -> None:
         self._is_scheduled = False
-        if not self._machine.sweep_pending or not self._may_write():
+        if not self.machine.sweep_pending or not self.may_write():
             return  # another state may have replaced the one that was to be swept
-        if not self._needs_before(self._machine.compacted_revision):
-            began_ns = self._clock.monotonic_ns()
+        if not self.needs_before(self.machine.compacted_revision):
+            began_ns = self.clock.monotonic_ns()
             try:
-                with self._state.write() as tables:
-                    swept = self._machine.sweep(tables, self._changes)
+                with self.state.write() as tables:
+                    swept = self.machine.sweep(tables, self._changes)
             except Exception as error:  # noqa: BLE001 - not swallowed: it is passed on
-                self._failed(error)
+                self.failed(error)
                 return
-            self._set_pace(swept, self._clock.monotonic_ns() - began_ns)
-            if not self._machine.sweep_pending:
-                log.info("history deleted", compacted_revision=self._machine.compacted_revision)
-            self._made()
+            self._set_pace(swept, self.clock.monotonic_ns() - began_ns)
+            if not self.machine.sweep_pending:
+                log.info("history deleted", compacted_revision=self.machine.compacted_revision)
+            self.on_slice()
         self.resume()
 
     def _set_pace(self, swept: int, took_ns: int) -> None:

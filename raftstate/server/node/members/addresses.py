@@ -1,7 +1,7 @@
 """The addresses of the members: each node announces its own, and the leader records them.
 
 A node may be started at another address than its record says. Only a leader can change the record, and the
-announced address may be needed to find one. So each node also remembers what it was told.
+announced address may be needed to find one. So each node also remembers the announcements that it gets.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ class Addresses(DriverPart):
         self._driver = driver
         self._network = driver.world.network
         self._own = own
-        self._here = Announce(own.peer_address, own.client_address)
+        self._announcement = Announce(own.peer_address, own.client_address)
         self._on_changed = on_changed
         self._record = record
         self.announced: dict[int, Announce] = {}
         """Addresses announced by members that differ from their records."""
         self._announce_due_ns = 0
-        self._told = NONE
+        self._announced_to = NONE
         """The leader at this node's last announcement."""
         self._unknown_leader_due_ns = 0
         """When to log that this node can't answer the leader; 0: it can."""
@@ -61,7 +61,7 @@ class Addresses(DriverPart):
 
     def present(self) -> Mapping[int, tuple[str, str]]:
         """Return the peer and client addresses that this node and others have announced."""
-        announced = {**self.announced, self._own.node_id: self._here}
+        announced = {**self.announced, self._own.node_id: self._announcement}
         return {id: (each.peer_address, each.client_address) for id, each in announced.items()}
 
     def ticked(self) -> None:
@@ -78,14 +78,14 @@ class Addresses(DriverPart):
         record.
         """
         applied = self._driver.applied
-        for id, told in list(self.announced.items()):
+        for id, announced in list(self.announced.items()):
             old, new = before.member(id), applied.member(id)
             if new is None and id <= applied.last_member_id:
                 is_settled = True
             elif old is None:
-                is_settled = new is not None and new.peer_address == told.peer_address
+                is_settled = new is not None and new.peer_address == announced.peer_address
             else:
-                is_settled = new is None or _recorded(old) != _recorded(new)
+                is_settled = new is None or _recorded_addresses(old) != _recorded_addresses(new)
             if is_settled:
                 del self.announced[id]
 
@@ -108,14 +108,18 @@ class Addresses(DriverPart):
                 return
             # Each leader is told once, whatever the record says, because it may have heard of another address
             # before.
-            if _recorded(record) == self._here and raft.lead != NONE and raft.lead == self._told:
+            if (
+                _recorded_addresses(record) == self._announcement
+                and raft.lead != NONE
+                and raft.lead == self._announced_to
+            ):
                 return
-            self._told = raft.lead
+            self._announced_to = raft.lead
         if raft.state is Role.LEADER:
             self._record(UpdateMember(own.node_id, own.peer_address, own.client_address))
             return
         for peer in self._recipients():
-            self._network.send(peer, self._here)
+            self._network.send(peer, self._announcement)
 
     def _recipients(self) -> list[int]:
         """Return the other members, and peers that this node has met before it knew the members."""
@@ -123,7 +127,7 @@ class Addresses(DriverPart):
         return sorted((self._driver.upkeep.connected() | raft.tracker.progress.keys()) - {raft.id})
 
     def _announce_to_silent(self) -> None:
-        """Tell this leader's address to members whose answers don't arrive.
+        """Send this leader's address to members whose answers don't arrive.
 
         A member that was away while the leader moved would learn the address from the log, but it receives
         the log only after it has answered.
@@ -136,7 +140,7 @@ class Addresses(DriverPart):
         for peer in self._recipients():
             progress = raft.tracker.progress.get(peer)
             if progress is not None and not progress.recent_active:
-                self._network.send(peer, self._here)
+                self._network.send(peer, self._announcement)
 
     # -- other members' addresses
 
@@ -145,19 +149,21 @@ class Addresses(DriverPart):
         clients; empty: unchanged.
         """
         record = self._driver.applied.member(id)
-        known = self.announced.get(id, Announce("", "") if record is None else _recorded(record))
-        told = Announce(peer_address, client_address or known.client_address)
-        if told != known:
-            self.announced[id] = told
-            if told.peer_address != known.peer_address:
+        known = self.announced.get(id, Announce("", "") if record is None else _recorded_addresses(record))
+        announced = Announce(peer_address, client_address or known.client_address)
+        if announced != known:
+            self.announced[id] = announced
+            if announced.peer_address != known.peer_address:
                 self._on_changed()
 
     def _received(self, sender: int, body: Announce) -> None:
         self.reached_at(sender, body.peer_address, body.client_address)
         raft, record = self._driver.raw.raft, self._driver.applied.member(sender)
         # If the leader has moved, too, neither node knows where the other one is.
-        is_to_pass_on = raft.lead not in (NONE, sender) and record is not None and _recorded(record) != body
-        if raft.state is Role.LEADER or is_to_pass_on:
+        must_pass_on = (
+            raft.lead not in (NONE, sender) and record is not None and _recorded_addresses(record) != body
+        )
+        if raft.state is Role.LEADER or must_pass_on:
             self._record(UpdateMember(sender, body.peer_address, body.client_address))
 
     def _log_unknown_leader(self, now_ns: int) -> None:
@@ -186,5 +192,5 @@ class Addresses(DriverPart):
             )
 
 
-def _recorded(member: Member) -> Announce:
+def _recorded_addresses(member: Member) -> Announce:
     return Announce(member.peer_address, member.client_address)

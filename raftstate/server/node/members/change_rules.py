@@ -8,7 +8,8 @@
     update   a member gets new addresses
 
 These are pure functions without a clock. `View` says which members are healthy and how far each log is. A
-refusal is a `Fault` whose message explains what would happen, and what to do.
+refusal is a `Fault` whose message explains what would happen, and what to do. Each `_check_` function returns
+a `Fault` or None, so `first or second` gives the first refusal.
 """
 
 from __future__ import annotations
@@ -86,16 +87,15 @@ def check_request(request: MemberRequest) -> Fault | None:
     match request:
         case AddMember(name, peer, client):
             return (
-                _bad_name(name)
-                or _bad_address("peer_address", peer)
-                or _bad_address("client_address", client)
+                _check_name(name)
+                or _check_address("peer_address", peer)
+                or _check_address("client_address", client)
             )
         case ReplaceMember(_, peer, client):
-            return (_bad_address("peer_address", peer) if peer else None) or (
-                _bad_address("client_address", client) if client else None
-            )
+            fault = _check_address("peer_address", peer) if peer else None
+            return fault or (_check_address("client_address", client) if client else None)
         case UpdateMember(_, peer, client):
-            return _bad_address("peer_address", peer) or _bad_address("client_address", client)
+            return _check_address("peer_address", peer) or _check_address("client_address", client)
         case RemoveMembers(names):
             if not names or len(set(names)) != len(names):
                 return invalid(f"names must hold at least one member, each once; got {names}", "names")
@@ -124,7 +124,7 @@ def _add(view: View, request: AddMember) -> Plan | Fault:
     existing = _find(view, request.name)
     if existing is not None:
         return _add_again(view, request, existing)
-    fault = _bad_addresses(view, 0, request.peer_address, request.client_address)
+    fault = _check_addresses(view, 0, request.peer_address, request.client_address)
     if fault is not None:
         return fault
     learners = [member for member in view.members if member.learner]
@@ -158,8 +158,8 @@ def _add_again(view: View, request: AddMember, existing: Member) -> Plan | Fault
     Until the node has joined, its (empty) directory can still be provided. Afterwards, an empty directory
     would belong to a node that forgot its promises.
     """
-    asked = (request.peer_address, request.client_address)
-    if (existing.peer_address, existing.client_address) != asked:
+    requested = (request.peer_address, request.client_address)
+    if (existing.peer_address, existing.client_address) != requested:
         return failed_precondition(
             f"the name {existing.name} is in use by node {existing.id} at {existing.peer_address}; choose "
             "another name",
@@ -178,7 +178,7 @@ def _add_again(view: View, request: AddMember, existing: Member) -> Plan | Fault
 def _promote(view: View, request: PromoteMember) -> Plan | Fault:
     member = _find(view, request.name)
     if member is None:
-        return _unknown(view, request.name)
+        return _unknown_member(view, request.name)
     if not member.learner:
         return failed_precondition(f"{member.name} is no learner: it has a vote already", "name")
     if len(view.conf_state.voters) >= VOTERS_MAX:
@@ -186,15 +186,15 @@ def _promote(view: View, request: PromoteMember) -> Plan | Fault:
             f"the cluster has {len(view.conf_state.voters)} voters, the limit is {VOTERS_MAX}; remove one "
             "first",
         )
-    fault = _not_caught_up(view, member)
+    fault = _check_caught_up(view, member)
     if fault is not None:
         return fault
     record = msgspec.structs.replace(member, learner=False, promote=False)
     change = _change(ConfChangeType.ADD_NODE, record)
-    return _lost_quorum(view, change, f"with {member.name} as a voter") or Plan((member.id,), change)
+    return _check_quorum(view, change, f"with {member.name} as a voter") or Plan((member.id,), change)
 
 
-def _not_caught_up(view: View, member: Member) -> Fault | None:
+def _check_caught_up(view: View, member: Member) -> Fault | None:
     match = view.match.get(member.id, 0)
     if member.id not in view.healthy:
         return failed_precondition(
@@ -214,7 +214,7 @@ def _remove(view: View, request: RemoveMembers) -> Plan | Fault:
     for name in request.names:
         member = _find(view, name)
         if member is None:
-            return _unknown(view, name)
+            return _unknown_member(view, name)
         leaving.append(member)
     ids = tuple(member.id for member in leaving)
     what = ", ".join(request.names)
@@ -227,19 +227,19 @@ def _remove(view: View, request: RemoveMembers) -> Plan | Fault:
         changes=tuple(ConfChangeSingle(ConfChangeType.REMOVE_NODE, id) for id in ids),
         context=_encode(MemberChange()),
     )
-    return _lost_quorum(view, change, f"without {what}") or Plan(ids, change)
+    return _check_quorum(view, change, f"without {what}") or Plan(ids, change)
 
 
 def _replace(view: View, request: ReplaceMember) -> Plan | Fault:
     member = _find(view, request.name)
     if member is None:
-        return _unknown(view, request.name)
+        return _unknown_member(view, request.name)
     if request.incarnation and request.incarnation < member.incarnation:
         return Plan((member.id,))
     peer = request.peer_address or member.peer_address
     client = request.client_address or member.client_address
     # Keep its current addresses. If another node uses them by now, this one will announce its new ones.
-    fault = _one_address(peer, client) or _address_in_use(
+    fault = _check_distinct(peer, client) or _check_unused(
         view, member.id, request.peer_address, request.client_address
     )
     if fault is not None:
@@ -280,7 +280,7 @@ def _update(view: View, request: UpdateMember) -> Plan | Fault:
     )
     if record == member:
         return Plan((member.id,))
-    fault = _bad_addresses(view, member.id, request.peer_address, request.client_address)
+    fault = _check_addresses(view, member.id, request.peer_address, request.client_address)
     return fault or Plan((member.id,), _change(ConfChangeType.UPDATE_NODE, record))
 
 
@@ -288,7 +288,7 @@ def _change(kind: ConfChangeType, member: Member) -> ConfChangeV2:
     return ConfChangeV2(changes=(ConfChangeSingle(kind, member.id),), context=_encode(MemberChange([member])))
 
 
-def _lost_quorum(view: View, change: ConfChangeV2, what: str) -> Fault | None:
+def _check_quorum(view: View, change: ConfChangeV2, what: str) -> Fault | None:
     """Refuse a change if the voters that answer would be no quorum of the new configuration."""
     try:
         voters = next_conf_state(view.conf_state, change).voters
@@ -309,7 +309,7 @@ def _find(view: View, name: str) -> Member | None:
     return next((member for member in view.members if member.name == name), None)
 
 
-def _unknown(view: View, name: str) -> Fault:
+def _unknown_member(view: View, name: str) -> Fault:
     return invalid(
         f"no member is named {name!r}; members are {_names(view, (member.id for member in view.members))}",
         "name",
@@ -321,13 +321,13 @@ def _names(view: View, ids: Iterable[int]) -> str:
     return ", ".join(names.get(id, f"node {id}") for id in sorted(ids))
 
 
-def _bad_addresses(view: View, own_id: int, peer_address: str, client_address: str) -> Fault | None:
-    return _one_address(peer_address, client_address) or _address_in_use(
+def _check_addresses(view: View, own_id: int, peer_address: str, client_address: str) -> Fault | None:
+    return _check_distinct(peer_address, client_address) or _check_unused(
         view, own_id, peer_address, client_address
     )
 
 
-def _one_address(peer_address: str, client_address: str) -> Fault | None:
+def _check_distinct(peer_address: str, client_address: str) -> Fault | None:
     if peer_address == client_address:
         return invalid(
             f"peers and clients can't use the same address, {peer_address}; give two ports",
@@ -336,30 +336,30 @@ def _one_address(peer_address: str, client_address: str) -> Fault | None:
     return None
 
 
-def _address_in_use(view: View, own_id: int, peer_address: str, client_address: str) -> Fault | None:
+def _check_unused(view: View, own_id: int, peer_address: str, client_address: str) -> Fault | None:
     """Return which other member has one of these addresses. Empty addresses are not checked."""
     for member in view.members:
         if member.id == own_id:
             continue
         # Nodes may even have exchanged their addresses.
         present = view.moved.get(member.id, (member.peer_address, member.client_address))
-        for field, asked in (("peer_address", peer_address), ("client_address", client_address)):
-            if asked and asked in present:
+        for field, requested in (("peer_address", peer_address), ("client_address", client_address)):
+            if requested and requested in present:
                 return failed_precondition(
-                    f"the address {asked} is in use by {member.name} (node {member.id}); each node needs its "
-                    "own",
+                    f"the address {requested} is in use by {member.name} (node {member.id}); each node "
+                    "needs its own",
                     field,
                 )
     return None
 
 
-def _bad_name(name: str) -> Fault | None:
+def _check_name(name: str) -> Fault | None:
     if re.fullmatch(NAME_PATTERN, name):
         return None
     return invalid(f"name must be {NAME_FORM}, got {name!r:.80}", "name")
 
 
-def _bad_address(field: str, address: str) -> Fault | None:
+def _check_address(field: str, address: str) -> Fault | None:
     try:
         check_new_address(address)
     except ConfigError as error:

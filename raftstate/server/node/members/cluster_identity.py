@@ -1,4 +1,4 @@
-"""Tells whether a peer belongs to this node's cluster, or to another one with the same id.
+"""Decides whether a peer belongs to this node's cluster, or to another one with the same id.
 
 A cluster is born when its first leader draws a random number and commits it (`machine.types.Birth`). A node
 that begins alone under the id of a running cluster, because it lost its disk or its settings name no other
@@ -7,19 +7,19 @@ member, founds another cluster, with another birth. Both go on calling each othe
     the peer has         then
     the same birth       it is of this cluster: what it says about removals holds, because ids are never used
                          again
-    another birth        it is of another cluster: nobody ends because of it
-    a birth, and this    if this node's state is of an older release, and includes the entry that the birth
-    node has none yet    is from, it is another cluster. If the other one ran such a release, too, this node
-                         is only behind. Otherwise nobody can tell: a cluster that has only just begun looks
-                         like any other
-    no birth             it is of an older release, or its cluster is only just beginning: nobody can tell
+    another birth        it is of another cluster: no node halts because of what it says
+    a birth, and this    if this node's state is of an older release, and includes the index of the birth's
+    node has none yet    entry, it is another cluster. If the peer's cluster ran such a release, too, this
+                         node is only behind. Otherwise it is undecidable: a cluster that has only just begun
+                         looks like any other
+    no birth             it is of an older release, or its cluster is only just beginning: undecidable
 
-If nobody can tell, a removal counts once a majority of the voters has reported it.
+In the undecidable cases, a removal counts once a majority of the voters has reported it.
 
 A node that is alone in its cluster and is called by a running member of another one is probably the one that
 began by mistake. So it refuses clients for as long as it is called, also across a restart. The caller may
-have no birth, because a new cluster gets one only when all its members are connected. Then its id tells: this
-node's cluster has never had it.
+have no birth, because a new cluster gets one only when all its members are connected. Then the caller's id
+shows it: this node's cluster has never had a member with that id.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from raftstate._util.logs import get_logger
 from raftstate.server.machine.types import BIRTH_SINCE, Birth
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.peers.frames import Hello, Welcome
-from raftstate.server.node.peers.removal import is_over
+from raftstate.server.node.peers.removal import is_removal_certain
 from raftstate.server.raft.quorum import is_majority
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE
@@ -43,22 +43,22 @@ _LIMIT = "another-cluster"
 
 
 def is_same_cluster(
-    own: Birth | None, applied_index: int, machine_version: int, told: Birth | None
+    own: Birth | None, applied_index: int, machine_version: int, peer_birth: Birth | None
 ) -> bool | None:
-    """Return whether a peer with the birth `told` is of this node's cluster; None: nobody can tell.
+    """Return whether a peer with the birth `peer_birth` is of this node's cluster; None: undecidable.
 
     `applied_index`, `machine_version`: of this node's state.
     """
-    if told is None:
+    if peer_birth is None:
         return None
     if own is not None:
-        return own.number == told.number
+        return own.number == peer_birth.number
     if machine_version >= BIRTH_SINCE:
         return None
-    if told.index <= applied_index:
+    if peer_birth.index <= applied_index:
         return False
     # A node that begins alone gives its cluster a birth at once.
-    return True if told.was_older else None
+    return True if peer_birth.was_older else None
 
 
 class ClusterIdentity:
@@ -86,9 +86,9 @@ class ClusterIdentity:
         """The time since the last such call. It is counted in ticks, because a paused node hears no calls."""
         self._early_calls: dict[int, tuple[Hello, bool]] = {}
         """Caller -> the arguments of `is_foreign`, for calls that came before the log was applied."""
-        self._turned_away_ns: dict[int, int] = {}
-        """Peer -> when it last said that this node was removed or replaced, if nobody can tell whether it is
-        of the same cluster.
+        self._refused_ns: dict[int, int] = {}
+        """Peer -> when it last said that this node was removed or replaced, if it is undecidable whether the
+        peer is of the same cluster.
         """
 
     @property
@@ -96,10 +96,10 @@ class ClusterIdentity:
         """The birth of this node's cluster; None: unknown."""
         return self._driver.applied.birth or self._noted
 
-    def is_same(self, told: Birth | None) -> bool | None:
+    def is_same(self, peer_birth: Birth | None) -> bool | None:
         """See `is_same_cluster`."""
         driver = self._driver
-        return is_same_cluster(self.own, driver.applied_index, driver.applied.machine_version, told)
+        return is_same_cluster(self.own, driver.applied_index, driver.applied.machine_version, peer_birth)
 
     # -- what others say about this node
 
@@ -109,20 +109,20 @@ class ClusterIdentity:
         if is_same is not None:
             return is_same
         now_ns = self._driver.ticked_ns
-        self._turned_away_ns[peer] = now_ns
-        recently = [each for each, at_ns in self._turned_away_ns.items() if now_ns - at_ns < CALLS_NS]
+        self._refused_ns[peer] = now_ns
+        recent_refusers = [each for each, at_ns in self._refused_ns.items() if now_ns - at_ns < CALLS_NS]
         applied = self._driver.applied
         if applied.is_blank:
-            return is_over(self.own, welcome.birth, recently, self._others)
-        return is_majority(applied.conf_state, recently)
+            return is_removal_certain(self.own, welcome.birth, recent_refusers, self._others)
+        return is_majority(applied.conf_state, recent_refusers)
 
     # -- what this node says about others
 
     def may_judge(self, hello: Hello) -> bool:
         """Return whether to tell a caller that it was removed or replaced.
 
-        One of an older release believes it at once. But only a cluster that ran such releases itself can know
-        that.
+        A caller of an older release believes it at once, without comparing births. So only a cluster that ran
+        such releases itself may say it, because only there can the caller have been a member.
         """
         own = self.own
         was_older = self._driver.applied.machine_version < BIRTH_SINCE if own is None else own.was_older
@@ -139,7 +139,7 @@ class ClusterIdentity:
             if is_other or is_unknown or (was_removed and not self.may_judge(hello)):
                 if self._has_applied_log():
                     self.refuse_clients(hello.from_id)
-                else:  # the log may still tell who the caller is
+                else:  # the log may still show who the caller is
                     self._early_calls[hello.from_id] = hello, was_removed
                 return True
         return is_other

@@ -1,8 +1,8 @@
-"""Gets a node without a log its place in a cluster before the node runs.
+"""Lets a node without a log ask for its place in a cluster, before the node runs.
 
-Such a node has lost its log or its whole disk, or starts for the first time. It can't tell which, and must
-not vote before it can (`members.founding` explains why). So it repeatedly asks the members in its settings or
-its state, over links of its own:
+Such a node has lost its log or its whole disk, or starts for the first time. It doesn't know which, and must
+not vote before it does (`members.founding` explains why). So it repeatedly asks the members in its settings
+or its state, over links of its own:
 
 - If the cluster is running, its leader gives the node a new incarnation (`members.wiped_peers` is the
   leader's side).
@@ -23,7 +23,7 @@ from raftstate.server.node.members.founding import hear
 from raftstate.server.node.peers.frames import Hello, Reason, Welcome
 from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
 from raftstate.server.node.peers.messages import Announce, Founding, PeerBody, ReplaceReply, ReplaceRequest
-from raftstate.server.node.peers.removal import is_over
+from raftstate.server.node.peers.removal import is_removal_certain
 
 log = get_logger("raftstate.node.members.first_start")
 
@@ -63,32 +63,32 @@ class Founders:
 
     Args:
         founding: its knowledge so far.
-        keep: stores it durably.
+        store: stores it durably.
         names: the members' names by id, for messages.
     """
 
     def __init__(
-        self, founding: Founding, keep: Callable[[Founding], None], names: Mapping[int, str]
+        self, founding: Founding, store: Callable[[Founding], None], names: Mapping[int, str]
     ) -> None:
         self.founding = founding
-        self._keep = keep
+        self._store = store
         self._names = names
-        self._told_of: set[int] = set()
+        self._mismatches_logged: set[int] = set()
 
-    def hear(self, told: Founding) -> bool:
+    def hear(self, report: Founding) -> bool:
         """Learn from another directory. Return whether there was anything new."""
-        if told.members != self.founding.members and told.member not in self._told_of:
-            self._told_of.add(told.member)
+        if report.members != self.founding.members and report.member not in self._mismatches_logged:
+            self._mismatches_logged.add(report.member)
             log.error(
                 "a member has other settings: all must name the same members before a new cluster can begin",
-                peer=self.name(told.member),
-                its_members=list(told.members),
+                peer=self.name(report.member),
+                its_members=list(report.members),
                 own_members=list(self.founding.members),
             )
-        known = hear(self.founding, told)
+        known = hear(self.founding, report)
         if known == self.founding:
             return False
-        self._keep(known)
+        self._store(known)
         self.founding = known
         return True
 
@@ -184,38 +184,38 @@ class _Asker:
         self._id = id
         self._founders = founders
         self._answer: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._news = asyncio.Event()
-        self._answer.add_done_callback(lambda _answer: self._news.set())
-        self._able: set[int] = set()
+        self._has_news = asyncio.Event()
+        self._answer.add_done_callback(lambda _answer: self._has_news.set())
+        self._connected: set[int] = set()
         self._heard_s: dict[int, float] = {}
         """For each reachable peer: when it became reachable, or last sent anything (loop time)."""
-        self._places: dict[int, str] = {}
+        self._announced_addresses: dict[int, str] = {}
         """The addresses announced by other waiting nodes."""
-        self._heard: set[int] = set()
+        self._answered_by: set[int] = set()
         self._refusals: dict[int, str] = {}
-        self._ended_by: set[int] = set()
+        self._removal_reported_by: set[int] = set()
         """Peers that say that this node was removed."""
 
     def events(self) -> LinkEvents:
         # A lost peer may be using an old address of this node, so it is asked again like the others.
-        return LinkEvents(body=self._take, met=self._met, refused=self._refused, admit=self._admit)
+        return LinkEvents(body=self._receive, met=self._link_made, refused=self._refused, admit=self._admit)
 
     async def ask(self, links: PeerLinks) -> int:
         """Ask repeatedly, and at once when there is news."""
         loop = asyncio.get_running_loop()
         report_due_s = loop.time() + REPORT_FIRST_S
         while not self._answer.done():
-            self._news.clear()
+            self._has_news.clear()
             links.set_peers(self._addresses)
             founding = None if self._founders is None else self._founders.founding
-            for peer in sorted(self._able):
+            for peer in sorted(self._connected):
                 request = ReplaceRequest(
-                    self._local.incarnation, self._peer_address, self._id, peer in self._heard, founding
+                    self._local.incarnation, self._peer_address, self._id, peer in self._answered_by, founding
                 )
                 links.send(peer, request)
-                if self._founders is not None and self._places.keys() - {peer}:
+                if self._founders is not None and self._announced_addresses.keys() - {peer}:
                     # If two nodes have both moved, they can only find each other through a third.
-                    links.send(peer, ReplaceReply(0, members=self._others(peer, self._founders)))
+                    links.send(peer, ReplaceReply(0, members=self._other_waiting_nodes(peer, self._founders)))
             if founding is not None and founding.is_founded:
                 return self._local.incarnation
             if loop.time() >= report_due_s:
@@ -223,13 +223,13 @@ class _Asker:
                 self._log_waiting()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ASK_S):
-                    await self._news.wait()
+                    await self._has_news.wait()
         return self._answer.result()
 
-    def _others(self, peer: int, founders: Founders) -> tuple[Member, ...]:
+    def _other_waiting_nodes(self, peer: int, founders: Founders) -> tuple[Member, ...]:
         """Return the announced addresses of others than `peer`."""
-        places = self._places.items()
-        return tuple(Member(id, 0, founders.name(id), place, "") for id, place in places if id != peer)
+        addresses = self._announced_addresses.items()
+        return tuple(Member(id, 0, founders.name(id), address, "") for id, address in addresses if id != peer)
 
     def _log_waiting(self) -> None:
         """Log what this node is waiting for."""
@@ -238,7 +238,8 @@ class _Asker:
         if self._refusals:
             return  # the cluster exists
         now_s = asyncio.get_running_loop().time()
-        if silent := [peer for peer, heard_s in self._heard_s.items() if now_s - heard_s > SILENT_S]:
+        silent = [peer for peer, heard_s in self._heard_s.items() if now_s - heard_s > SILENT_S]
+        if silent:
             log.warning(
                 "members run, and their answers do not arrive: they look for this node at another address."
                 " Have the cluster replace it at its address: `raftstate member replace NAME"
@@ -253,26 +254,26 @@ class _Asker:
             log.warning(
                 "no place in the cluster yet: no member that this node knows of answers. Start them, or have"
                 " this node replaced by those that run: `raftstate member replace NAME --out DIR`",
-                members=sorted(self._able),
+                members=sorted(self._connected),
             )
 
-    def _take(self, sender: int, body: PeerBody) -> None:
+    def _receive(self, sender: int, body: PeerBody) -> None:
         self._heard_s[sender] = asyncio.get_running_loop().time()
         if isinstance(body, ReplaceRequest):  # another waiting node
-            self._hear(body.founding)
+            self._hear_founding(body.founding)
             if body.peer_address and self._learn is not None:
                 # It may have moved since this node's settings were written.
-                self._places[sender] = body.peer_address
-                self._dial_also(self._learn((), {sender: Announce(body.peer_address, "")}))
+                self._announced_addresses[sender] = body.peer_address
+                self._add_addresses(self._learn((), {sender: Announce(body.peer_address, "")}))
             return
         if not isinstance(body, ReplaceReply):
             return  # meant for a running node
         if body.id and body.id != self._id:
             return  # meant for another process, which may still be there
-        if sender not in self._heard:
-            self._heard.add(sender)
-            self._news.set()  # the leader only answers a second question
-        self._hear(body.founding)
+        if sender not in self._answered_by:
+            self._answered_by.add(sender)
+            self._has_news.set()  # the leader only answers a second question
+        self._hear_founding(body.founding)
         if self._answer.done():
             return
         if body.incarnation > self._local.incarnation:
@@ -280,28 +281,28 @@ class _Asker:
         elif body.refusal:
             self._refusals[sender] = body.refusal
         if body.members and self._learn is not None:
-            self._dial_also(self._learn(body.members, {}))
+            self._add_addresses(self._learn(body.members, {}))
 
-    def _dial_also(self, addresses: Mapping[int, Sequence[str]]) -> None:
-        for peer, each in addresses.items():
+    def _add_addresses(self, addresses: Mapping[int, Sequence[str]]) -> None:
+        for peer, reported in addresses.items():
             known = self._addresses.get(peer, ())
-            if not set(each) <= set(known):
-                self._addresses[peer] = tuple(dict.fromkeys((*known, *each)))
-                self._news.set()
+            if not set(reported) <= set(known):
+                self._addresses[peer] = tuple(dict.fromkeys((*known, *reported)))
+                self._has_news.set()
 
-    def _hear(self, told: Founding | None) -> None:
-        if told is None or self._founders is None or self._answer.done():
+    def _hear_founding(self, report: Founding | None) -> None:
+        if report is None or self._founders is None or self._answer.done():
             return
         try:
-            if self._founders.hear(told):
-                self._news.set()
+            if self._founders.hear(report):
+                self._has_news.set()
         except StorageError as error:
             self._answer.set_exception(error)
 
-    def _met(self, peer: int, _version: int) -> None:
-        self._able.add(peer)
+    def _link_made(self, peer: int, _version: int) -> None:
+        self._connected.add(peer)
         self._heard_s.setdefault(peer, asyncio.get_running_loop().time())
-        self._news.set()
+        self._has_news.set()
 
     def _admit(self, hello: Hello) -> Welcome:
         local = self._local
@@ -324,9 +325,9 @@ class _Asker:
         if welcome.reason == Reason.REPLACED:
             self._answer.set_exception(ReplacedError(message, welcome.incarnation))
         elif welcome.reason == Reason.REMOVED:
-            self._ended_by.add(peer)
+            self._removal_reported_by.add(peer)
             others = self._addresses.keys() - {self._local.node_id}
-            if is_over(self._local.birth, welcome.birth, self._ended_by, others):
+            if is_removal_certain(self._local.birth, welcome.birth, self._removal_reported_by, others):
                 self._answer.set_exception(GoneError(message))
             else:
                 self._refusals[peer] = welcome.refusal

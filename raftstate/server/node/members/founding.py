@@ -5,7 +5,7 @@ cluster, it would vote without knowing what it had acknowledged. So it draws a r
 until it is founded:
 
     each directory notes, for good, the first id that it hears of every other member;
-    once it has noted all of them, it tells this list, and anybody may pass the list on;
+    once it has noted all of them, it sends this list to the others, and anybody may pass the list on;
     it is founded once it has, from every other member, a list that names its own id.
 
 Two directories of the same member can't both be founded, because another member would have to name both. So
@@ -38,18 +38,18 @@ def begin(member: int, members: Collection[int]) -> Founding:
     return Founding(member, secrets.randbits(62) + 1, tuple(sorted(members)))
 
 
-def hear(own: Founding, told: Founding) -> Founding:
+def hear(own: Founding, report: Founding) -> Founding:
     """Return a directory's knowledge after it has heard from another member's directory.
 
     Directories whose settings name other members are ignored.
     """
-    if told.members != own.members or told.member == own.member or told.member not in own.members:
+    if report.members != own.members or report.member == own.member or report.member not in own.members:
         return own
     ids = dict(own.ids)
-    ids.setdefault(told.member, told.directory)
-    lists = {*own.lists, *told.lists}
-    if not told.unheard:
-        lists.add(FounderList(told.member, told.directory, told.ids))
+    ids.setdefault(report.member, report.directory)
+    lists = {*own.lists, *report.lists}
+    if not report.unheard:
+        lists.add(FounderList(report.member, report.directory, report.ids))
     others = {each for each in lists if each.member != own.member}
     return msgspec.structs.replace(
         own,

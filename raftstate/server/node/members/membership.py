@@ -51,7 +51,7 @@ log = get_logger("raftstate.node.members.membership")
 
 CHECK_NS = 250_000_000
 """The time between two checks for learners that have caught up. Two checks in a row must agree."""
-CHECKS = 2
+CAUGHT_UP_CHECKS = 2
 LINGER_S = 0.3
 """How long a removed node continues: until the others know that the change is committed, but no longer,
 because clients may be waiting for the node.
@@ -61,7 +61,7 @@ Answer = Callable[[MembersChanged | Rejected], None]
 
 
 @dataclass(slots=True, eq=False)
-class _Waiting:
+class _Pending:
     """A request and its caller. Times are monotonic."""
 
     request: MemberRequest
@@ -87,7 +87,7 @@ class _Proposed:
     index: int
     term: int
     ids: tuple[int, ...]
-    waiting: _Waiting | None
+    waiting: _Pending | None
 
 
 class Membership(DriverPart):
@@ -104,15 +104,15 @@ class Membership(DriverPart):
         self._clock = driver.world.clock
         self._own = own
         self._on_changed = on_changed
-        self._held: list[_Waiting] = []
+        self._held: list[_Pending] = []
         self._proposed: list[_Proposed] = []
-        self._forwarded: dict[int, _Waiting] = {}
+        self._forwarded: dict[int, _Pending] = {}
         self._ids = count(self._clock.monotonic_ns())  # a restart must not repeat ids
         self.peer_access = PeerAccess(
             driver, own, self._leave, lambda id, address: self.addresses.reached_at(id, address)
         )
         self._heard_ns: dict[int, int] = {}
-        self._checks: dict[int, int] = {}
+        self._caught_up_checks: dict[int, int] = {}
         self._check_due_ns = 0
         self._leaving = False
         self.handlers = {ChangeMembers: self._receive_request, ChangeMembersReply: self._receive_reply}
@@ -150,7 +150,7 @@ class Membership(DriverPart):
         deadline_ns = now_ns + min(timeout_ns, WAIT_NS_MAX)
         hold_until_ns = min(deadline_ns, now_ns + HOLD_NS_MAX)
         knows_users = self._driver.knows_users if forwarded is None else forwarded.knows_users
-        waiting = _Waiting(request, deadline_ns, hold_until_ns, reply, forwarded is not None, knows_users)
+        waiting = _Pending(request, deadline_ns, hold_until_ns, reply, forwarded is not None, knows_users)
         self._held.append(waiting)
         self._flush()
 
@@ -200,21 +200,23 @@ class Membership(DriverPart):
             )
         return None
 
-    def _propose(self, waiting: _Waiting) -> None:
+    def _propose(self, waiting: _Pending) -> None:
         # Updates are accepted from any node, because nodes send them by themselves.
         if (
             self._driver.knows_users
             and not waiting.knows_users
             and not isinstance(waiting.request, UpdateMember)
         ):
-            what = "the node that was asked was behind, and did not know the cluster's users yet; ask again"
-            waiting.answer(refused(Code.NO_LEADER, what))
+            message = (
+                "the node that was asked was behind, and did not know the cluster's users yet; ask again"
+            )
+            waiting.answer(refused(Code.NO_LEADER, message))
             return
         outcome = self._begin(waiting.request, waiting)
         if isinstance(outcome, Fault):
             waiting.answer(Rejected(outcome, applied_never=True))
 
-    def _begin(self, request: MemberRequest, waiting: _Waiting | None) -> Fault | None:
+    def _begin(self, request: MemberRequest, waiting: _Pending | None) -> Fault | None:
         """Plan and propose a change. None: it is in progress, or there was nothing to do."""
         planned = plan(self._view(), request)
         if isinstance(planned, Fault):
@@ -237,13 +239,13 @@ class Membership(DriverPart):
         self._driver.schedule_turn()
         return None
 
-    def _forward(self, leader: int, waiting: _Waiting) -> None:
+    def _forward(self, leader: int, waiting: _Pending) -> None:
         raft = self._raw.raft
         if waiting.forwarded:
-            what = f"node {raft.id} does not lead; {self._driver.leadership.describe_leader()}"
-            waiting.answer(refused(Code.NO_LEADER, what))
+            message = f"node {raft.id} does not lead; {self._driver.leadership.describe_leader()}"
+            waiting.answer(refused(Code.NO_LEADER, message))
             return
-        if self._driver.upkeep.knows(leader):
+        if self._driver.upkeep.version_of(leader):
             timeout_ms = max(1, (waiting.deadline_ns - self._clock.monotonic_ns()) // 1_000_000)
             id = next(self._ids)
             if self._network.send(
@@ -262,8 +264,8 @@ class Membership(DriverPart):
                 self._network.send(sender, ChangeMembersReply(body.id, changed=outcome))
 
         if self._raw.raft.state is not Role.LEADER:
-            what = f"node {self._own.node_id} does not lead; {self._driver.leadership.describe_leader()}"
-            reply(refused(Code.NO_LEADER, what))
+            message = f"node {self._own.node_id} does not lead; {self._driver.leadership.describe_leader()}"
+            reply(refused(Code.NO_LEADER, message))
             return
         self.submit(body.request, body.timeout_ms * 1_000_000, reply, forwarded=body)
 
@@ -295,10 +297,10 @@ class Membership(DriverPart):
             if term == proposed.term:
                 waiting.answer(self._changed(proposed.index, proposed.ids))
             elif term:
-                what = (
+                message = (
                     f"the leader changed before the change was committed (term {proposed.term}, now {term})"
                 )
-                waiting.answer(refused(Code.NO_LEADER, what))
+                waiting.answer(refused(Code.NO_LEADER, message))
             else:
                 waiting.answer(
                     unknown("the change left the log before this node could see whether it was committed")
@@ -310,15 +312,16 @@ class Membership(DriverPart):
             fault = self._why_not_now() if self._raw.raft.state is Role.LEADER else None
             self._held.remove(waiting)
             if fault is None:
-                what = f"no leader took the change in time; {self._driver.leadership.describe_leader()}"
-                fault = Fault(Code.NO_LEADER, what)
+                message = f"no leader took the change in time; {self._driver.leadership.describe_leader()}"
+                fault = Fault(Code.NO_LEADER, message)
             waiting.answer(Rejected(fault, applied_never=True))
         for id in [id for id, each in self._forwarded.items() if each.deadline_ns <= now_ns]:
             self._forwarded.pop(id).answer(unknown("the leader was asked, and did not answer in time"))
         for proposed in self._proposed:
-            asking = proposed.waiting
-            if asking is not None and asking.deadline_ns <= now_ns:
-                asking.answer(unknown("the change was appended to the log, but not committed in time"))
+            if proposed.waiting is not None and proposed.waiting.deadline_ns <= now_ns:
+                proposed.waiting.answer(
+                    unknown("the change was appended to the log, but not committed in time")
+                )
 
     # -- notifications from the driver
 
@@ -341,7 +344,7 @@ class Membership(DriverPart):
                 self._check_due_ns = now_ns + CHECK_NS
                 self._check_promotions()
         else:
-            self._checks.clear()
+            self._caught_up_checks.clear()
 
     def link_lost(self, peer: int) -> None:
         """See `DriverPart.link_lost`."""
@@ -357,9 +360,9 @@ class Membership(DriverPart):
             waiting.answer(refused(Code.NO_LEADER, reason))
         proposed, self._proposed = self._proposed, []
         forwarded, self._forwarded = self._forwarded, {}
-        for each in (*(one.waiting for one in proposed), *forwarded.values()):
-            if each is not None:
-                each.answer(unknown(reason))
+        callers = [change.waiting for change in proposed if change.waiting is not None]
+        for waiting in (*callers, *forwarded.values()):
+            waiting.answer(unknown(reason))
 
     def configuration_changed(self, change: ConfChange | ConfChangeV2) -> None:
         """See `DriverPart.configuration_changed`.
@@ -383,9 +386,9 @@ class Membership(DriverPart):
         if before.member(lead) is not None and applied.member(lead) is None:
             # The leader has removed itself and stepped down.
             self._driver.leadership.leader_gone()
-        gone = self.peer_access.why_gone()
-        if gone:
-            self._leave(gone)
+        reason = self.peer_access.why_gone()
+        if reason:
+            self._leave(reason)
 
     def _leave(self, reason: str) -> None:
         """Halt after a moment, so that committed entries are first applied and answered here, and the other
@@ -404,7 +407,7 @@ class Membership(DriverPart):
         self._note_heard()
         raft = self._raw.raft
         applied = self._driver.applied
-        lately_ns = self._clock.monotonic_ns() - self._driver.timing.election_timeout_ms * 1_000_000
+        heard_after_ns = self._clock.monotonic_ns() - self._driver.timing.election_timeout_ms * 1_000_000
         progress = dict(raft.tracker.visit())
         return View(
             own_id=raft.id,
@@ -414,7 +417,9 @@ class Membership(DriverPart):
             commit_index=raft.raft_log.committed,
             match={id: each.match for id, each in progress.items()},
             healthy=frozenset(
-                id for id in progress if id == raft.id or self._heard_ns.get(id, lately_ns) > lately_ns
+                id
+                for id in progress
+                if id == raft.id or self._heard_ns.get(id, heard_after_ns) > heard_after_ns
             ),
             replicating=frozenset(
                 id for id, each in progress.items() if each.state is ProgressState.REPLICATE
@@ -447,9 +452,9 @@ class Membership(DriverPart):
             and member.promote
             and not isinstance(plan(view, PromoteMember(member.name)), Fault)
         }
-        self._checks = {id: self._checks.get(id, 0) + 1 for id in ready}
+        self._caught_up_checks = {id: self._caught_up_checks.get(id, 0) + 1 for id in ready}
         for id, member in ready.items():
-            if self._checks[id] >= CHECKS:
+            if self._caught_up_checks[id] >= CAUGHT_UP_CHECKS:
                 self._begin(PromoteMember(member.name), None)
                 return  # one change at a time
 

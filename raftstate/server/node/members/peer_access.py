@@ -22,7 +22,7 @@ from raftstate.server.node.peers.frames import Hello, Reason, Welcome
 from raftstate.server.node.peers.messages import PeerBody, ReplaceRequest
 from raftstate.server.raft.types import ConfChange, ConfChangeV2, Message, MessageType
 
-_COUNTED = frozenset(
+_PROMISES = frozenset(
     {
         MessageType.APP_RESP,
         MessageType.HEARTBEAT_RESP,
@@ -79,9 +79,9 @@ class PeerAccess:
         self.identity = ClusterIdentity(driver, own.name, own.birth, own.others, own.lowest_id)
         self._incarnations = {member.id: member.incarnation for member in driver.applied.members}
         """According to all committed entries, applied or not."""
-        gone = self.why_gone()
-        if gone:
-            raise GoneError(gone)
+        reason = self.why_gone()
+        if reason:
+            raise GoneError(reason)
         self._note_whether_joined()
 
     # -- membership changes
@@ -137,7 +137,7 @@ class PeerAccess:
         if was_removed:
             return Welcome(
                 f"node {hello.from_id} was removed from the cluster",
-                reason=self._unless_unsure(Reason.REMOVED, hello),
+                reason=self._final_reason_if_sure(Reason.REMOVED, hello),
             )
         record = self._driver.applied.member(hello.from_id)
         # A replacement begins as a learner, and gets its vote after it has been heard from. The leader also
@@ -149,18 +149,16 @@ class PeerAccess:
             return Welcome(
                 f"node {hello.from_id} was replaced: it has incarnation {known} now, the caller "
                 f"{hello.from_incarnation}",
-                reason=self._unless_unsure(Reason.REPLACED, hello),
+                reason=self._final_reason_if_sure(Reason.REPLACED, hello),
                 incarnation=known,
             )
         if not known and not hello.wiped and hello.peer_address:
             self._reached_at(hello.from_id, hello.peer_address)  # it may lead, and wait for answers
         return Welcome(incarnation=known)
 
-    def _unless_unsure(self, reason: Reason, hello: Hello) -> Reason:
-        """Return the reason, which ends a running caller for good, or another one if this node can't be
-        sure.
-        """
-        # Its state may be wrong, or it may be in the wrong cluster.
+    def _final_reason_if_sure(self, reason: Reason, hello: Hello) -> Reason:
+        """Return `reason`, which makes a running caller halt for good, or OTHER if this node is not sure."""
+        # This node's state may be wrong, or it may be in the wrong cluster.
         is_sure = self._driver.health.may_read and self.identity.may_judge(hello)
         return reason if is_sure or hello.wiped else Reason.OTHER
 
@@ -168,7 +166,7 @@ class PeerAccess:
         """Return whether the driver may have a message that a peer sent under an incarnation.
 
         Nothing is accepted from a replaced incarnation or a removed node. From an unknown incarnation,
-        nothing that counts is accepted, because it would count as its predecessor's promise. And as long as
+        no vote or acknowledgement is accepted, because it would count as its predecessor's. And as long as
         this node has not applied its own record, it does not vote, because the incarnation that it replaces
         may have voted before.
         """
@@ -179,7 +177,7 @@ class PeerAccess:
             return type(body) is ReplaceRequest  # the peer may not know yet that it was replaced
         if type(body) is not Message:
             return True
-        if incarnation != known and body.type in _COUNTED:
+        if incarnation != known and body.type in _PROMISES:
             return False
         return body.type not in _ASK_FOR_VOTES or self.joined
 
@@ -191,11 +189,11 @@ class PeerAccess:
             return
         if not self.identity.is_final(peer, welcome):
             return
-        who = f"node {peer}, which has applied that, turned it away"
+        source = f"node {peer}, which has applied that, turned it away"
         if welcome.reason == Reason.REMOVED:
-            self._leave(f"{_removed(self._own)} ({who})")
+            self._leave(f"{_removed_message(self._own)} ({source})")
         else:
-            self._leave(f"{_replaced(self._own, welcome.incarnation)} ({who})")
+            self._leave(f"{_replaced_message(self._own, welcome.incarnation)} ({source})")
 
     def _was_removed(self, id: int) -> bool:
         applied = self._driver.applied
@@ -228,11 +226,11 @@ class PeerAccess:
         applied = self._driver.applied
         record = applied.member(own.node_id)
         if record is None:
-            return _removed(own) if applied.members and own.node_id <= applied.last_member_id else ""
-        return _replaced(own, record.incarnation) if record.incarnation > own.incarnation else ""
+            return _removed_message(own) if applied.members and own.node_id <= applied.last_member_id else ""
+        return _replaced_message(own, record.incarnation) if record.incarnation > own.incarnation else ""
 
 
-def _removed(own: OwnMember) -> str:
+def _removed_message(own: OwnMember) -> str:
     return (
         f"{own.name} (node {own.node_id}) was removed from the cluster: it does not take part any more, "
         "and its directory may be deleted. To have a node here again, add one under a new directory "
@@ -240,7 +238,7 @@ def _removed(own: OwnMember) -> str:
     )
 
 
-def _replaced(own: OwnMember, incarnation: int) -> str:
+def _replaced_message(own: OwnMember, incarnation: int) -> str:
     return (
         f"{own.name} (node {own.node_id}) was replaced: this directory is of incarnation "
         f"{own.incarnation}, the cluster goes on with incarnation {incarnation}. Start the directory that "

@@ -33,6 +33,7 @@ data directory.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from raftstate._util.logs import get_logger
 from raftstate.server.machine.types import Member
@@ -80,6 +81,14 @@ class _Silence:
     """
 
 
+class _Grant(NamedTuple):
+    """A new incarnation that this leader has given to an asking process."""
+
+    request_id: int
+    old_incarnation: int
+    new_incarnation: int
+
+
 class WipedPeers(DriverPart):
     """The leader's part. Belongs to the driver's thread.
 
@@ -98,17 +107,17 @@ class WipedPeers(DriverPart):
         self._driver = driver
         self._network = network
         self._membership = membership
-        self._under_way: set[int] = set()
-        self._given: dict[int, tuple[int, int, int]] = {}
-        """Peer -> the number of its request, its old incarnation, and the new one."""
+        self._replacing: set[int] = set()
+        self._grants: dict[int, _Grant] = {}
+        """The last grant to each peer."""
         self._silent: dict[int, _Silence] = {}
         self._silent_term = 0
         """The term in which this node, as leader, measured these silences."""
         self._report_due_ns = 0
-        self.handlers = {ReplaceRequest: self._asked, ReplaceReply: self._answered}
+        self.handlers = {ReplaceRequest: self._receive_request, ReplaceReply: self._receive_reply}
         driver.add(self)
 
-    def _answered(self, sender: int, reply: ReplaceReply) -> None:
+    def _receive_reply(self, sender: int, reply: ReplaceReply) -> None:
         """Ignore the answer, because this node has its log. It was already answered, or another process asks
         under its name.
         """
@@ -130,8 +139,8 @@ class WipedPeers(DriverPart):
             is_heard = progress is not None and progress.recent_active
             silence.ticks = 0 if is_heard else silence.ticks + 1
 
-    def _asked(self, sender: int, request: ReplaceRequest) -> None:
-        if sender in self._under_way:
+    def _receive_request(self, sender: int, request: ReplaceRequest) -> None:
+        if sender in self._replacing:
             return
         record = self._driver.applied.member(sender)
         if self._founds_with(sender, request, record):
@@ -140,9 +149,12 @@ class WipedPeers(DriverPart):
             self._network.send(sender, ReplaceReply(0, id=request.id, founding=self._founding))
             return
         leads = self._driver.raw.raft.state is Role.LEADER
-        given = self._given.get(sender)
-        asked = request.id, request.incarnation
-        is_answered = leads and request.id and record and given == (*asked, record.incarnation)
+        is_answered = (
+            leads
+            and request.id != 0
+            and record is not None
+            and self._grants.get(sender) == _Grant(request.id, request.incarnation, record.incarnation)
+        )
         refusal = "" if is_answered else self._refusal(sender, request, record)
         if refusal or record is None:
             self._network.send(sender, ReplaceReply(0, refusal, request.id, members=self._members_to_ask()))
@@ -159,13 +171,13 @@ class WipedPeers(DriverPart):
             self._network.send(sender, ReplaceReply(0, next_time, request.id, members=self._members_to_ask()))
             return
         log.info("replacing an empty node", peer=sender, incarnation=record.incarnation + 1)
-        self._under_way.add(sender)
+        self._replacing.add(sender)
 
         def done(outcome: MembersChanged | Rejected) -> None:
-            self._under_way.discard(sender)
-            incarnation, refusal = _given(record, outcome)
+            self._replacing.discard(sender)
+            incarnation, refusal = _new_incarnation(record, outcome)
             if incarnation:
-                self._given[sender] = *asked, incarnation
+                self._grants[sender] = _Grant(request.id, request.incarnation, incarnation)
             self._network.send(sender, ReplaceReply(incarnation, refusal, request.id))
 
         self._membership.submit(
@@ -179,12 +191,12 @@ class WipedPeers(DriverPart):
         If it already has all of this node's information and is still not founded, other members have recorded
         another directory in its place. Then it can never be founded, and needs a new incarnation.
         """
-        asks, knows = request.founding, self._founding
+        theirs, ours = request.founding, self._founding
         return (
-            asks is not None
-            and knows is not None
-            and knows.knows(sender, asks.directory)
-            and hear(asks, knows) != asks
+            theirs is not None
+            and ours is not None
+            and ours.knows(sender, theirs.directory)
+            and hear(theirs, ours) != theirs
             and record is not None
             and record.incarnation == request.incarnation
         )
@@ -212,16 +224,21 @@ class WipedPeers(DriverPart):
         present = f"incarnation {record.incarnation} of node {sender}"
         if request.incarnation < record.incarnation and (not record.learner or progress.match):
             return f"{present} runs; this directory is of {request.incarnation}, and may be deleted"
-        is_taken = self._given.get(sender, (0, 0, 0))[2] == record.incarnation
-        if request.incarnation == record.incarnation and record.learner and not (progress.match or is_taken):
+        grant = self._grants.get(sender, _Grant(0, 0, 0))
+        is_granted = grant.new_incarnation == record.incarnation
+        if (
+            request.incarnation == record.incarnation
+            and record.learner
+            and not (progress.match or is_granted)
+        ):
             return ""  # an operator has just added or replaced it, and this is its first start
         silent_ns = self._silent_ns(sender, record.incarnation)
         if progress.recent_active:
             return (
                 f"{present} takes part; if that is no mistake, this directory is a copy, and may be deleted"
             )
-        was_given = self._given.get(sender, ())[1:] == (request.incarnation, record.incarnation)
-        is_its_own = was_given or request.incarnation == record.incarnation
+        was_granted_to_it = is_granted and grant.old_incarnation == request.incarnation
+        is_its_own = was_granted_to_it or request.incarnation == record.incarnation
         if not is_its_own and not record.promote:  # such a learner may be silent for long
             what = f"{present}, which replaced this one, was not heard of yet"
             return f"{what}; if nobody runs it, replace it (`raftstate member replace {record.name}`)"
@@ -244,7 +261,7 @@ class WipedPeers(DriverPart):
         return known.ticks * self._driver.timing.heartbeat_ms * 1_000_000
 
 
-def _given(record: Member, outcome: MembersChanged | Rejected) -> tuple[int, str]:
+def _new_incarnation(record: Member, outcome: MembersChanged | Rejected) -> tuple[int, str]:
     """Return the new incarnation from a replacement of that record; or 0, and why there is none."""
     if isinstance(outcome, Rejected):
         return 0, outcome.fault.message

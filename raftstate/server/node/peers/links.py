@@ -174,13 +174,13 @@ class PeerLinks:
         self._server: asyncio.Server | Acceptor | None = None
         self._reached_plainly: set[int] = set()
         """Peers that could not be reached with TLS, although this node uses it."""
-        self._closed_for: dict[str, str] = {}
+        self._close_reasons: dict[str, str] = {}
         """Host -> why a connection from it was closed last. Emptied when a peer is admitted."""
         self._closing = False
         self.traffic: defaultdict[int, Traffic] = defaultdict(Traffic)
         """Peer -> its traffic."""
         self.birth = local.birth
-        """The birth of this node's cluster, as told on new connections."""
+        """The birth of this node's cluster, as sent on new connections."""
 
     async def start(self, host: str, port: int) -> int:
         """Start listening and connecting. Return the port (`port` 0: any free one)."""
@@ -248,10 +248,11 @@ class PeerLinks:
         traffic = self.traffic[to]
         # After a connection is lost, its transport remains here until the connecting task runs. uvloop's
         # transports raise when written to in that state.
-        if transport is None or transport.is_closing():
-            traffic.not_sent += 1
-            return False
-        if transport.get_write_buffer_size() > WRITE_BUFFER_BYTES_MAX:
+        if (
+            transport is None
+            or transport.is_closing()
+            or transport.get_write_buffer_size() > WRITE_BUFFER_BYTES_MAX
+        ):
             traffic.not_sent += 1
             return False
         frame = encode(body)
@@ -288,28 +289,28 @@ class PeerLinks:
     async def _dial_forever(self, peer: int, channel: Channel) -> None:
         delay_s = DIAL_DELAY_S_MIN
         addresses = self._addresses[peer]
-        turn = misses = 0
+        address_index = misses = 0
         refusal = ""
         while True:
-            address = addresses[turn % len(addresses)]
+            address = addresses[address_index % len(addresses)]
             try:
                 if await self._dial(peer, channel, address):
                     delay_s, misses, refusal = DIAL_DELAY_S_MIN, 0, ""
             except (OSError, TimeoutError, FrameError, UnicodeError) as error:
                 # (UnicodeError: an impossible name, for example with an empty part.)
-                turn += 1
+                address_index += 1
                 misses += 1
                 is_news = misses == MISSES_UNTIL_LOGGED and channel is Channel.CONTROL
-                tell = log.warning if is_news else log.debug
-                tell("peer not reached", peer=peer, address=address, error=_describe(error, address))
+                write_log = log.warning if is_news else log.debug
+                write_log("peer not reached", peer=peer, address=address, error=_describe(error, address))
             except _RefusedError as error:
                 is_news = error.welcome.refusal != refusal and channel is Channel.CONTROL
                 refusal = error.welcome.refusal
-                tell = log.warning if is_news else log.debug
-                tell("peer refuses this node", peer=peer, address=address, reason=refusal)
+                write_log = log.warning if is_news else log.debug
+                write_log("peer refuses this node", peer=peer, address=address, reason=refusal)
                 delay_s = REFUSED_DELAY_S
                 if error.welcome.reason in (Reason.NOT_ME, Reason.WRONG_CLUSTER):
-                    turn += 1  # another node has that address now
+                    address_index += 1  # another node has that address now
                 self._events.refused(peer, error.welcome)
             except Exception:
                 # This is a bug, but without further attempts the node would lose its connection to this peer
@@ -337,7 +338,7 @@ class PeerLinks:
         if welcome.refusal:
             transport.abort()
             raise _RefusedError(welcome)
-        _notice_silent_death(transport)
+        _set_user_timeout(transport)
         self._outbound[peer, channel] = transport
         try:
             self._events.met(peer, welcome.machine_version)
@@ -400,7 +401,7 @@ def _describe(error: Exception, address: str) -> str:
     return str(error) or type(error).__name__
 
 
-def _notice_silent_death(transport: asyncio.Transport) -> None:
+def _set_user_timeout(transport: asyncio.Transport) -> None:
     """Make the kernel close a connection whose data is not acknowledged for `UNACKNOWLEDGED_MS_MAX`."""
     connection = transport.get_extra_info("socket")
     option = getattr(socket, "TCP_USER_TIMEOUT", None)  # only on Linux; other systems use their own timeout
@@ -519,18 +520,18 @@ class _Inbound(asyncio.Protocol):
         assert self._transport is not None
         host = (self._transport.get_extra_info("peername") or ("",))[0]
         peer = None if self.hello is None else self.hello.from_id
-        told = self._links._closed_for
-        tell = log.debug if told.get(host) == reason else log.warning
-        told[host] = reason
-        tell("peer connection closed", peer=peer, host=host, error=reason)
+        reasons = self._links._close_reasons
+        write_log = log.debug if reasons.get(host) == reason else log.warning
+        reasons[host] = reason
+        write_log("peer connection closed", peer=peer, host=host, error=reason)
 
     def _greet(self, body: object) -> None:
         assert self._transport is not None
         assert self._hello_timer is not None
         if not isinstance(body, Hello):
             raise FrameError(f"the first frame is {type(body).__name__}, not Hello")
-        welcome = self._links._events.admit(body)
         links = self._links
+        welcome = links._events.admit(body)
         welcome = msgspec.structs.replace(
             welcome, machine_version=links._local.machine_version, birth=links.birth
         )
@@ -539,13 +540,13 @@ class _Inbound(asyncio.Protocol):
             self._transport.close()
             raise FrameError(welcome.refusal)
         self._hello_timer.cancel()
-        self._links._closed_for.clear()
-        for other in self._links._inbound:
-            before = other.hello
+        links._close_reasons.clear()
+        for other in links._inbound:
+            other_hello = other.hello
             if (
-                before is not None
-                and (before.from_id, before.channel) == (body.from_id, body.channel)
-                and before.from_incarnation <= body.from_incarnation
+                other_hello is not None
+                and (other_hello.from_id, other_hello.channel) == (body.from_id, body.channel)
+                and other_hello.from_incarnation <= body.from_incarnation
                 and not body.wiped
             ):
                 # The peer has connected again, so its old connection is dead, even if this side has not
@@ -556,4 +557,4 @@ class _Inbound(asyncio.Protocol):
         self.hello = body
         self._reader.bytes_max = FRAME_BYTES_MAX
         if not body.wiped:
-            self._links._events.met(body.from_id, body.machine_version)
+            links._events.met(body.from_id, body.machine_version)

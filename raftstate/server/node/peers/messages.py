@@ -272,8 +272,8 @@ class Founding(msgspec.Struct, array_like=True, frozen=True):
     @property
     def strangers(self) -> list[int]:
         """The members whose list names another directory in place of this one."""
-        told = {each.member for each in self.lists}
-        return [member for member in self.unconfirmed if member in told]
+        with_list = {each.member for each in self.lists}
+        return [member for member in self.unconfirmed if member in with_list]
 
     @property
     def is_founded(self) -> bool:

@@ -10,16 +10,18 @@ from collections.abc import Collection
 from raftstate.server.machine.types import Birth
 
 
-def is_over(own: Birth | None, told: Birth | None, told_by: Collection[int], others: Collection[int]) -> bool:
+def is_removal_certain(
+    own_birth: Birth | None, peer_birth: Birth | None, reported_by: Collection[int], others: Collection[int]
+) -> bool:
     """Return whether it is certain that a node without a state was removed or replaced.
 
     Args:
-        own: the birth of its cluster, as noted at its last run.
-        told: that of the peer that says so now.
-        told_by: all peers that have said so.
+        own_birth: the birth of its cluster, as noted at its last run.
+        peer_birth: the birth of the cluster of the peer that reports the removal now.
+        reported_by: all peers that have reported it.
         others: the other members, as far as the node knows them.
     """
-    if own is not None and told is not None:
-        return own.number == told.number
+    if own_birth is not None and peer_birth is not None:
+        return own_birth.number == peer_birth.number
     # One peer may have begun alone by mistake, but not most of them.
-    return 2 * len(told_by) > len(others)
+    return 2 * len(reported_by) > len(others)

@@ -4,7 +4,7 @@ Each applied entry changes the digest, and the digest depends on all entries bef
 applied an entry differently, their digests differ from that index on. Each node keeps its digests in memory,
 at every 64th index and at its latest ones. About once a second it sends the new ones to its peers.
 
-    a majority of the voters agrees on another digest than this node's   this node is odd: see `Integrity`
+    a majority of the voters agrees on another digest than this node's   it has diverged: see `Integrity`
     nodes differ, and no majority agrees                                 the nodes only report it
 
 No digest is on disk. After a start, a node compares from the next index that its peers send. When a node's
@@ -28,8 +28,8 @@ POINTS_MAX = 1024
 """The most digests kept for each node. They cover the last 65,536 entries. A node that is further behind is
 compared when it has caught up."""
 RECENT_INDEXES = 4096
-"""A node keeps the digests of so many of its own last entries. It compares them with a peer's latest digest,
-and with a copy of the state that was brought up to date from the log."""
+"""A node keeps the digests of this many of its own last entries. It compares them with a peer's latest
+digest, and with a copy of the state that was brought up to date from the log."""
 SEND_POINTS_MAX = 256
 """The most digests in one message. That is several times what a busy second produces."""
 
@@ -57,10 +57,10 @@ class DigestHistory:
     def after(self, index: int) -> list[tuple[int, int]]:
         """Return all points after an index."""
         found = []
-        for point in reversed(self._digests.items()):
-            if point[0] <= index:
+        for point_index, digest in reversed(self._digests.items()):
+            if point_index <= index:
                 break
-            found.append(point)
+            found.append((point_index, digest))
         return found[::-1]
 
     def indexes(self) -> set[int]:
@@ -75,7 +75,16 @@ class Divergence(NamedTuple):
     majority: frozenset[int]
 
 
+class _Majority(NamedTuple):
+    """A digest on which a majority of the voters agrees, and all nodes that have it."""
+
+    digest: int
+    nodes: frozenset[int]
+
+
 class _Compared(NamedTuple):
+    """The result of the latest comparison with one peer."""
+
     log_index: int
     equal: bool
 
@@ -88,7 +97,7 @@ class DigestExchange:
         send: sends a message to a peer. Returns False if it was not sent.
         peers: returns the peers that understand the messages.
         conf_state: returns the present configuration.
-        on_odd: called when this node turns out to be odd. Not called again before `replaced`.
+        on_diverged: called when this node's state differs from a majority's. Only once until `replaced`.
     """
 
     def __init__(
@@ -99,31 +108,31 @@ class DigestExchange:
         send: Callable[[int, Digests], bool],
         peers: Callable[[], Sequence[int]],
         conf_state: Callable[[], ConfState],
-        on_odd: Callable[[Divergence], None],
+        on_diverged: Callable[[Divergence], None],
     ) -> None:
         self._node_id = node_id
         self._send = send
         self._peers = peers
         self._conf_state = conf_state
-        self._on_odd = on_odd
+        self._on_diverged = on_diverged
         self._theirs: dict[int, DigestHistory] = {}
         self._lives: dict[int, int] = {}
-        self._told: dict[int, int] = {}
+        self._last_sent: dict[int, int] = {}
         """For each peer, the last index whose digest was sent to it."""
         self.replaced(life)
 
     def replaced(self, life: int) -> None:
         """Drop this node's digests, because its state was replaced. `life`: a new random number."""
-        self._new_run_id = life
+        self._life = life
         self._own = DigestHistory(POINTS_MAX)
         self._recent = DigestHistory(RECENT_INDEXES)
         self._compared: dict[int, _Compared] = {}
-        self._told.clear()
+        self._last_sent.clear()
         self.agreed_index = 0
         """The last index at which this node's digest was the same as a majority's."""
-        self._is_odd = False
+        self._has_diverged = False
 
-    # -- what comes in
+    # -- noting and sending digests
 
     def applied(self, results: Sequence[EntryResult]) -> None:
         """Note the digests of applied entries."""
@@ -133,10 +142,10 @@ class DigestExchange:
     def note(self, index: int, digest: int) -> None:
         """Note this node's digest at one index, and compare it with those of peers."""
         self._recent.add(index, digest)
-        if not index % POINT_INDEXES:
+        if index % POINT_INDEXES == 0:
             self._own.add(index, digest)
-        for peer, trail in self._theirs.items():
-            theirs = trail.get(index)
+        for peer, history in self._theirs.items():
+            theirs = history.get(index)
             if theirs is not None:
                 self._compare(peer, index, digest, theirs)
 
@@ -146,11 +155,11 @@ class DigestExchange:
             self._lives[sender] = digests.life
             self._theirs[sender] = DigestHistory(POINTS_MAX)
             self._compared.pop(sender, None)
-            self._told.pop(sender, None)  # it may have restarted, and lost this node's digests
-        trail = self._theirs[sender]
+            self._last_sent.pop(sender, None)  # it may have restarted, and lost this node's digests
+        history = self._theirs[sender]
         for index, theirs in digests.points:
-            trail.add(index, theirs)
-            own = self._at(index)
+            history.add(index, theirs)
+            own = self._own_digest_at(index)
             if own is not None:
                 self._compare(sender, index, own, theirs)
 
@@ -159,18 +168,18 @@ class DigestExchange:
         there are few writes."""
         self.note(applied_index, digest)
         for peer in self._peers():
-            told = self._told.get(peer, -1)
-            points = self._own.after(told)[-SEND_POINTS_MAX:]
-            if applied_index > max(told, points[-1][0] if points else 0):
+            last_sent = self._last_sent.get(peer, -1)
+            points = self._own.after(last_sent)[-SEND_POINTS_MAX:]
+            if applied_index > max(last_sent, points[-1][0] if points else 0):
                 points.append((applied_index, digest))
-            if points and self._send(peer, Digests(self._new_run_id, points)):
-                self._told[peer] = points[-1][0]
+            if points and self._send(peer, Digests(self._life, points)):
+                self._last_sent[peer] = points[-1][0]
 
     # -- results
 
     def dispute(self) -> str:
         """Return a sentence about nodes whose states differ from this one's. Empty: no such node is known."""
-        members = self._members()
+        members = self._conf_state().all_ids()
         for peer, (index, equal) in self._compared.items():
             if equal or peer not in members:
                 continue
@@ -201,13 +210,13 @@ class DigestExchange:
         """Return the nodes whose state may replace this node's if that is damaged. These nodes agree with
         this one, or belong to a majority that agrees."""
         found = {peer for peer, compared in self._compared.items() if compared.equal}
-        indexes = set().union(*(trail.indexes() for trail in self._theirs.values()))
+        indexes = set().union(*(history.indexes() for history in self._theirs.values()))
         for index in sorted(indexes, reverse=True):
             majority = self._majority(self._digests_at(index))
             if majority is not None:
-                found |= majority[1]
+                found |= majority.nodes
                 break
-        return sorted((found & self._members()) - {self._node_id})
+        return sorted((found & self._conf_state().all_ids()) - {self._node_id})
 
     def _compare(self, peer: int, index: int, own: int, theirs: int) -> None:
         known = self._compared.get(peer)
@@ -216,33 +225,28 @@ class DigestExchange:
         majority = self._majority(self._digests_at(index))
         if majority is None:
             return
-        if majority[0] == own:
+        if majority.digest == own:
             self.agreed_index = max(self.agreed_index, index)
-        elif not self._is_odd:
-            self._is_odd = True
-            self._on_odd(Divergence(index, majority[1]))
+        elif not self._has_diverged:
+            self._has_diverged = True
+            self._on_diverged(Divergence(index, majority.nodes))
 
-    def _at(self, index: int) -> int | None:
+    def _own_digest_at(self, index: int) -> int | None:
         own = self._own.get(index)
         return self._recent.get(index) if own is None else own
 
     def _digests_at(self, index: int) -> dict[int, int]:
-        found = {peer: trail.get(index) for peer, trail in self._theirs.items()}
-        found[self._node_id] = self._at(index)
+        found = {peer: history.get(index) for peer, history in self._theirs.items()}
+        found[self._node_id] = self._own_digest_at(index)
         return {node: digest for node, digest in found.items() if digest is not None}
 
-    def _majority(self, digests: Mapping[int, int]) -> tuple[int, frozenset[int]] | None:
-        """Return the digest on which a majority of the voters agrees, and all nodes with that digest."""
+    def _majority(self, digests: Mapping[int, int]) -> _Majority | None:
         for digest in set(digests.values()):
-            nodes = frozenset(node for node, its in digests.items() if its == digest)
+            nodes = frozenset(node for node, node_digest in digests.items() if node_digest == digest)
             if self._is_majority(nodes):
-                return digest, nodes
+                return _Majority(digest, nodes)
         return None
 
     def _is_majority(self, nodes: Sequence[int] | frozenset[int]) -> bool:
         state = self._conf_state()
         return bool(state.voters) and is_majority(state, nodes)
-
-    def _members(self) -> set[int]:
-        state = self._conf_state()
-        return {*state.voters, *state.voters_outgoing, *state.learners, *state.learners_next}

@@ -1,17 +1,17 @@
 """Quarantines a node whose state can't be trusted, and rebuilds the state from another node.
 
     a row is damaged or missing   (found by a read, by applying, or by the scrub)  ──┐
-    this node is odd              (a majority of the voters has another digest)    ──┴─> quarantined
+    this node has diverged        (a majority of the voters has another digest)    ──┴─> quarantined
     quarantined ── copy from a trusted node, brought up to date from the log ──> its digest is compared
                                                                                  ├─ agrees ──> trusted again
-                                                                                 └─ odd ─────> another attempt
+                                                                                 └─ differs ─> another attempt
 
 A quarantined node answers no reads, and leads only if no other node can. Its log is not affected, so it goes
 on voting and acknowledging entries.
 
-The new state must come from a node that is known to be right. If this node is odd, that is one of the
+The new state must come from a node that is known to be right. If this node has diverged, that is one of the
 majority. If this node has damaged rows, it may also be a node whose digest agreed with this one's. If there
-is no such node, nothing is rebuilt, because nobody can tell who is right.
+is no such node, nothing is rebuilt, because it is unknown which state is right.
 
 A node without other members can't be rebuilt. It reports the damage, and answers reads as far as it can
 verify the rows.
@@ -26,7 +26,7 @@ from raftstate.errors import DataLossError, FailedPreconditionError
 from raftstate.server.machine.types import EntryResult
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
-from raftstate.server.node.environment import PreparedState, Timer
+from raftstate.server.node.environment import PreparedState
 from raftstate.server.node.peers.messages import Digests, RepairChunk, RepairOffer, RepairPull, RepairRequest
 from raftstate.server.node.repair.copied_state import NodeRepair
 from raftstate.server.node.repair.digests import DigestExchange, Divergence
@@ -37,16 +37,16 @@ from raftstate.server.storage.directory import RECOVER
 log = get_logger("raftstate.node.repair.integrity")
 
 REPORT_S = 1.0
-"""Interval between exchanges of digests. An odd node is noticed after two of them if at least 64 entries are
-applied in between, or none."""
+"""Interval between exchanges of digests. A diverged node is noticed after two of them if at least 64 entries
+are applied in between, or none."""
 ATTEMPTS_MAX = 8
-"""After so many failed rebuilds, a person must act. Attempts for which no node had a copy don't count."""
+"""After this many failed rebuilds, a person must act. Attempts for which no node had a copy don't count."""
 NO_COPY_PAUSE_S = 5.0
 """Pause after an attempt for which no node had a copy."""
 PAUSE_S_MIN = 1.0
 PAUSE_S_MAX = 60.0
 """Pause after a failed rebuild. It doubles with each failure."""
-_IF_ALL = (
+_IF_ALL_SAY_SO = (
     "If all nodes say that, stop them, run `raftstate trust DIR` for each, which checks its data first, and"
     " start them again"
 )
@@ -73,23 +73,21 @@ class Integrity(DriverPart):
         self._reason = ""
         """Why this node is quarantined. Empty: it is not."""
         self._majority: frozenset[int] = frozenset()
-        """If this node is odd, the nodes of the majority with another digest."""
+        """If this node has diverged, the nodes of the majority with another digest."""
         self._rebuilding = self._rebuilt = self._pausing = False
         self._attempts = 0
         self._next_source = 0
         self._last_error = ""
-        self._timer: Timer | None = None
         self.exchange = DigestExchange(
             driver.raw.raft.id,
-            self._new_run_id(),
+            self._draw_life(),
             send=world.network.send,
             peers=self._peers,
             conf_state=lambda: driver.raw.raft.tracker.conf_state(),
-            on_odd=self._odd,
+            on_diverged=self._diverged,
         )
-        own = driver.snapshots.own
         self._source = RepairSource(
-            own,
+            driver.snapshots.own,
             world.network,
             world.clock,
             lambda: driver.health.may_read,
@@ -116,7 +114,7 @@ class Integrity(DriverPart):
 
     def start(self) -> None:
         """Begin to compare digests regularly."""
-        self._timer = self._clock.call_later(REPORT_S, self._poll)
+        self._clock.call_later(REPORT_S, self._poll)
 
     def stop(self) -> None:
         """Cancel fetching a copy, and remove its files. Call this after the driver has stopped.
@@ -159,23 +157,23 @@ class Integrity(DriverPart):
 
     def state_installed(self) -> None:
         """See `DriverPart.state_installed`. The old state's digests are void."""
-        self.exchange.replaced(self._new_run_id())
+        self.exchange.replaced(self._draw_life())
         if self._reason:
             self._rebuilt = True  # the snapshot's rows were verified, but its digest has yet to agree
             self._fetch.cancel("a snapshot was installed meanwhile")
             self._report_quarantine()
 
-    def _odd(self, odd: Divergence) -> None:
-        majority = "/".join(map(str, sorted(odd.majority)))
-        self._majority = odd.majority
+    def _diverged(self, divergence: Divergence) -> None:
+        majority = "/".join(map(str, sorted(divergence.majority)))
+        self._majority = divergence.majority
         if self._rebuilt:
             self._repair.mark(f"its state differs from that of nodes {majority}")
             self._failed(
-                f"the rebuilt state differs from nodes {majority} at log index {odd.log_index} as well"
+                f"the rebuilt state differs from nodes {majority} at log index {divergence.log_index} as well"
             )
             return
         what = f"this node's state differs from that of nodes {majority}, a majority, at log index"
-        self._quarantine(f"{what} {odd.log_index}", mark=True)
+        self._quarantine(f"{what} {divergence.log_index}", mark=True)
 
     def _is_alone(self) -> bool:
         state = self._driver.raw.raft.tracker.conf_state()
@@ -184,10 +182,10 @@ class Integrity(DriverPart):
 
     def _report_alone(self, what: str, *, may_read: bool) -> None:
         log.error("state damaged", error=what, may_read=may_read)
-        shown = "rows are verified when they are read" if may_read else "no reads are answered any more"
+        consequence = "rows are verified when they are read" if may_read else "no reads are answered any more"
         self._driver.health.limit(
             _LIMIT,
-            f"this node's state is damaged ({what}), and no other node holds it; {shown}: {RECOVER}",
+            f"this node's state is damaged ({what}), and no other node holds it; {consequence}: {RECOVER}",
             may_read=may_read,
         )
 
@@ -215,10 +213,10 @@ class Integrity(DriverPart):
             what = "it was rebuilt, and answers no reads until its digest agrees with a majority's"
         elif self._last_error:
             what += f"; the last attempt failed: {self._last_error}"
-        # At need, this node may still lead. If its log is the longest, it votes for no other node. Without a
-        # leader, there would be no new entries, and so no digests that could agree.
+        # As a last resort, this node may still lead. If its log is the longest, it votes for no other node.
+        # Without a leader, there would be no new entries, and so no digests that could agree.
         self._driver.health.limit(
-            _LIMIT, f"{self._reason}; {what}", may_lead=False, may_read=False, at_need=True
+            _LIMIT, f"{self._reason}; {what}", may_lead=False, may_read=False, as_last_resort=True
         )
 
     def _rebuild(self) -> None:
@@ -231,7 +229,7 @@ class Integrity(DriverPart):
         sources = sorted((self._majority or set(self.exchange.sources())) & connected)
         if not sources:
             # `_poll` tries again.
-            self._last_error = f"no node is connected that is known to be right. {_IF_ALL}"
+            self._last_error = f"no node is connected that is known to be right. {_IF_ALL_SAY_SO}"
             self._report_quarantine()
             return
         lead = self._driver.raw.raft.lead
@@ -248,12 +246,12 @@ class Integrity(DriverPart):
             self._repair.release_log()
             self._rebuild_ended(copy)
         else:
-            self._repair.rebuild(copy, self._check, self._rebuild_ended)
+            self._repair.rebuild(copy, self._check_copy, self._rebuild_ended)
 
-    def _check(self, index: int, digest: int) -> None:
+    def _check_copy(self, index: int, digest: int) -> None:
         """Compare a copy's digest with a digest known to be right. Raise an error if it differs.
 
-        That is the majority's digest if this node is odd. If only rows are damaged, it is this node's own.
+        That is the majority's digest if this node has diverged. If only rows are damaged, it is its own.
         """
         if self._rebuilt:
             raise FailedPreconditionError("a snapshot was installed meanwhile")
@@ -266,13 +264,13 @@ class Integrity(DriverPart):
         self._rebuilding = False
         if error is not None:
             if isinstance(error, NoCopyError):
-                self._pause(NO_COPY_PAUSE_S, f"{error}. {_IF_ALL}")
+                self._pause(NO_COPY_PAUSE_S, f"{error}. {_IF_ALL_SAY_SO}")
             elif not self._rebuilt:
                 self._failed(str(error))
             return
         self._rebuilt = True
         self._driver.snapshots.own.state_replaced()
-        self.exchange.replaced(self._new_run_id())
+        self.exchange.replaced(self._draw_life())
         log.info("state rebuilt", applied=self._driver.applied_index)
         self._report_quarantine()
 
@@ -304,7 +302,7 @@ class Integrity(DriverPart):
     def _poll(self) -> None:
         if not self._driver.running:
             return
-        self._timer = self._clock.call_later(REPORT_S, self._poll)
+        self._clock.call_later(REPORT_S, self._poll)
         self._source.tick()
         self.exchange.broadcast(self._driver.applied_index, self._driver.applied.digest)
         dispute = self.exchange.dispute()
@@ -318,11 +316,9 @@ class Integrity(DriverPart):
             self._rebuild()
 
     def _peers(self) -> list[int]:
-        knows = self._driver.upkeep.knows
-        state = self._driver.raw.raft.tracker.conf_state()
-        members = {*state.voters, *state.voters_outgoing, *state.learners, *state.learners_next}
-        own = self._driver.raw.raft.id
-        return [peer for peer in sorted(members) if peer != own and knows(peer)]
+        """Return the other members that are connected."""
+        raft = self._driver.raw.raft
+        return sorted((raft.tracker.conf_state().all_ids() - {raft.id}) & self._driver.upkeep.connected())
 
-    def _new_run_id(self) -> int:
+    def _draw_life(self) -> int:
         return self._random.getrandbits(63)

@@ -19,7 +19,7 @@ them. If all peers have compacted an entry, it can't be fetched. Then a snapshot
 replace the log, as soon as the leader has one. Until then, the node reports this to its operator, who may let
 the node start over.
 
-May live here: which peer to ask, which entries to believe, what to do with them. The log itself writes them.
+This module decides which peer to ask and which entries to accept. The log itself writes them.
 """
 
 from __future__ import annotations
@@ -90,14 +90,14 @@ class Refill(DriverPart):
         """Peers that could not help with the present damage."""
         self._compacted: set[int] = set()
         """Peers that have compacted the entries."""
-        self._holding: set[int] = set()
+        self._not_compacted: set[int] = set()
         """Peers that have not compacted the entries, but could not prove or send them."""
         self._writing = False
-        self._before: Sequence[int] = ()
+        self._damaged_before_write: Sequence[int] = ()
         """The damaged indexes when the present write began."""
         self._timer: Timer | None = None
         self._pause_s = PAUSE_S_MIN
-        self.handlers = {RecordsRequest: self._answer, RecordsReply: self._answered}
+        self.handlers = {RecordsRequest: self._receive_request, RecordsReply: self._receive_reply}
         driver.add(self)
 
     # -- repairing this node's log
@@ -105,13 +105,13 @@ class Refill(DriverPart):
     def log_damaged(self, indexes: Sequence[int]) -> None:
         """See `DriverPart.log_damaged`."""
         if not indexes:
-            self._forget()
+            self._reset()
             self._driver.health.lift(LIMIT)
             self._driver.health.lift(LOST)
             log.info("log mended", node=self._id)
             return
         self._driver.health.limit(LIMIT, self._reason(indexes), may_lead=False)
-        self._work()
+        self._take_next_step()
 
     @property
     def _id(self) -> int:
@@ -129,11 +129,11 @@ class Refill(DriverPart):
             "DIR --accept-loss`, or restore a backup (`raftstate restore`)"
         )
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._wanted, self._asked = None, NONE
         self._tried.clear()
         self._compacted.clear()
-        self._holding.clear()
+        self._not_compacted.clear()
         self._pause_s = PAUSE_S_MIN
         if self._timer is not None:
             self._timer.cancel()
@@ -150,9 +150,9 @@ class Refill(DriverPart):
             self._tried.add(self._asked)
             self._wanted = None
         if self._driver.running:
-            self._work()
+            self._take_next_step()
 
-    def _work(self) -> None:
+    def _take_next_step(self) -> None:
         """Take the next step: cut the log, ask a peer, or wait."""
         damaged = self._disk.damaged
         if not damaged or self._writing or self._wanted is not None:
@@ -161,7 +161,7 @@ class Refill(DriverPart):
             return
         # Repair first the entries that are not durably applied. The others can then be cut off.
         durable_index = self._durable_index()
-        wanted = self._next([index for index in damaged if index > durable_index] or damaged)
+        wanted = self._first_damaged_range([index for index in damaged if index > durable_index] or damaged)
         peer = self._next_peer()
         if peer != NONE:
             request = RecordsRequest(*wanted)
@@ -169,11 +169,11 @@ class Refill(DriverPart):
             self._network.send(peer, request)  # if this is lost, the timer makes this node ask another peer
             self._wait(REPLY_S)
             return
-        if self._compacted and not self._holding:
+        if self._compacted and not self._not_compacted:
             self._need_snapshot(damaged[-1])
         self._tried.clear()
         self._compacted.clear()
-        self._holding.clear()
+        self._not_compacted.clear()
         self._pause()
 
     def _pause(self) -> None:
@@ -188,11 +188,11 @@ class Refill(DriverPart):
         if boundary > self._durable_index():
             return False
         log.warning("damaged log records were applied already; the log is cut", boundary=boundary)
-        self._writing, self._before = True, self._disk.damaged
+        self._writing, self._damaged_before_write = True, self._disk.damaged
         self._disk.compact(boundary, self._written)
         return True
 
-    def _next(self, damaged: Sequence[int]) -> _Wanted:
+    def _first_damaged_range(self, damaged: Sequence[int]) -> _Wanted:
         """Return the first group of adjacent damaged records, and their anchor. All of these are durable."""
         storage = self._driver.raw.raft.raft_log.storage
         first = last = damaged[0]
@@ -205,33 +205,40 @@ class Refill(DriverPart):
             return _Wanted(first, last, anchor, storage.term(anchor))
         except Damaged:
             # The anchor is damaged, too. The log has just noted that, so try again.
-            return self._next(self._disk.damaged)
+            return self._first_damaged_range(self._disk.damaged)
 
     def _next_peer(self) -> int:
         """Return the next peer to ask, the leader first. NONE: all that are connected were tried."""
         raft = self._driver.raw.raft
-        able = [peer for peer in raft.peers if peer not in self._tried and self._driver.upkeep.knows(peer)]
-        return raft.lead if raft.lead in able else able[0] if able else NONE
+        untried = [
+            peer for peer in raft.peers if peer not in self._tried and self._driver.upkeep.version_of(peer)
+        ]
+        if raft.lead in untried:
+            return raft.lead
+        return untried[0] if untried else NONE
 
-    def _answered(self, sender: int, reply: RecordsReply) -> None:
+    def _receive_reply(self, sender: int, reply: RecordsReply) -> None:
         wanted = self._wanted
-        if wanted is None or (sender, reply.first, reply.anchor) != (
-            self._asked,
-            wanted.first,
-            wanted.anchor,
+        if (
+            wanted is None
+            or sender != self._asked
+            or (reply.first, reply.anchor) != (wanted.first, wanted.anchor)
         ):
             return
         self._wanted = None
-        entries, anchor = self._believed(wanted, reply)
+        entries, anchor = self._proven_entries(wanted, reply)
         if entries:
-            self._writing, self._before = True, self._disk.damaged
+            self._writing, self._damaged_before_write = True, self._disk.damaged
             self._disk.refill(entries, anchor, self._written)
             return
         self._tried.add(sender)
-        (self._compacted if reply.boundary >= wanted.first else self._holding).add(sender)
-        self._work()
+        if reply.boundary >= wanted.first:
+            self._compacted.add(sender)
+        else:
+            self._not_compacted.add(sender)
+        self._take_next_step()
 
-    def _believed(
+    def _proven_entries(
         self, wanted: _Wanted, reply: RecordsReply
     ) -> tuple[Sequence[Entry], tuple[int, int] | None]:
         """Return the entries that this log certainly had, and the anchor that proves it. No anchor: they are
@@ -256,15 +263,15 @@ class Refill(DriverPart):
         if error is not None:
             self._driver.halt(error)
             return
-        if self._disk.damaged is self._before:
+        if self._disk.damaged is self._damaged_before_write:
             self._pause()  # the log has changed meanwhile, so nothing was repaired
             return
-        self._forget()
+        self._reset()
         self._driver.check_log_damage()  # this continues with the remaining damage
 
     # -- answering peers
 
-    def _answer(self, sender: int, request: RecordsRequest) -> None:
+    def _receive_request(self, sender: int, request: RecordsRequest) -> None:
         raft = self._driver.raw.raft
         raft_log = raft.raft_log
         entries: list[Entry] = []
@@ -274,10 +281,10 @@ class Refill(DriverPart):
             end = min(request.last, raft_log.last_index()) + 1
             if raft_log.first_index() <= request.first < end:
                 entries = raft_log.slice(request.first, end, RECORDS_BYTES_MAX)
-        except (Compacted, Damaged) as error:
-            # This log does not have the entries any more, or they are damaged here, too.
-            if isinstance(error, Damaged):
-                self._driver.handle_damage(error)
+        except Compacted:
+            pass  # this log does not have the entries any more
+        except Damaged as error:
+            self._driver.handle_damage(error)
         boundary = raft_log.first_index() - 1
         self._network.send(
             sender,
@@ -285,11 +292,15 @@ class Refill(DriverPart):
         )
         # Terms never decrease along a log. So if an entry here has a higher term than the peer's anchor, the
         # peer's log has another entry there.
-        another = anchor_term not in (0, request.anchor_term)
-        if raft.state is Role.LEADER and entries and (another or entries[-1].term > request.anchor_term):
-            self._replace(sender, request)
+        has_other_term = anchor_term not in (0, request.anchor_term)
+        if (
+            raft.state is Role.LEADER
+            and entries
+            and (has_other_term or entries[-1].term > request.anchor_term)
+        ):
+            self._overwrite_peer_entries(sender, request)
 
-    def _replace(self, sender: int, request: RecordsRequest) -> None:
+    def _overwrite_peer_entries(self, sender: int, request: RecordsRequest) -> None:
         """As leader, send a peer this log's entries from its first damaged record to its anchor. The peer has
         other entries there, which were never committed."""
         raft = self._driver.raw.raft

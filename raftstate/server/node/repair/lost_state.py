@@ -21,12 +21,12 @@ from collections.abc import Callable, Mapping, Sequence
 from raftstate._util.logs import get_logger
 from raftstate._util.threads import to_thread
 from raftstate.errors import DataLossError, RaftstateError
-from raftstate.server.node.clock import LoopClock
+from raftstate.server.node.clock import LoopClock, resolver
 from raftstate.server.node.environment import GoneError, PreparedState, SnapshotBuild
 from raftstate.server.node.peers.frames import Hello, Reason, Welcome
 from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
 from raftstate.server.node.peers.messages import Announce, PeerBody, RepairChunk, RepairOffer
-from raftstate.server.node.peers.removal import is_over
+from raftstate.server.node.peers.removal import is_removal_certain
 from raftstate.server.node.repair.state_copies import RepairFetch
 from raftstate.server.node.snapshots.build import PreparedSnapshot
 from raftstate.server.storage.state.snapshot import PreparedGeneration
@@ -44,7 +44,7 @@ async def fetch_state(
     local: LocalPeer,
     addresses: Mapping[int, Sequence[str]],
     listen: tuple[str, int],
-    dialled: Announce,
+    announcement: Announce,
     build: Callable[[], SnapshotBuild],
     *,
     min_index: int,
@@ -58,7 +58,7 @@ async def fetch_state(
         local: identifies this node.
         addresses: for each peer's id, the host:ports to try in turn.
         listen: host and port on which this node listens. Peers answer on connections that they open.
-        dialled: the addresses at which peers reach this node. They may have changed.
+        announcement: the addresses at which peers reach this node. They may have changed.
         build: begins to build a state.
         min_index: the copy must contain all entries up to this one, because the log no longer has them.
         seed: for random pauses between dials, and for ids.
@@ -68,34 +68,34 @@ async def fetch_state(
         GoneError: this node was removed from the cluster, or another one has taken its place.
         StorageError: the copy could not be made current.
     """
-    met: set[int] = set()
+    connected: set[int] = set()
     fetch: RepairFetch
-    over: list[str] = []  # why this node no longer belongs to the cluster
-    told_by: set[int] = set()
+    gone_reasons: list[str] = []  # why this node no longer belongs to the cluster
+    reported_by: set[int] = set()
 
     def refused(peer: int, welcome: Welcome) -> None:
         log.warning("refused", peer=peer, reason=welcome.refusal)
         if welcome.reason not in (Reason.REMOVED, Reason.REPLACED):
             return
-        told_by.add(peer)
-        if is_over(local.birth, welcome.birth, told_by, addresses.keys() - {local.node_id}):
-            over.append(f"{welcome.refusal}; its directory may be deleted")
+        reported_by.add(peer)
+        if is_removal_certain(local.birth, welcome.birth, reported_by, addresses.keys() - {local.node_id}):
+            gone_reasons.append(f"{welcome.refusal}; its directory may be deleted")
             fetch.cancel(welcome.refusal)
 
-    def take(sender: int, body: PeerBody) -> None:
+    def on_message(sender: int, body: PeerBody) -> None:
         if isinstance(body, RepairOffer):
             fetch.offered(sender, body)
         elif isinstance(body, RepairChunk):
             fetch.chunk(sender, body)
         # Other messages are for a running node.
 
-    def meet(peer: int, _version: int) -> None:
-        met.add(peer)
-        links.send(peer, dialled)
+    def on_connected(peer: int, _version: int) -> None:
+        connected.add(peer)
+        links.send(peer, announcement)
 
-    def lose(peer: int) -> None:
-        met.discard(peer)
-        links.send(peer, dialled)  # the peer may have an outdated address of this node
+    def on_lost(peer: int) -> None:
+        connected.discard(peer)
+        links.send(peer, announcement)  # the peer may have an outdated address of this node
 
     def admit(hello: Hello) -> Welcome:
         if hello.cluster_id != local.cluster_id or hello.to_id != local.node_id:
@@ -105,23 +105,15 @@ async def fetch_state(
     links = PeerLinks(
         local,
         addresses,
-        LinkEvents(body=take, met=meet, lost=lose, refused=refused, admit=admit),
+        LinkEvents(body=on_message, met=on_connected, lost=on_lost, refused=refused, admit=admit),
         seed,
     )
     clock = LoopClock(asyncio.get_running_loop())
-    fetch = RepairFetch(
-        # No check of the disk space before: this node serves nothing yet, so a full disk disturbs nothing
-        # else.
-        build,
-        lambda _raw_bytes: "",
-        links,
-        clock,
-        local.cluster_id,
-        first_id=seed >> 2,
-    )
+    # Disk space is not checked first: this node serves nothing yet, so a full disk disturbs nothing else.
+    fetch = RepairFetch(build, lambda _raw_bytes: "", links, clock, local.cluster_id, first_id=seed >> 2)
     await links.start(*listen)
     try:
-        prepared = await _until_fetched(fetch, met, min_index, over)
+        prepared = await _until_fetched(fetch, connected, min_index, gone_reasons)
     finally:
         fetch.cancel("this node is stopping")
         await links.close()
@@ -134,26 +126,16 @@ async def fetch_state(
 
 
 async def _until_fetched(
-    fetch: RepairFetch, met: set[int], min_index: int, over: Sequence[str]
+    fetch: RepairFetch, connected: set[int], min_index: int, gone_reasons: Sequence[str]
 ) -> PreparedGeneration:
     pause_s = PAUSE_S
     for turn in itertools.count():
-        if over:
-            raise GoneError(over[0])
-        peers = sorted(met)
+        if gone_reasons:
+            raise GoneError(gone_reasons[0])
+        peers = sorted(connected)
         if peers:
             source = peers[turn % len(peers)]
-            got: asyncio.Future[PreparedState | BaseException] = asyncio.get_running_loop().create_future()
-
-            def done(
-                result: PreparedState | BaseException,
-                got: asyncio.Future[PreparedState | BaseException] = got,
-            ) -> None:
-                if not got.done():
-                    got.set_result(result)
-
-            fetch.begin(source, min_index, done)
-            result = await got
+            result = await _fetch_once(fetch, source, min_index)
             if isinstance(result, PreparedSnapshot):
                 log.info("state fetched", source=source, index=result.metadata.index)
                 return result.generation
@@ -164,3 +146,9 @@ async def _until_fetched(
             pause_s = min(2 * pause_s, PAUSE_S_MAX) if isinstance(result, DataLossError) else PAUSE_S
         await asyncio.sleep(pause_s)
     raise AssertionError  # a count has no end
+
+
+async def _fetch_once(fetch: RepairFetch, source: int, min_index: int) -> PreparedState | BaseException:
+    result: asyncio.Future[PreparedState | BaseException] = asyncio.get_running_loop().create_future()
+    fetch.begin(source, min_index, resolver(result))
+    return await result

@@ -133,7 +133,7 @@ class Scrubber(DriverPart):
 
     async def _run(self) -> None:
         try:
-            self._found_in_log(await self._verify_old_log())
+            self._report_log_damage(await self._verify_old_log())
         except ClosedError:
             return
         except StorageError as error:
@@ -156,7 +156,7 @@ class Scrubber(DriverPart):
             await asyncio.sleep(RETRY_S)
 
     async def _repeat_passes(self) -> None:
-        before_ns: int | None = None
+        previous_began_ns: int | None = None
         while True:
             began_ns = self._clock.monotonic_ns()
             pause_s: float | None = RETRY_S
@@ -164,9 +164,9 @@ class Scrubber(DriverPart):
                 if self._may_scrub() and await self._scrub_state():
                     entries = await self._scrub_log()
                     ended_ns = self._clock.monotonic_ns()
-                    period_ns = ended_ns - (began_ns if before_ns is None else before_ns)
+                    period_ns = ended_ns - (began_ns if previous_began_ns is None else previous_began_ns)
                     self.report = ScrubReport(began_ns, period_ns)
-                    before_ns = began_ns
+                    previous_began_ns = began_ns
                     log.info(
                         "scrub found nothing wrong",
                         took_s=round((ended_ns - began_ns) / 1e9, 1),
@@ -184,7 +184,7 @@ class Scrubber(DriverPart):
             except RaftstateError as error:
                 log.warning("scrub interrupted", reason=str(error))
             finally:
-                self._record(None)
+                self._track_sum_changes(None)
             await self._pause(pause_s)
 
     async def _pause(self, pause_s: float | None) -> None:
@@ -208,7 +208,7 @@ class Scrubber(DriverPart):
             self._log.hurry_verifying()
         return self._log.is_verified
 
-    def _record(self, changes: SumChanges | None) -> None:
+    def _track_sum_changes(self, changes: SumChanges | None) -> None:
         if not self._applier.is_busy:
             self._machine.record_sum_changes(changes)
 
@@ -225,8 +225,8 @@ class Scrubber(DriverPart):
                     if not self._may_scrub():
                         return False
                 self._changes = SumChanges()
-                self._record(self._changes)
-            await self._thread.call(lambda: self._slices(scrub))
+                self._track_sum_changes(self._changes)
+            await self._thread.call(lambda: self._scrub_slices(scrub))
             if self._state.path != path or not self._may_scrub():
                 return False  # the state was replaced, or soon will be
             if scrub.is_lost:
@@ -234,7 +234,7 @@ class Scrubber(DriverPart):
                 return False
         return True
 
-    def _slices(self, scrub: Scrub) -> None:
+    def _scrub_slices(self, scrub: Scrub) -> None:
         """Scrub for `JOB_S`, or until new sums are wanted. Runs on the thread."""
         end_s = time.monotonic() + JOB_S
         first = True
@@ -251,25 +251,24 @@ class Scrubber(DriverPart):
         index = self._log.first_index()
         last = self._log.last_index()
         while index <= last:
-            at = index
             try:
-                index, damaged = await self._thread.call(lambda: self._log_slice(at, last))  # noqa: B023 - awaited
+                index, damaged = await self._thread.call(self._verify_log_slice, index, last)
             except DataLossError as error:
                 lost = self._log.distrust(error)
                 self._on_log_lost(lost)
                 raise lost from error
-            self._found_in_log(damaged)
+            self._report_log_damage(damaged)
             index = max(index, self._log.first_index())
         return last - self._log.first_index() + 1
 
-    def _found_in_log(self, damaged: Sequence[int]) -> None:
+    def _report_log_damage(self, damaged: Sequence[int]) -> None:
         for each in damaged:
             self._log.note_damage(each)
         if damaged:
             log.error("scrub found damaged log records", indexes=damaged[:10], count=len(damaged))
             self._on_log_damage()
 
-    def _log_slice(self, index: int, last: int) -> tuple[int, list[int]]:
+    def _verify_log_slice(self, index: int, last: int) -> tuple[int, list[int]]:
         """Verify some records, on the thread. Return the next index, and the indexes of damaged records."""
         damaged: list[int] = []
         end_s = time.monotonic() + JOB_S
@@ -281,19 +280,20 @@ class Scrubber(DriverPart):
                 work = sum(ROW_WORK + len(entry.data) for entry in entries)
             except Damaged:
                 # Some record in this slice is damaged. Reading them one by one shows which.
-                index, damaged_one = self._log_entry(index)
-                damaged += damaged_one
+                if self._is_damaged(index):
+                    damaged.append(index)
+                index += 1
             except (Compacted, Unavailable):
                 return last + 1, damaged  # the log was cut or emptied meanwhile
             self._throttle(work)
         return index, damaged
 
-    def _log_entry(self, index: int) -> tuple[int, list[int]]:
+    def _is_damaged(self, index: int) -> bool:
         try:
             self._log.stored(index, index + 1, LOG_BYTES)
         except Damaged:
-            return index + 1, [index]
-        return index + 1, []
+            return True
+        return False
 
     def _throttle(self, work: int) -> None:
         """Sleep as long as this much work may take at the rate. Runs on the thread."""

@@ -30,114 +30,109 @@ log = get_logger("raftstate.node.repair.state_copies")
 ASK_S = 0.5
 """Interval between requests until there is an offer."""
 UNUSED_NS = 30_000_000_000
-"""A source forgets an offer if the asking node sends nothing for so long."""
+"""A source forgets an offer if the asking node sends nothing for this long."""
 
 
 @dataclass(slots=True)
-class _Serving:
+class _Offer:
     id: int
     snapshot: OwnSnapshot
     upload: Upload
     asked_ns: int
 
 
+@dataclass(eq=False, repr=False)
 class RepairSource:
     """Gives copies of this node's state to others.
 
     Args:
-        may_show: returns whether this node may answer reads.
+        may_read: returns whether this node may answer reads.
         can_read: returns whether a peer's code can read this node's state.
     """
 
-    def __init__(
-        self,
-        own: OwnSnapshots,
-        network: Network,
-        clock: Clock,
-        may_show: Callable[[], bool],
-        can_read: Callable[[int], bool],
-    ) -> None:
-        self._own = own
-        self._network = network
-        self._clock = clock
-        self._may_show = may_show
-        self._can_read = can_read
-        self._serving: dict[int, _Serving] = {}
+    own: OwnSnapshots
+    network: Network
+    clock: Clock
+    may_read: Callable[[], bool]
+    can_read: Callable[[int], bool]
+
+    def __post_init__(self) -> None:
+        self._offers: dict[int, _Offer] = {}
         """Offers by the id of the asking node."""
 
     def requested(self, sender: int, request: RepairRequest) -> None:
         """Answer a node that asks for a copy."""
         self.tick()
-        serving = self._serving.get(sender)
+        offer = self._offers.get(sender)
         if request.damaged_index:
-            self._own.retire_at(request.damaged_index)  # whatever is wrong, don't offer this snapshot again
-        if serving is not None and (serving.id != request.id or serving.snapshot.index < request.min_index):
+            self.own.retire_at(request.damaged_index)  # whatever is wrong, don't offer this snapshot again
+        if offer is not None and (offer.id != request.id or offer.snapshot.index < request.min_index):
             self._drop(sender)
-            serving = None
-        if not self._may_show():
+            offer = None
+        if not self.may_read():
             # The refusal does not include this node's reason, which is in its own alarms. If two nodes quoted
             # each other's reasons, these would grow without end.
             self._refuse(sender, request.id, "it answers no reads itself")
             return
-        if not self._can_read(sender):
+        if not self.can_read(sender):
             self._refuse(sender, request.id, "the asking node seems to be of an older release")
             return
-        if serving is None:
-            snapshot = self._at_hand(request.min_index)
+        if offer is None:
+            snapshot = self._acquire_snapshot(request.min_index)
             if snapshot is None:
-                self._network.send(sender, RepairOffer(request.id))
+                self.network.send(sender, RepairOffer(request.id))
                 return
-            serving = self._serving[sender] = self._begin(sender, request.id, snapshot)
+            offer = self._offers[sender] = self._begin(sender, request.id, snapshot)
             log.info("copy of the state offered", to=sender, index=snapshot.index)
-        serving.asked_ns = self._clock.monotonic_ns()
-        file = serving.snapshot.file
-        self._network.send(sender, RepairOffer(request.id, file.metadata, file.size_bytes, file.raw_bytes))
+        offer.asked_ns = self.clock.monotonic_ns()
+        file = offer.snapshot.file
+        self.network.send(sender, RepairOffer(request.id, file.metadata, file.size_bytes, file.raw_bytes))
 
-    def _at_hand(self, min_index: int) -> OwnSnapshot | None:
+    def _acquire_snapshot(self, min_index: int) -> OwnSnapshot | None:
         """Return a snapshot of `min_index` or later, marked as in use. None: it is being made, or gone."""
         try:
-            snapshot = self._own.use(self._own.snapshot().metadata)
+            snapshot = self.own.use(self.own.snapshot().metadata)
             if snapshot is None or snapshot.index >= min_index:
                 return snapshot
-            self._own.retire(snapshot)
-            self._own.release(snapshot)
-            self._own.snapshot()  # this starts making the next one
+            self.own.retire(snapshot)
+            self.own.release(snapshot)
+            self.own.snapshot()  # this starts making the next one
         except SnapshotTemporarilyUnavailable:
             pass
         return None
 
-    def _begin(self, sender: int, id: int, snapshot: OwnSnapshot) -> _Serving:
-        upload = self._own.upload(
+    def _begin(self, sender: int, id: int, snapshot: OwnSnapshot) -> _Offer:
+        upload = self.own.upload(
             snapshot,
-            lambda offset, data: self._network.send(sender, RepairChunk(id, offset, data)),
+            lambda offset, data: self.network.send(sender, RepairChunk(id, offset, data)),
             lambda error: self._refuse(sender, id, f"it can't be read: {error}"),
         )
-        return _Serving(id, snapshot, upload, 0)
+        return _Offer(id, snapshot, upload, 0)
 
     def pulled(self, sender: int, pull: RepairPull) -> None:
         """Send a part of the copy that was offered."""
-        serving = self._serving.get(sender)
-        if serving is None or serving.id != pull.id or not self._may_show():
-            self._network.send(sender, RepairOffer(pull.id, refusal="it is not offered any more"))
+        offer = self._offers.get(sender)
+        if offer is None or offer.id != pull.id or not self.may_read():
+            self.network.send(sender, RepairOffer(pull.id, refusal="it is not offered any more"))
             return
-        serving.asked_ns = self._clock.monotonic_ns()
-        serving.upload.pull(pull.offset, pull.size)
+        offer.asked_ns = self.clock.monotonic_ns()
+        offer.upload.pull(pull.offset, pull.size)
 
     def _refuse(self, sender: int, id: int, why: str) -> None:
         self._drop(sender)
-        self._network.send(sender, RepairOffer(id, refusal=why))
+        self.network.send(sender, RepairOffer(id, refusal=why))
 
     def _drop(self, sender: int) -> None:
-        serving = self._serving.pop(sender, None)
-        if serving is not None:
-            serving.upload.stop()
-            self._own.release(serving.snapshot)
+        offer = self._offers.pop(sender, None)
+        if offer is not None:
+            offer.upload.stop()
+            self.own.release(offer.snapshot)
 
     def tick(self) -> None:
         """Forget unused offers. Call this about once a second."""
-        now_ns = self._clock.monotonic_ns()
-        for sender, serving in list(self._serving.items()):
-            if now_ns - serving.asked_ns > UNUSED_NS:
+        now_ns = self.clock.monotonic_ns()
+        for sender, offer in list(self._offers.items()):
+            if now_ns - offer.asked_ns > UNUSED_NS:
                 self._drop(sender)
 
 
@@ -193,9 +188,9 @@ class RepairFetch:
         if self._done is not None:
             self._end(FailedPreconditionError(why))
 
-    def _poll(self, current: int) -> None:
+    def _poll(self, fetch_id: int) -> None:
         """Ask again for lost messages. Give up if the source does not answer."""
-        if self._id != current or self._done is None:
+        if self._id != fetch_id or self._done is None:
             return
         now_ns = self._clock.monotonic_ns()
         if self._download is not None:
@@ -204,13 +199,13 @@ class RepairFetch:
             self._end(NoCopyError(f"node {self._source} has said nothing for {STALL_NS // 10**9} s"))
         else:
             self._ask()
-        self._clock.call_later(ASK_S, lambda: self._poll(current))
+        self._clock.call_later(ASK_S, lambda: self._poll(fetch_id))
 
     def _ask(self) -> None:
         damaged_index = 0
-        if self._damaged[0] == self._source:
-            damaged_index = self._damaged[1]
-            self._damaged = (0, 0)
+        source, index = self._damaged
+        if source == self._source:
+            damaged_index, self._damaged = index, (0, 0)
         self._network.send(self._source, RepairRequest(self._id, self._min_index, damaged_index))
 
     def offered(self, sender: int, offer: RepairOffer) -> None:

@@ -80,43 +80,43 @@ class StateBuild:
     Args:
         thread: runs the jobs, in order.
         begin: creates the builder, on that thread.
-        rest_s: how long the thread sleeps after each millisecond or two of verifying.
+        pause_s: how long the thread sleeps after each millisecond or two of verifying.
     """
 
-    def __init__(self, thread: Thread, begin: Callable[[], SnapshotBuilder], rest_s: float = 0.0) -> None:
+    def __init__(self, thread: Thread, begin: Callable[[], SnapshotBuilder], pause_s: float = 0.0) -> None:
         self._thread = thread
         self._begin = begin
-        self._rest_s = rest_s
-        self._made: SnapshotBuilder | None = None
+        self._pause_s = pause_s
+        self._builder: SnapshotBuilder | None = None
         self._is_discarded = False
 
-    def _builder(self) -> SnapshotBuilder:
-        self._require_wanted()
-        if self._made is None:
-            self._made = self._begin()
-        return self._made
+    def _get_builder(self) -> SnapshotBuilder:
+        self._raise_if_discarded()
+        if self._builder is None:
+            self._builder = self._begin()
+        return self._builder
 
-    def _require_wanted(self) -> None:
+    def _raise_if_discarded(self) -> None:
         if self._is_discarded:
             raise GivenUpError
 
-    def _rest(self) -> None:
-        self._require_wanted()
-        time.sleep(self._rest_s)
+    def _pause(self) -> None:
+        self._raise_if_discarded()
+        time.sleep(self._pause_s)
 
     def feed(self, data: bytes, done: Done) -> None:
         """See `environment.SnapshotBuild.feed`."""
-        self._thread.run(lambda: self._builder().feed(data), done)
+        self._thread.run(lambda: self._get_builder().feed(data), done)
 
     def finish(self, done: Callable[[PreparedState | BaseException], None]) -> None:
         """See `environment.SnapshotBuild.finish`."""
 
         def finish() -> PreparedState:
-            made = self._builder().finish(lambda tables: check_state(tables, self._rest))
-            prepared = PreparedSnapshot(made)
+            generation = self._get_builder().finish(lambda tables: check_state(tables, self._pause))
+            prepared = PreparedSnapshot(generation)
             if self._is_discarded:
                 prepared.discard()
-            self._require_wanted()
+            self._raise_if_discarded()
             return prepared
 
         self._thread.run(finish, done)
@@ -126,8 +126,8 @@ class StateBuild:
         self._is_discarded = True
 
         def discard() -> None:
-            if self._made is not None:
-                self._made.discard()
+            if self._builder is not None:
+                self._builder.discard()
 
         def discarded(error: BaseException | None) -> None:
             if error is not None:

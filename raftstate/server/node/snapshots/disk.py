@@ -23,17 +23,17 @@ from raftstate.server.machine.rows.hot_rows import read_meta
 from raftstate.server.node.environment import PreparedState, SnapshotFile
 from raftstate.server.node.snapshots.build import ADOPT_S, StateBuild, adopt, generation_of, why_no_room
 from raftstate.server.raft.types import SnapshotMetadata
-from raftstate.server.storage.files import disk_failure
+from raftstate.server.storage.files import disk_errors, open_descriptor
 from raftstate.server.storage.state.snapshot import describe, write_snapshot
 from raftstate.server.storage.state.state import StateStore
 
 log = get_logger("raftstate.node.snapshots.disk")
 
-REST_S = 0.002
+PAUSE_S = 0.002
 """The sleep after each slice of work. It leaves about as much time to the event loop and, on a small machine,
 to other processes.
 """
-RESTS_PER_SYNC = 64
+PAUSES_PER_SYNC = 64
 """A file is synced after this many slices, some 16 MiB. Otherwise the system might write hundreds of them at
 once, and the log's own sync would have to wait.
 """
@@ -66,10 +66,10 @@ class StateSnapshots:
         """See `environment.SnapshotDisk.make`."""
         is_cancelled = False
 
-        def rest() -> None:
+        def pause() -> None:
             if is_cancelled:
                 raise GivenUpError
-            time.sleep(REST_S)
+            time.sleep(PAUSE_S)
 
         def cancel() -> None:
             nonlocal is_cancelled
@@ -81,28 +81,28 @@ class StateSnapshots:
             elif isinstance(result, SnapshotFile):
                 self.remove(result)
 
-        self._maker.run(lambda: self._make(rest), made)
+        self._maker.run(lambda: self._make(pause), made)
         return cancel
 
-    def _make(self, rest: Callable[[], None]) -> SnapshotFile:
+    def _make(self, pause: Callable[[], None]) -> SnapshotFile:
         with self._state.read() as tables:
             # One transaction for everything, so that the description matches the data.
-            about = describe(tables, read_meta(tables))
+            description = describe(tables, read_meta(tables))
             # The number is needed because an earlier snapshot of the same index may still be in use.
-            name = f"snapshot-{about.index}-{next(self._numbers)}"
+            name = f"snapshot-{description.index}-{next(self._numbers)}"
             path = self._data_directory / name
-            rests = 0
+            pauses = 0
 
-            def write_back_and_rest() -> None:
-                nonlocal rests
-                rests += 1
-                if rests % RESTS_PER_SYNC == 0:
+            def write_back_and_pause() -> None:
+                nonlocal pauses
+                pauses += 1
+                if pauses % PAUSES_PER_SYNC == 0:
                     _write_back(path)
-                rest()
+                pause()
 
-            size_bytes = write_snapshot(tables, about, path, write_back_and_rest)
-        metadata = SnapshotMetadata(about.conf_state, about.index, about.term)
-        return SnapshotFile(name, metadata, size_bytes, about.raw_bytes)
+            size_bytes = write_snapshot(tables, description, path, write_back_and_pause)
+        metadata = SnapshotMetadata(description.conf_state, description.index, description.term)
+        return SnapshotFile(name, metadata, size_bytes, description.raw_bytes)
 
     def read(
         self, file: SnapshotFile, offset: int, size: int, done: Callable[[bytes | BaseException], None]
@@ -111,11 +111,8 @@ class StateSnapshots:
         path = self._data_directory / file.name
 
         def read() -> bytes:
-            try:
-                with open(path, "rb", buffering=0) as opened:
-                    return os.pread(opened.fileno(), size, offset)
-            except OSError as error:
-                raise disk_failure("reading a snapshot", path, error) from error
+            with disk_errors("reading a snapshot", path), open(path, "rb", buffering=0) as opened:
+                return os.pread(opened.fileno(), size, offset)
 
         self._reader.run(read, done)
 
@@ -129,10 +126,8 @@ class StateSnapshots:
         self._reader.run(lambda: self._unlink(self._data_directory / file.name), removed)
 
     def _unlink(self, path: Path) -> None:
-        try:
+        with disk_errors("removing a snapshot", path):
             path.unlink(missing_ok=True)
-        except OSError as error:
-            raise disk_failure("removing a snapshot", path, error) from error
 
     # -- snapshots from other nodes
 
@@ -142,7 +137,7 @@ class StateSnapshots:
 
     def build(self) -> StateBuild:
         """See `environment.SnapshotDisk.build`."""
-        return StateBuild(self._builder, lambda: self._state.build(self._cluster_id), REST_S)
+        return StateBuild(self._builder, lambda: self._state.build(self._cluster_id), PAUSE_S)
 
     def make_current(self, prepared: PreparedState) -> None:
         """See `environment.SnapshotDisk.make_current`. Raises what `StateStore.make_current` does."""
@@ -159,11 +154,5 @@ class StateSnapshots:
 
 
 def _write_back(path: Path) -> None:
-    try:
-        opened = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            sync_content(opened)
-        finally:
-            os.close(opened)
-    except OSError as error:
-        raise disk_failure("writing a snapshot", path, error) from error
+    with disk_errors("writing a snapshot", path), open_descriptor(path, os.O_RDONLY) as descriptor:
+        sync_content(descriptor)

@@ -10,6 +10,7 @@ damaged. Late, repeated and unordered bytes do no harm.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
 
 from raftstate.errors import DataLossError, RaftstateError
 from raftstate.server.node.environment import PreparedState, SnapshotBuild
@@ -33,6 +34,7 @@ class NoCopyError(RaftstateError):
     """No copy is available at the moment. There may be one soon, or at another node."""
 
 
+@dataclass(eq=False, repr=False)
 class Download:
     """Downloads one file. Times are monotonic, in ns.
 
@@ -46,44 +48,37 @@ class Download:
             arrived for too long. `DataLossError`: the bytes are wrong.
     """
 
-    def __init__(
-        self,
-        build: SnapshotBuild,
-        size_bytes: int,
-        now_ns: Callable[[], int],
-        *,
-        pull: Callable[[int, int], object],
-        why_not: Callable[[PreparedState], str],
-        done: Callable[[PreparedState | BaseException], None],
-    ) -> None:
-        self._build = build
-        self._size_bytes = size_bytes
-        self._now_ns = now_ns
-        self._pull = pull
-        self._why_not = why_not
-        self._done = done
+    build: SnapshotBuild
+    size_bytes: int
+    now_ns: Callable[[], int]
+    _: KW_ONLY
+    pull: Callable[[int, int], object]
+    why_not: Callable[[PreparedState], str]
+    done: Callable[[PreparedState | BaseException], None]
+
+    def __post_init__(self) -> None:
         self.is_pulling = True
         """Whether more bytes are expected."""
-        self.is_over = False
+        self.has_ended = False
         """Whether the download has finished, failed or been cancelled."""
         self._pulled_to = 0
         """All bytes before this offset were requested."""
         self._received_to = 0
-        self._worked_in_to = 0
+        self._processed_to = 0
         self._early: dict[int, bytes] = {}
         """Offset -> bytes that arrived ahead of earlier ones."""
-        self._asked_ns = self._moved_ns = now_ns()
+        self._asked_ns = self._progress_ns = self.now_ns()
         self._pull_more()
 
     def _pull_more(self) -> None:
         """Request more bytes, up to `AHEAD_BYTES`."""
         while (
-            self._pulled_to < self._size_bytes
-            and self._pulled_to + PULL_BYTES - self._worked_in_to <= AHEAD_BYTES
+            self._pulled_to < self.size_bytes
+            and self._pulled_to + PULL_BYTES - self._processed_to <= AHEAD_BYTES
         ):
-            self._pull(self._pulled_to, PULL_BYTES)
-            self._pulled_to = min(self._pulled_to + PULL_BYTES, self._size_bytes)
-            self._asked_ns = self._now_ns()
+            self.pull(self._pulled_to, PULL_BYTES)
+            self._pulled_to = min(self._pulled_to + PULL_BYTES, self.size_bytes)
+            self._asked_ns = self.now_ns()
 
     def chunk(self, offset: int, data: bytes) -> None:
         """Process some bytes of the file."""
@@ -95,32 +90,32 @@ class Download:
         ):
             return  # lost bytes are requested again, and repeated ones are not needed
         self._early[offset] = data
-        while self.is_pulling and (following := self._early.pop(self._received_to, None)) is not None:
-            self._take(following)
-        self._early = {at: kept for at, kept in self._early.items() if at > self._received_to}
+        while self.is_pulling and self._received_to in self._early:
+            self._process(self._early.pop(self._received_to))
+        self._early = {start: chunk for start, chunk in self._early.items() if start > self._received_to}
 
-    def _take(self, data: bytes) -> None:
+    def _process(self, data: bytes) -> None:
         end = self._received_to = self._received_to + len(data)
-        if end > self._size_bytes:
-            self._fail(DataLossError(f"more came than the {self._size_bytes} bytes offered"))
+        if end > self.size_bytes:
+            self._fail(DataLossError(f"more came than the {self.size_bytes} bytes offered"))
             return
         self._pulled_to = max(self._pulled_to, end)
-        self._moved_ns = self._now_ns()
+        self._progress_ns = self.now_ns()
 
-        def worked_in(error: BaseException | None) -> None:
+        def processed(error: BaseException | None) -> None:
             if not self.is_pulling:
                 return
             if error is not None:
                 self._fail(error)
                 return
-            self._worked_in_to = end
-            self._moved_ns = self._now_ns()  # the time until now was spent on this node's disk
-            if end == self._size_bytes:
+            self._processed_to = end
+            self._progress_ns = self.now_ns()  # the time until now was spent on this node's disk
+            if end == self.size_bytes:
                 self._verify()
             else:
                 self._pull_more()
 
-        self._build.feed(data, worked_in)
+        self.build.feed(data, processed)
 
     def _verify(self) -> None:
         self.is_pulling = False
@@ -128,50 +123,50 @@ class Download:
 
         def verified(result: PreparedState | BaseException) -> None:
             if isinstance(result, BaseException):
-                if not self.is_over:
+                if not self.has_ended:
                     self._fail(result)
                 return
-            if self.is_over:
+            if self.has_ended:
                 result.discard()
                 return
-            why_not = self._why_not(result)
+            why_not = self.why_not(result)
             if why_not:
                 result.discard()
                 self._fail(DataLossError(why_not))
                 return
-            self.is_over = True
-            self._done(result)
+            self.has_ended = True
+            self.done(result)
 
-        self._build.finish(verified)
+        self.build.finish(verified)
 
     def _send_keepalive(self) -> None:
-        self._asked_ns = self._now_ns()
-        self._pull(self._size_bytes, 0)
+        self._asked_ns = self.now_ns()
+        self.pull(self.size_bytes, 0)
 
     def tick(self, now_ns: int) -> None:
         """Request lost bytes again, and fail if nothing arrives for too long."""
-        if self.is_over:
+        if self.has_ended:
             return
         if not self.is_pulling:
             if now_ns - self._asked_ns > PULL_AGAIN_NS:
                 self._send_keepalive()
-        elif self._worked_in_to < self._received_to:
+        elif self._processed_to < self._received_to:
             return  # this node's disk is slow, not the other node
-        elif now_ns - self._moved_ns > STALL_NS:
+        elif now_ns - self._progress_ns > STALL_NS:
             self._fail(NoCopyError(f"no byte came in {STALL_NS // 1_000_000_000} s"))
-        elif now_ns - max(self._asked_ns, self._moved_ns) > PULL_AGAIN_NS:
+        elif now_ns - max(self._asked_ns, self._progress_ns) > PULL_AGAIN_NS:
             self._pulled_to = self._received_to
             self._pull_more()
 
     def _fail(self, error: BaseException) -> None:
         self.cancel()
-        self._done(error)
+        self.done(error)
 
     def cancel(self) -> None:
         """Cancel the download, unless it is over. `done` is not called any more."""
-        if not self.is_over:
-            self.is_over, self.is_pulling = True, False
-            self._build.discard()
+        if not self.has_ended:
+            self.has_ended, self.is_pulling = True, False
+            self.build.discard()
 
 
 def why_other_state(state: PreparedState, cluster_id: int, offered: SnapshotMetadata) -> str:

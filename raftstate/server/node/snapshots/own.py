@@ -11,6 +11,7 @@ the log after installing it.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from raftstate._util.logs import get_logger
 from raftstate.errors import RaftstateError
@@ -33,18 +34,16 @@ RETRY_NS = 10_000_000_000
 ALARM = "snapshot made"
 
 
+@dataclass(slots=True, eq=False)
 class OwnSnapshot:
     """A finished file, and the number of followers to which it is being sent."""
 
-    __slots__ = ("asked_ns", "file", "retired", "users")
-
-    def __init__(self, file: SnapshotFile, now_ns: int) -> None:
-        self.file = file
-        self.users = 0
-        self.asked_ns = now_ns
-        """When it was last requested or used."""
-        self.retired = False
-        """Whether it is no longer given to new followers. It is removed after its last user."""
+    file: SnapshotFile
+    asked_ns: int
+    """When it was last requested or used."""
+    users: int = 0
+    retired: bool = False
+    """Whether it is no longer given to new followers. It is removed after its last user."""
 
     @property
     def index(self) -> int:
@@ -193,7 +192,9 @@ class OwnSnapshots:
 
     def state_replaced(self) -> None:
         """Drop the snapshots, because this node has switched to another state."""
-        self._cancel_making()
+        cancel, self._cancel = self._cancel, None
+        if cancel is not None:
+            cancel()
         if self._newest is not None:
             self.retire(self._newest)
 
@@ -215,17 +216,10 @@ class OwnSnapshots:
             needed.append(self._made_from)
         return min(needed, default=None)
 
-    def _cancel_making(self) -> None:
-        if self._cancel is not None:
-            cancel, self._cancel = self._cancel, None
-            cancel()
-
     def stop(self) -> None:
         """Remove all files."""
         self._stopped = True
-        self._cancel_making()
-        if self._newest is not None:
-            self.retire(self._newest)
+        self.state_replaced()
         for snapshot in self._retired:
             snapshot.users = 0
         self._remove_unused()

@@ -13,6 +13,7 @@ for it, because only the core knows whether it is newer than this node's log.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from raftstate._util.histogram import Histogram
 from raftstate._util.logs import get_logger
@@ -36,16 +37,16 @@ log = get_logger("raftstate.node.snapshots.receiver")
 ALARM = "snapshot received"
 
 
+@dataclass(eq=False)
 class _Incoming:
     """The snapshot that is being received."""
 
-    def __init__(self, sender: int, offer: SnapshotOffer, download: Download, began_ns: int) -> None:
-        self.sender = sender
-        self.offer = offer
-        self.download = download
-        self.began_ns = began_ns
-        self.prepared: PreparedState | None = None
-        """The verified state, until the driver takes it."""
+    sender: int
+    offer: SnapshotOffer
+    download: Download
+    began_ns: int
+    prepared: PreparedState | None = None
+    """The verified state, until the driver takes it."""
 
     @property
     def term(self) -> int:
@@ -97,7 +98,7 @@ class SnapshotReceiver:
     @property
     def is_installing(self) -> bool:
         """Whether the core has asked for an install that is not done yet."""
-        return self._incoming is not None and self._incoming.download.is_over
+        return self._incoming is not None and self._incoming.download.has_ended
 
     # -- messages from the leader
 
@@ -117,13 +118,15 @@ class SnapshotReceiver:
         incoming = self._incoming
         if incoming is not None and (incoming.sender, incoming.offer.id) == (sender, offer.id):
             return
-        if self._answered is not None and (self._answered[0], self._answered[1].id) == (sender, offer.id):
-            self._network.send(sender, self._answered[1])
-            return
+        if self._answered is not None:
+            answered_to, answer = self._answered
+            if (answered_to, answer.id) == (sender, offer.id):
+                self._network.send(sender, answer)
+                return
         if message.term < raft.term:
             self._answer(sender, offer, f"it is of term {message.term}, this node is in {raft.term}")
             return
-        if incoming is not None and not self._gives_way(incoming, sender, offer):
+        if incoming is not None and not self._cancel_for_newer(incoming, sender, offer):
             return
         unknown = self._why_unknown(_metadata(offer))
         if unknown:
@@ -136,7 +139,7 @@ class SnapshotReceiver:
             return
         self._begin(sender, offer)
 
-    def _gives_way(self, incoming: _Incoming, sender: int, offer: SnapshotOffer) -> bool:
+    def _cancel_for_newer(self, incoming: _Incoming, sender: int, offer: SnapshotOffer) -> bool:
         """Cancel the current transfer in favour of a newer offer, if possible. Return whether it was
         cancelled.
         """
@@ -229,9 +232,8 @@ class SnapshotReceiver:
             prepared.discard()
             committed = self._raw.raft.raft_log.committed
             log.info("snapshot not needed", index=offered.index, committed=committed)
-            needed = "" if committed >= offered.index else "it came too late: another leader was elected"
-            self._answer(incoming.sender, incoming.offer, needed)
-            return
+            refusal = "" if committed >= offered.index else "it came too late: another leader was elected"
+            self._answer(incoming.sender, incoming.offer, refusal)
 
     def take(self, metadata: SnapshotMetadata) -> PreparedState:
         """Return the state that the core wants to install. The caller then owns it.

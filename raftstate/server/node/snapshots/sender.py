@@ -74,8 +74,8 @@ class _Transfer:
         self.snapshot = snapshot
         self.upload = upload
         self.phase = _Phase.OFFERED
-        self.began_ns = self.moved_ns = now_ns
-        """`moved_ns`: when it last made progress."""
+        self.began_ns = self.progress_ns = now_ns
+        """When it began, and when it last made progress."""
         self.heard_ns = self.offered_ns = now_ns
         self.complete_ns: int | None = None
         """When the follower first reported that it has all bytes."""
@@ -180,7 +180,7 @@ class SnapshotSender:
         asked_to = transfer.upload.asked_to
         transfer.upload.pull(pull.offset, pull.window_bytes)
         if transfer.upload.asked_to > asked_to:
-            transfer.moved_ns = now_ns
+            transfer.progress_ns = now_ns
 
     def finished(self, peer: int, finished: SnapshotFinished) -> None:
         """Handle a follower's answer to an offer: it has installed the snapshot, refuses it or doesn't need
@@ -211,7 +211,7 @@ class SnapshotSender:
             if raft.state is not Role.LEADER or raft.term != transfer.message.term or progress is None:
                 self._end(transfer, "its sender does not lead any more, or the receiver is no member")
             elif transfer.phase is _Phase.FAILED:
-                if now_ns - transfer.moved_ns >= FAILED_NS:
+                if now_ns - transfer.progress_ns >= FAILED_NS:
                     self._end(transfer, "")
                     self._raw.report_snapshot(transfer.peer, ok=False)
             elif transfer.phase is _Phase.CATCHING_UP:
@@ -238,7 +238,7 @@ class SnapshotSender:
             timeout_ns = VERIFY_NS_MIN + mib * VERIFY_NS_PER_MIB
             if now_ns - transfer.heard_ns > STALL_NS or now_ns - transfer.complete_ns > timeout_ns:
                 self._fail(transfer, "it was not installed in time")
-        elif now_ns - transfer.moved_ns > STALL_NS:
+        elif now_ns - transfer.progress_ns > STALL_NS:
             reason = f"nothing more was asked for in {STALL_NS // 1_000_000_000} s"
             if not self._can_read(transfer.peer):
                 reason = (
@@ -251,17 +251,17 @@ class SnapshotSender:
 
     def _check_match(self, transfer: _Transfer, match: int, now_ns: int) -> None:
         if match > transfer.match:
-            transfer.match, transfer.moved_ns = match, now_ns
+            transfer.match, transfer.progress_ns = match, now_ns
         behind = self._raw.raft.raft_log.committed - max(match, transfer.snapshot.index)
-        if behind <= CAUGHT_UP_ENTRIES or now_ns - transfer.moved_ns > STALL_NS:
+        if behind <= CAUGHT_UP_ENTRIES or now_ns - transfer.progress_ns > STALL_NS:
             took_s = (now_ns - transfer.began_ns) / 1e9
             log.info("follower caught up", node=transfer.peer, behind=behind, seconds=round(took_s, 2))
             self._end(transfer, "")
 
     def _catch_up(self, transfer: _Transfer) -> None:
         transfer.phase = _Phase.CATCHING_UP
-        transfer.moved_ns = self._now_ns()
-        self.sent_seconds.observe_ns(transfer.moved_ns - transfer.began_ns)
+        transfer.progress_ns = self._now_ns()
+        self.sent_seconds.observe_ns(transfer.progress_ns - transfer.began_ns)
         transfer.upload.stop()
 
     def _fail(self, transfer: _Transfer, reason: str, *, notify_peer: bool = True) -> None:
@@ -270,7 +270,7 @@ class SnapshotSender:
             self._network.send(transfer.peer, SnapshotWithdrawn(transfer.id, reason))
         self.failed += 1
         transfer.phase = _Phase.FAILED
-        transfer.moved_ns = self._now_ns()
+        transfer.progress_ns = self._now_ns()
         transfer.upload.stop()
 
     def _end(self, transfer: _Transfer, reason: str) -> None:

@@ -3,6 +3,8 @@
     up to date ── its stream has no room ──> behind: the node keeps only its cursor
          └─────── its cursor is at the tail ────┘
 
+A group is a set of watches that want the same changes: see `pending.Group`.
+
 A position (revision, sub) names the next change to read. The tail is the next new change. Groups that are up
 to date have been given every change before the tail. A group that is behind has been given every change
 before its own cursor. It is up to date again when its cursor is exactly at the tail. So no group misses a
@@ -28,13 +30,13 @@ from raftstate.server.node.watch.scan import MatchedChange, Position, Slice, Sli
 from raftstate.server.node.watch.waiting import Later, Waiting, finder
 
 PROGRESS_NS = 5_000_000_000
-"""A watch that asked for progress notes gets one after so long without an event."""
+"""A watch that asked for progress notes gets one after this long without an event."""
 _NOTES_NS = PROGRESS_NS // 10
 """Interval between checks for progress notes that are due."""
 _FIRST: Position = (2, 0)
 """Position of a store's first change."""
 _ENDED: Position = (0, 0)
-"""Stands for the cursor of a group that has ended."""
+"""The cursor of a group that has ended."""
 
 
 class Groups:
@@ -63,12 +65,12 @@ class Groups:
         self.tail: Position = _FIRST
         self.applied_index = 0
         """Applied index of the last state whose changes were all read."""
-        self._compacted = 0
+        self._compacted_revision = 0
         self._up_to_date: Intervals[Group] = Intervals()
         """Groups that want changes from the tail on."""
         self._later = Later()
         self._waiting = Waiting()
-        self._noting: dict[Group, None] = {}
+        self._wanting_progress: dict[Group, None] = {}
         """Groups that are up to date and want progress notes."""
         self._notes_timer: Timer | None = None
 
@@ -86,7 +88,7 @@ class Groups:
             for group in self._later.take_due(self.tail[0]):
                 self._up_to_date.add(group.kind.start, group.kind.end, group)
             if not self._up_to_date:
-                if self._pass_over(meta):
+                if self._skip_unwanted(meta):
                     return False
                 continue
             first = self._later.first
@@ -100,7 +102,7 @@ class Groups:
                         self._give(group, found)
             if new.error is not None:
                 damaged_revision = min(new.damaged_revision, meta.revision)
-                self._end_up_to_date(self._missing(new.error, self.tail), damaged_revision)
+                self._end_up_to_date(self._explain_missing(new.error, self.tail), damaged_revision)
                 self.tail = (damaged_revision + 1, 0)
                 return True
             if not new.at_end:
@@ -111,7 +113,7 @@ class Groups:
             limits = limits.less(new)
         return True
 
-    def _pass_over(self, meta: Meta) -> bool:
+    def _skip_unwanted(self, meta: Meta) -> bool:
         """Skip changes that no group wants: move the tail to where the next group begins, or to the state's
         end. Return whether it is at the end."""
         first = self._later.first
@@ -126,20 +128,20 @@ class Groups:
         """Return whether watches that are up to date still wait for changes before `revision`. The tail reads
         these in a moment. Until then, the sweep must not delete them."""
         first = self._later.first
-        begins = first is not None and first < revision
-        return self.tail[0] < revision and (bool(self._up_to_date) or begins)
+        begins_earlier = first is not None and first < revision
+        return self.tail[0] < revision and (bool(self._up_to_date) or begins_earlier)
 
     def state_replaced(self, compacted: int) -> None:
         """Go on in another state. Changes before its compacted revision may be missing there, so watches that
         have yet to get some of them end."""
         self.see_compaction(compacted)
         if self.tail[0] < compacted:
-            self._end_up_to_date(_compacted(self.tail[0], compacted), compacted - 1)
+            self._end_up_to_date(_compacted_error(self.tail[0], compacted), compacted - 1)
             self.tail = (compacted, 0)
 
     def restart(self) -> None:
         """Start over on a state that may have another history. There must be no groups."""
-        self._compacted = 0
+        self._compacted_revision = 0
         self.tail = _FIRST
 
     # -- groups that are behind
@@ -163,7 +165,7 @@ class Groups:
         start = self._waiting.longest_before(self.tail[0] - self._limits.on_loop.changes)
         if start is None:
             return None
-        return start, self._waiting.take(start, self._limits.beside.changes, self._limits.groups)
+        return start, self._waiting.take(start, self._limits.on_thread.changes, self._limits.groups)
 
     def give_old(self, groups: list[Group], old: Slice[Group]) -> None:
         """Give groups that are behind the changes that were read for them, and move their cursors."""
@@ -175,7 +177,7 @@ class Groups:
             if group.scan is not groups or group.cursor is None:
                 continue
             if old.error is not None and group.cursor[0] <= old.damaged_revision:
-                self.end(group, self._missing(old.error, old.position))
+                self.end(group, self._explain_missing(old.error, old.position))
             else:
                 group.cursor = max(group.cursor, old.position)
                 self.settle(group, groups)
@@ -188,10 +190,10 @@ class Groups:
         `meta` describes the current state. With `start_revision` 0, the watch gets changes after that state.
         """
         if not self._up_to_date:
-            self._pass_over(meta)
+            self._skip_unwanted(meta)
         first = spec.start_revision or meta.revision + 1
         if first < meta.compacted_revision:
-            refusal = _compacted(first, meta.compacted_revision)
+            refusal = _compacted_error(first, meta.compacted_revision)
             stream.end_watch(WatchEnd(spec.watch_id, refusal, meta.compacted_revision))
             return False
         kind = replace(spec, watch_id=0, start_revision=0)
@@ -214,8 +216,8 @@ class Groups:
         if group.scan is not scan or group.cursor is None:
             return
         group.scan = None
-        if group.cursor[0] < self._compacted:
-            self.end(group, _compacted(group.cursor[0], self._compacted))
+        if group.cursor[0] < self._compacted_revision:
+            self.end(group, _compacted_error(group.cursor[0], self._compacted_revision))
         elif group.cursor == self.tail:
             self._join(group)
         else:
@@ -237,7 +239,7 @@ class Groups:
         else:
             self._up_to_date.add(group.kind.start, group.kind.end, group)
         if group.kind.progress_notify:
-            self._noting[group] = None
+            self._wanting_progress[group] = None
             self._check_notes_later()
         self.unite(group)
 
@@ -254,7 +256,7 @@ class Groups:
             return
         if not self._later.remove(group):
             self._up_to_date.remove(group.kind.start, group.kind.end, group)
-        self._noting.pop(group, None)
+        self._wanting_progress.pop(group, None)
 
     def forget(self, group: Group) -> None:
         """Forget a group. The events that it holds are still handed out. A second time this does nothing."""
@@ -273,25 +275,28 @@ class Groups:
             self.end(group, held)
             return
         stream = group.stream
-        while not stream.is_full and (full := self._memory.in_the_way(stream, held)) is not None:
-            if full is stream:
-                self._fill(stream)
+        while not stream.is_full:
+            blocking = self._memory.blocking_stream(stream, held)
+            if blocking is None:
+                break
+            if blocking is stream:
+                self._mark_full(stream)
             else:
-                self._take_back(full)
+                self._drop_events(blocking)
         if stream.is_full:
             self._fall_behind(group, found.position)
         else:
             stream.add(group, held, found.position)
 
-    def _fill(self, stream: Stream) -> None:
+    def _mark_full(self, stream: Stream) -> None:
         """Stop adding events to a stream, and reading for it, until it has room."""
         stream.is_full = True
         for group in stream.behind:
             self._waiting.remove(group)
 
-    def _take_back(self, stream: Stream) -> None:
+    def _drop_events(self, stream: Stream) -> None:
         """Drop the events that a stream holds. They are read again when its client asks for news."""
-        self._fill(stream)
+        self._mark_full(stream)
         for group in list(stream.pending):
             stream.release(group)
             if group.cursor != _ENDED:
@@ -310,17 +315,21 @@ class Groups:
 
     def see_compaction(self, compacted_revision: int) -> None:
         """End groups that still need changes that are now compacted."""
-        if compacted_revision <= self._compacted:
+        if compacted_revision <= self._compacted_revision:
             return
-        self._compacted = compacted_revision
+        self._compacted_revision = compacted_revision
         for stream in list(self._streams):
             for group in list(stream.behind):
                 if group.cursor is not None and group.cursor[0] < compacted_revision:
-                    self.end(group, _compacted(group.cursor[0], compacted_revision))
+                    self.end(group, _compacted_error(group.cursor[0], compacted_revision))
 
-    def _missing(self, error: DataLossError, position: Position) -> RaftstateError:
+    def _explain_missing(self, error: DataLossError, position: Position) -> RaftstateError:
         """Return why changes from `position` on can't be read: they are compacted, or else `error`."""
-        return _compacted(position[0], self._compacted) if position[0] < self._compacted else error
+        return (
+            _compacted_error(position[0], self._compacted_revision)
+            if position[0] < self._compacted_revision
+            else error
+        )
 
     def _end_up_to_date(self, error: RaftstateError, last_revision: int) -> None:
         """End groups that are up to date and want changes at or before `last_revision`."""
@@ -341,7 +350,7 @@ class Groups:
             # This runs before the client hears of the end. If the node then closes all streams because of the
             # damage, the client goes on at another node instead of seeing its watch end.
             self._clock.call_soon(lambda: self._on_damage(error))
-        compacted = self._compacted if isinstance(error, OutOfRangeError) else 0
+        compacted = self._compacted_revision if isinstance(error, OutOfRangeError) else 0
         for watch_id in group.ids:
             group.stream.end_watch(WatchEnd(watch_id, error, compacted))
         self.forget(group)
@@ -349,19 +358,19 @@ class Groups:
     # -- progress notes
 
     def _check_notes_later(self) -> None:
-        if self._notes_timer is None and self._noting:
+        if self._notes_timer is None and self._wanting_progress:
             self._notes_timer = self._clock.call_later(_NOTES_NS / 1e9, self._check_notes)
 
     def _check_notes(self) -> None:
         self._notes_timer = None
         due_ns = self._clock.monotonic_ns() - PROGRESS_NS
-        for group in self._noting:
-            if group.told_ns <= due_ns and not group.events:
+        for group in self._wanting_progress:
+            if group.notified_ns <= due_ns and not group.events:
                 group.stream.note(group)
         self._check_notes_later()
 
 
-def _compacted(revision: int, compacted_revision: int) -> OutOfRangeError:
+def _compacted_error(revision: int, compacted_revision: int) -> OutOfRangeError:
     return OutOfRangeError(
         f"the changes of revision {revision}, the next for this watch, are compacted; watch from "
         f"{compacted_revision} or later, and read what is there at that revision",

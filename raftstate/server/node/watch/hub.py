@@ -34,7 +34,7 @@ pause, the next pass comes at once."""
 RETRY_NS = 50_000_000
 """Delay before the next attempt when too many readers had the state open."""
 
-RunBeside = Callable[[Callable[[], Any], Callable[[Any], None]], None]
+RunOnThread = Callable[[Callable[[], Any], Callable[[Any], None]], None]
 """Runs a job without blocking the event loop, then calls the second function on the loop with the job's
 result: `Workers.run`. If the node stops, that call never comes."""
 
@@ -44,7 +44,7 @@ class WatchHub:
 
     Args:
         read: opens the last committed state for reading. Also called on the thread that reads old changes.
-        beside: runs jobs that read old changes.
+        on_thread: runs jobs that read old changes.
         confirm: waits until the state here includes every write acknowledged before the call. Its argument is
             the timeout in seconds. Raises a `RaftstateError` if that fails.
         limits: how many watches and streams there may be, and how much they may hold.
@@ -56,7 +56,7 @@ class WatchHub:
         self,
         read: Callable[[], AbstractContextManager[ReadTables]],
         clock: Clock,
-        beside: RunBeside,
+        on_thread: RunOnThread,
         confirm: Callable[[float], Awaitable[object]],
         limits: WatchLimits | None = None,
         *,
@@ -65,7 +65,7 @@ class WatchHub:
     ) -> None:
         self._read = read
         self.clock = clock
-        self._beside = beside
+        self._on_thread = on_thread
         self.confirm = confirm
         self.limits = limits or WatchLimits()
         self._withheld: DataLossError | None = None
@@ -77,8 +77,8 @@ class WatchHub:
         self.groups = Groups(self._streams, self.memory, self.limits, clock, on_damage)
         self.turns = Turns(self.limits, clock, self.end)
         self._pass_timer: Timer | None = None
-        self._pass_soon = False
-        self._passed_ns = 0
+        self._is_pass_scheduled = False
+        self._last_pass_ns = 0
         self._scanning = False
         self._closed = False
 
@@ -139,17 +139,17 @@ class WatchHub:
 
     def _schedule(self, gap_ns: int) -> None:
         """Schedule a pass `gap_ns` after the last one, unless one is scheduled already."""
-        if self._pass_soon or self._closed:
+        if self._is_pass_scheduled or self._closed:
             return
-        self._pass_soon = True
-        wait_ns = self._passed_ns + gap_ns - self.clock.monotonic_ns()
+        self._is_pass_scheduled = True
+        wait_ns = self._last_pass_ns + gap_ns - self.clock.monotonic_ns()
         if wait_ns <= 0:
             self.clock.call_soon(self._pass)
         else:
             self._pass_timer = self.clock.call_later(wait_ns / 1e9, self._pass)
 
     def _pass(self) -> None:
-        self._pass_soon, self._pass_timer = False, None
+        self._is_pass_scheduled, self._pass_timer = False, None
         if self._closed or not self.watch_count or self._withheld is not None:
             return
         gap_ns, more = PASS_NS, False
@@ -163,7 +163,7 @@ class WatchHub:
             gap_ns, more = RETRY_NS, True
         except RaftstateError as error:
             self.groups.end_all(error)
-        self._passed_ns = self.clock.monotonic_ns()
+        self._last_pass_ns = self.clock.monotonic_ns()
         if more:
             self._schedule(gap_ns)
         self._begin_scan()
@@ -173,7 +173,8 @@ class WatchHub:
         far = None if self._scanning or self._closed else self.groups.take_far()
         if far is None:
             return
-        (start, groups), until = far, self.groups.tail
+        start, groups = far
+        until = self.groups.tail
         self._scanning = True
 
         def job() -> tuple[Slice[Group], int] | RaftstateError:
@@ -182,12 +183,12 @@ class WatchHub:
                     meta = read_meta(tables)
                     compacted = meta.compacted_revision
                     first = max(start, (compacted, 0))
-                    limits = self.limits.beside
+                    limits = self.limits.on_thread
                     return read_slice(tables, meta, first, until, finder(groups), limits), compacted
             except RaftstateError as error:
                 return error
 
-        self._beside(job, lambda result: self._scanned(groups, result))
+        self._on_thread(job, lambda result: self._scanned(groups, result))
 
     def _scanned(self, groups: list[Group], result: tuple[Slice[Group], int] | RaftstateError) -> None:
         self._scanning = False

@@ -53,9 +53,9 @@ class Intervals(Generic[T]):
         if end == start + b"\x00":
             _remove(self._keys, start, item)
         elif start and end == prefix_end(start):
-            of_length = self._prefixes[len(start)]
-            _remove(of_length, start, item)
-            if not of_length:
+            prefixes = self._prefixes[len(start)]
+            _remove(prefixes, start, item)
+            if not prefixes:
                 del self._prefixes[len(start)]
         else:
             self._ranges.remove(start, end, item)
@@ -63,8 +63,8 @@ class Intervals(Generic[T]):
     def find(self, key: bytes) -> list[T]:
         """Return the items whose interval holds `key`, in no particular order."""
         found = list(self._keys.get(key, ()))
-        for length, of_length in self._prefixes.items():
-            items = of_length.get(key[:length])
+        for length, prefixes in self._prefixes.items():
+            items = prefixes.get(key[:length])
             if items is not None:
                 found += items
         if self._ranges.used:
@@ -93,9 +93,9 @@ class _Tree(Generic[T]):
     def __init__(self, ranges: list[_Range[T]]) -> None:
         self.ranges = sorted(ranges, key=lambda each: each[:2])
         size = 1 << (len(ranges) - 1).bit_length()
-        rest = size - len(ranges)
-        self._starts = [b""] * size + [start for start, _, _ in self.ranges] + [_NO_END] * rest
-        self._ends = [b""] * size + [end for _, end, _ in self.ranges] + [b""] * rest
+        padding = size - len(ranges)
+        self._starts = [b""] * size + [start for start, _, _ in self.ranges] + [_NO_END] * padding
+        self._ends = [b""] * size + [end for _, end, _ in self.ranges] + [b""] * padding
         for node in range(size - 1, 0, -1):
             self._starts[node] = min(self._starts[2 * node], self._starts[2 * node + 1])
             self._ends[node] = max(self._ends[2 * node], self._ends[2 * node + 1])

@@ -23,7 +23,7 @@ from raftstate.server.node.service import WatchEnd, WatchEvent, WatchSpec
 from raftstate.server.node.watch.scan import Held, Position, SliceLimits
 
 _ON_LOOP = SliceLimits(changes=256, size_bytes=1 << 20, matches=2_048)
-_BESIDE = SliceLimits(changes=1_000, size_bytes=1 << 20, matches=4_096)
+_ON_THREAD = SliceLimits(changes=1_000, size_bytes=1 << 20, matches=4_096)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class WatchLimits:
     on_loop: SliceLimits = _ON_LOOP
     """The most that one pass on the event loop reads, first of new changes and then of old ones. Each takes
     about 2 ms."""
-    beside: SliceLimits = _BESIDE
+    on_thread: SliceLimits = _ON_THREAD
     """The most that the thread for reads reads at a time. It can't serve other reads for these few
     milliseconds."""
 
@@ -59,7 +59,7 @@ class WatchLimits:
 class Group:
     """Watches of one stream that want the same changes, and have received the same ones.
 
-    The stream changes `ids`, `events`, `since` and `told_ns`. `Groups` changes `cursor` and `scan`.
+    The stream changes `ids`, `events`, `since` and `notified_ns`. `Groups` changes `cursor` and `scan`.
     """
 
     stream: Stream
@@ -68,7 +68,7 @@ class Group:
     first_revision: int
     """The watches don't want earlier changes."""
     ids: list[int]
-    told_ns: int
+    notified_ns: int
     """When the group was last handed events or a progress note."""
     cursor: Position | None = None
     """None: the group is up to date. Otherwise it is behind, and this is the next change that it needs from
@@ -113,7 +113,7 @@ class Stream:
         """Groups that are due a progress note."""
         self._main: dict[WatchSpec, Group] = {}
         """For each kind, the group into which others are merged when they are up to date."""
-        self._apart: dict[Group, None] = {}
+        self._unmerged: dict[Group, None] = {}
         """Groups that are up to date, but can't be merged yet."""
 
     @property
@@ -145,16 +145,16 @@ class Stream:
         self.behind.pop(group, None)
         self.up_to_date[group] = None
         main = self._main.get(group.kind)
-        self._apart.pop(group, None)
+        self._unmerged.pop(group, None)
         if main is group:
             return False
         if group.first_revision > revision + 1:
             # It begins later, and must not get the events of the others until then.
-            self._apart[group] = None
+            self._unmerged[group] = None
         elif main is None:
             self._main[group.kind] = group
         elif main.events or group.events:
-            self._apart[group] = None
+            self._unmerged[group] = None
         else:
             for watch_id in group.ids:
                 self._watches[watch_id] = main
@@ -173,7 +173,7 @@ class Stream:
         """Forget a group. The events that it holds are still handed out."""
         self.behind.pop(group, None)
         self.up_to_date.pop(group, None)
-        self._apart.pop(group, None)
+        self._unmerged.pop(group, None)
         self._due_notes.pop(group, None)
         if self._main.get(group.kind) is group:
             del self._main[group.kind]
@@ -224,7 +224,7 @@ class Stream:
         self._memory.copied(self.handed_bytes)
         for group in list(self.pending):
             events.append((tuple(group.ids), [held.event for held in group.events]))
-            group.told_ns = now_ns
+            group.notified_ns = now_ns
             self.release(group)
         return events
 
@@ -250,10 +250,10 @@ class PendingMemory:
         self._give_room = give_room
         self._holding: dict[Stream, None] = {}
         """Streams that hold events. The first has held some for the longest."""
-        self._short: dict[Stream, None] = {}
+        self._starved: dict[Stream, None] = {}
         """Streams that are full only because all streams together hold too much."""
 
-    def in_the_way(self, stream: Stream, held: Held) -> Stream | None:
+    def blocking_stream(self, stream: Stream, held: Held) -> Stream | None:
         """Return the stream that must drop its events before `stream` may hold one more. None: there is room.
 
         If it is `stream` itself, there is no room until its client, or other clients, have read their events.
@@ -264,12 +264,12 @@ class PendingMemory:
         if held.holders or not self.pending_bytes or self.pending_bytes + more <= self._limits.total_bytes:
             return None
         # If a call waits for a stream's events, they leave in a moment anyway.
-        silent = next((each for each in self._holding if each is not stream and not each.is_read), None)
-        if silent is None:
-            self._short[stream] = None
+        unread = next((other for other in self._holding if other is not stream and not other.is_read), None)
+        if unread is None:
+            self._starved[stream] = None
             return stream
-        self._short.pop(silent, None)
-        return silent
+        self._starved.pop(unread, None)
+        return unread
 
     def hold(self, stream: Stream, held: Held) -> None:
         """Count an event that was added to a stream."""
@@ -286,7 +286,7 @@ class PendingMemory:
                 self.pending_bytes -= held.size_bytes
         if not stream.pending:
             del self._holding[stream]
-        self._give_room_to_short()
+        self._resume_starved()
 
     def copied(self, size: int) -> None:
         """Count the copy that a stream hands out, if it is large, until it is `written`."""
@@ -297,13 +297,13 @@ class PendingMemory:
         """Stop counting a copy: see `copied`."""
         if size > self._limits.small_bytes:
             self.pending_bytes -= size
-            self._give_room_to_short()
+            self._resume_starved()
 
-    def _give_room_to_short(self) -> None:
-        short, self._short = self._short, {}
-        for each in short:
-            self._give_room(each)
+    def _resume_starved(self) -> None:
+        starved, self._starved = self._starved, {}
+        for other in starved:
+            self._give_room(other)
 
     def forget(self, stream: Stream) -> None:
         """Forget that a stream waits for memory, because it is being read or is closed."""
-        self._short.pop(stream, None)
+        self._starved.pop(stream, None)

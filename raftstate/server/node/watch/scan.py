@@ -34,14 +34,14 @@ EVENT_OVERHEAD_BYTES = 400
 _DELETE, _ERASED = ChangeKind.DELETE, ChangeKind.ERASED
 
 
-class Wanting(Protocol):
+class Watcher(Protocol):
     """Something that wants changes, like a group of watches."""
 
     kind: WatchSpec
     """This must not change while a slice is read."""
 
 
-W = TypeVar("W", bound=Wanting)
+W = TypeVar("W", bound=Watcher)
 
 
 class Held:
@@ -65,9 +65,9 @@ class MatchedChange(NamedTuple, Generic[W]):
     position: Position
     wanted_by: list[W]
     plain: Held | None
-    """The event without the previous pair. None: nobody wants it so."""
+    """The event without the previous pair. None: no watcher wants that form."""
     full: Held | DataLossError | None
-    """The event with the previous pair. None: nobody wants it so. An error: the previous pair is damaged."""
+    """The event with the previous pair. None: no watcher wants that form. An error: the pair is damaged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,7 @@ def read_slice(
         meta: the metadata of that state.
         start: the first change to read.
         until: the position to stop before. None: read to the end of the state.
-        find: returns who wants the changes to a key.
+        find: returns the watchers of a key.
         limits: how much to read at most.
     """
     end = (meta.revision + 1, 0) if until is None else until
@@ -140,7 +140,11 @@ def read_slice(
                 break
             result.position = (revision, sub + 1)
             matching = find(key)
-            found = _found(tables, meta, position, read_change(row_key, row), matching) if matching else None
+            found = (
+                _match_change(tables, meta, position, read_change(row_key, row), matching)
+                if matching
+                else None
+            )
             if found is not None:
                 result.found.append(found)
                 matches += len(found.wanted_by)
@@ -168,7 +172,7 @@ def read_slice(
     return result
 
 
-def _found(
+def _match_change(
     tables: ReadTables, meta: Meta, position: Position, change: KeyChange, matching: list[W]
 ) -> MatchedChange[W] | None:
     if change.kind is _ERASED:

@@ -1,4 +1,6 @@
-"""Gives a service the watches of one stream: it creates and cancels them, and takes their news."""
+"""The watches of one client's stream, as the gRPC service uses them: it creates and cancels them, and waits
+for their news (`WatchNews`: events, progress notes, and watches that were created or have ended).
+"""
 
 from __future__ import annotations
 
@@ -138,14 +140,14 @@ class Watches(Stream):
         progress: list[int] = []
         for group in self._notes():
             progress += group.ids
-            group.told_ns = now_ns
+            group.notified_ns = now_ns
         created, ended = self._created, self._ended
         self._created, self._ended, self._progress_requested = [], [], False
         self._due_notes.clear()
         for end in ended:
             del self._watches[end.watch_id]
         self._hub.uncount_watches(len(ended))
-        for group in list(self._apart):
+        for group in list(self._unmerged):
             groups.unite(group)
         return WatchNews(
             revision=groups.revision,

@@ -40,7 +40,7 @@ class Turns:
         self._give_up = give_up
         self._turn_bytes = 0
         """Size of the news handed out in this turn of the event loop."""
-        self._turn_to_come = False
+        self._is_turn_scheduled = False
         self._large: dict[Stream, tuple[int, int]] = {}
         """(size in bytes, time of handing out) for each stream with large news that is not written yet. The
         oldest is first."""
@@ -108,29 +108,29 @@ class Turns:
             self._large_bytes += size
 
     def _turn_soon(self) -> None:
-        if not self._turn_to_come:
-            self._turn_to_come = True
+        if not self._is_turn_scheduled:
+            self._is_turn_scheduled = True
             self._clock.call_soon(self._turn)
 
     def _turn(self) -> None:
         """Let waiting streams take their news, as far as there is room in this turn of the event loop."""
-        self._turn_to_come = False
+        self._is_turn_scheduled = False
         self._turn_bytes = 0
         self._large_first = not self._large_first
         queues = (self._small_waiting, self._large_waiting)
         for queue in reversed(queues) if self._large_first else queues:
             self._admit(queue)
         if self._timer is None and self._lacks_memory():
-            self._watch_oldest()
+            self._schedule_oldest_check()
 
     def _admit(self, queue: _Queue) -> None:
         while queue:
             stream, waiting = next(iter(queue.items()))
             size = stream.waiting_bytes
-            rightly = self._queue_for(size)
-            if rightly is not queue:
+            right_queue = self._queue_for(size)
+            if right_queue is not queue:
                 # The size of its news has changed while it waited.
-                rightly[stream] = queue.pop(stream)
+                right_queue[stream] = queue.pop(stream)
                 self._turn_soon()
             elif self._has_room(size):
                 del queue[stream]
@@ -140,7 +140,7 @@ class Turns:
             else:
                 break
 
-    def _watch_oldest(self) -> None:
+    def _schedule_oldest_check(self) -> None:
         since_ns = next((since_ns for _, since_ns in self._large.values()), None)
         if since_ns is not None:
             left_ns = max(0, since_ns + WAIT_NS_MAX - self._clock.monotonic_ns())
@@ -157,4 +157,4 @@ class Turns:
                 f"the client has not read {size} bytes of events within {WAIT_NS_MAX // 10**9} s, and others"
                 " wait for that memory; watch again from the revision after the last one received",
             )
-        self._watch_oldest()
+        self._schedule_oldest_check()

@@ -24,7 +24,7 @@ from raftstate._util.threads import OwnThread
 from raftstate.errors import ConfigError, InvariantError
 
 EVENTS_A_TURN = 384
-"""A call has four events. So many take some 20 ms; then heartbeats get their turn."""
+"""A call has four events. This many take some 20 ms; then heartbeats get their turn."""
 ACCEPTS_AHEAD = 32
 """How many calls the core may hand over before the loop has seen any of them."""
 _NO_DEADLINE_S = 1e9
@@ -167,9 +167,9 @@ class CoreServer:
                 f"a node can't serve with grpcio {grpc.__version__} ({error}); upgrade raftstate, or run:"
                 f" pip install 'grpcio=={TESTED_GRPCIO}'"
             ) from error
-        self._expected = 0
+        self._pending_events = 0
         """Requests to the core whose events are still to come."""
-        self._go_on: SimpleQueue[bool] = SimpleQueue()
+        self._keep_waiting: SimpleQueue[bool] = SimpleQueue()
         """Tells the thread to wait for the next event, or to end."""
         self._thread: OwnThread | None = None
         self._is_stopping = False
@@ -193,7 +193,7 @@ class CoreServer:
         self._server.start()
         for _ in range(ACCEPTS_AHEAD):
             self._request_call()
-        self._go_on.put(True)
+        self._keep_waiting.put(True)
 
     async def stop(self, grace_s: float) -> None:
         """Accept no more calls, wait up to `grace_s` seconds for the open ones, and cancel the rest."""
@@ -202,7 +202,7 @@ class CoreServer:
         if not self._is_stopping:
             self._is_stopping = True
             self._server.shutdown(self._queue, _ignore)
-            self._expected += 1
+            self._pending_events += 1
         cancelling = self.loop.call_later(grace_s, self._cancel_calls)
         await self._stopped.wait()
         cancelling.cancel()
@@ -215,19 +215,19 @@ class CoreServer:
         """Take note of a request to the core, given what the core has returned for it."""
         if outcome != cygrpc.CallError.ok:
             raise InvariantError(f"gRPC's core has refused a request with error {outcome}")
-        self._expected += 1
+        self._pending_events += 1
 
     def _request_call(self) -> None:
-        self.expect(self._server.request_call(self._queue, self._queue, self._called))
+        self.expect(self._server.request_call(self._queue, self._queue, self._on_call))
 
-    def _called(self, event: Any) -> None:
+    def _on_call(self, event: Any) -> None:
         if not self._is_stopping:
             self._request_call()
         if event.success:
             self._accept(Call(self, event))
 
     def _wait_for_events(self) -> None:
-        while self._go_on.get():
+        while self._keep_waiting.get():
             # No variable holds the event, so that this thread keeps no call alive.
             try:
                 self.loop.call_soon_threadsafe(self._take_events, self._queue.poll())
@@ -247,15 +247,15 @@ class CoreServer:
             event = self._queue.poll(0)
         if taken:
             self.loop.call_soon(self._take_events)
-        elif self._is_stopping and not self._expected:
-            self._go_on.put(False)
+        elif self._is_stopping and not self._pending_events:
+            self._keep_waiting.put(False)
             self._server.destroy()
             self._stopped.set()
         else:
-            self._go_on.put(True)
+            self._keep_waiting.put(True)
 
     def _handle(self, event: Any) -> None:
-        self._expected -= 1
+        self._pending_events -= 1
         try:
             event.tag(event)
         except Exception as error:  # noqa: BLE001 - logged by the loop; the other calls must go on

@@ -1,10 +1,10 @@
-"""Serves the two services that need no token, health checks and reflection.
+"""Serves the two services that need no token: health checks and reflection.
 
 gRPC keeps up to 20 MiB of a request while it arrives, whoever sends it. These requests are tiny, and arrive
-at once. So only a few may be arriving for long, and one more soon ends the oldest of them.
+at once. So at most `ARRIVING_MAX` may take long to arrive. If another one begins, the oldest is soon ended.
 
-grpcio's servicer of health checks is not used, because it holds a lock while it writes to a watcher. One that
-takes nothing would freeze the status for everybody, and keep the node from stopping.
+grpcio's servicer of health checks is not used, because it holds a lock while it writes to a watcher. A
+watcher that reads nothing would freeze the status for everybody, and keep the node from stopping.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class PublicServices:
     def set_health(self, works: Mapping[str, bool]) -> None:
         """Report for each service whether it works."""
         self._statuses = {
-            name: _Health.SERVING if can else _Health.NOT_SERVING for name, can in works.items()
+            name: _Health.SERVING if is_working else _Health.NOT_SERVING for name, is_working in works.items()
         }
         self._changed.set()
         self._changed.clear()

@@ -43,7 +43,7 @@ URGENT_PATHS = (
     f"/{PACKAGE}.Lease/Renew",
     f"/{PACKAGE}.Session/Register",
 )
-"""Calls whose paths begin so don't wait behind the others of their connection."""
+"""Calls with these path prefixes don't wait behind the others of their connection."""
 
 Handler = Callable[[Call], Coroutine[None, None, None]]
 """Serves a call, and finishes it."""
@@ -53,14 +53,14 @@ class Handlers:
     """Serves each call on a task of its own. If a client cancels a call, its task is cancelled, too.
 
     Args:
-        own: the node's methods.
+        node_methods: the node's methods.
         public: the handlers of other methods, by path.
         meter: counts the calls of the node's methods.
         gate: knows who may make calls.
     """
 
     def __init__(
-        self, own: Mapping[str, Method], public: Mapping[str, Handler], meter: Meter, gate: Gate
+        self, node_methods: Mapping[str, Method], public: Mapping[str, Handler], meter: Meter, gate: Gate
     ) -> None:
         self._meter = meter
         self._gate = gate
@@ -69,7 +69,7 @@ class Handlers:
         self._tasks: dict[Call, asyncio.Task[None]] = {}
         self._handlers = dict(public)
         self._kinds: dict[str, CallKind] = {}
-        for method in own.values():
+        for method in node_methods.values():
             kind, path = kind_of(method), f"/{PACKAGE}.{method.name}"
             meter.add(kind)
             self._kinds[path] = kind

@@ -15,18 +15,18 @@ from dataclasses import dataclass, field
 from raftstate.server.rpc.port.core import Call
 
 STARTS_A_TURN = 64
-"""So many calls take 10 to 20 ms of the event loop."""
+"""This many calls take 10 to 20 ms of the event loop."""
 CALLS_MAX = 8_192
 """The most open calls; a stream counts as one. This limits their memory. It is far more than the loop can
 answer before clients time out.
 """
-MODEST_CALLS_MAX = 8
+FEW_CALLS_MAX = 8
 RESERVE_CALLS = 1_024
-"""Room beyond `CALLS_MAX` for urgent calls, and for connections with at most `MODEST_CALLS_MAX` calls."""
-ADMITTED_PART = 0.5
-"""A call is refused at once if those before it have waited for more than this part of its time."""
-WAITED_PART = 0.75
-"""A call is refused when its turn comes, if it has waited for more than this part of its time."""
+"""Room beyond `CALLS_MAX` for urgent calls, and for connections with at most `FEW_CALLS_MAX` calls."""
+ADMIT_WAIT_FRACTION = 0.5
+"""A call is refused at once if earlier ones have waited for more than this fraction of its time."""
+START_WAIT_FRACTION = 0.75
+"""A call is refused when its turn comes, if it has waited for more than this fraction of its time."""
 
 
 @dataclass(slots=True)
@@ -57,7 +57,7 @@ class Turns:
             connection = self._connections[call.peer] = _Connection()
         connection.open_calls += 1
         self._open_calls += 1
-        has_reserve = is_urgent or connection.open_calls <= MODEST_CALLS_MAX
+        has_reserve = is_urgent or connection.open_calls <= FEW_CALLS_MAX
         if self._open_calls > CALLS_MAX + (RESERVE_CALLS if has_reserve else 0):
             self._refuse(call, f"this node has {CALLS_MAX} open calls, its limit")
         elif self._started < STARTS_A_TURN and not self._in_line:
@@ -81,7 +81,8 @@ class Turns:
         remaining_s = call.remaining_s()
         if remaining_s is None or not connection.waiting:
             return True
-        return self._loop.time() - connection.waiting[0][1] <= remaining_s * ADMITTED_PART
+        _, arrived_s = connection.waiting[0]
+        return self._loop.time() - arrived_s <= remaining_s * ADMIT_WAIT_FRACTION
 
     def _begin(self, call: Call) -> None:
         if not self._started:
@@ -99,7 +100,7 @@ class Turns:
             if not call.is_open:
                 continue
             waited_s, remaining_s = now_s - arrived_s, call.remaining_s()
-            if remaining_s is not None and waited_s > (waited_s + remaining_s) * WAITED_PART:
+            if remaining_s is not None and waited_s > (waited_s + remaining_s) * START_WAIT_FRACTION:
                 self._refuse(call, f"the call has waited {waited_s:.2f} s for its turn, most of its time")
             else:
                 self._begin(call)

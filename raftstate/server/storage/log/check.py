@@ -21,12 +21,14 @@ transaction 1 (it gets its name afterwards), next to which page 0 still has id 0
 consecutive, and each is on the page of its parity. Anything else is damage.
 
 **Damage that looks like a crash.** If bit 1 of N is set and flips, N becomes N - 2. That is state 3, so N is
-opened and no acknowledged commit is lost. Any other page that claims to be N - 2 must be the predecessor of N
-- 1, because each commit's meta row has a checksum of the previous meta page. If a meta page has the right id
-but wrong roots, the meta row, which contains its own transaction id, or `check_pages` shows it. If a page
-holds an older version of itself (a lost write), its row, its counts or the free list show it. For a leaf with
-only records, a missing record or the last one's term shows it. One case remains undetected: a conflict has
-replaced records by the same number of others, more were appended since, and a leaf still has the old records.
+opened and no acknowledged commit is lost. Any other page that claims to be N - 2 must be the predecessor of
+N - 1, because each commit's meta row has a checksum of the previous meta page.
+
+If a meta page has the right id but wrong roots, `check_pages` detects it, or the meta row does, which
+contains its own transaction id. If a page holds an older version of itself (a lost write), that shows in its
+row, its counts or the free list. In a leaf with only records, it shows as a missing record or as a wrong term
+of the last one. One case remains undetected: a conflict has replaced records by the same number of others,
+more were appended since, and a leaf still has the old records.
 """
 
 from __future__ import annotations
@@ -74,10 +76,8 @@ def check_data_file(data_file: Path, *, trusted_key: bytes = b"") -> tuple[MetaP
     unfinished = unfinished_commit(data_file, newest=newest, older=older)
     if unfinished is not None:
         newest, older = unfinished, newest
-    if (older.page_bytes, older.free.flags) != (newest.page_bytes, newest.free.flags) or (
-        newest.main.pad,
-        newest.main.flags,
-    ) != (0, 0):
+    pages_agree = (older.page_bytes, older.free.flags) == (newest.page_bytes, newest.free.flags)
+    if not pages_agree or newest.main.pad != 0 or newest.main.flags != 0:
         raise DataLossError(
             f"the meta pages of {data_file} disagree: page sizes {older.page_bytes} and {newest.page_bytes}, "
             f"free tree's flags {older.free.flags:#x} and {newest.free.flags:#x}; "
@@ -89,7 +89,9 @@ def check_data_file(data_file: Path, *, trusted_key: bytes = b"") -> tuple[MetaP
             f"and that the map has {newest.map_bytes // newest.page_bytes}"
         )
     highest_page = check_pages(data_file, newest, trusted_key=trusted_key)
-    return (newest if unfinished is None else replace(newest, last_page=highest_page)), older
+    if unfinished is not None:
+        newest = replace(newest, last_page=highest_page)
+    return newest, older
 
 
 def check_rows(
@@ -140,15 +142,15 @@ def check_last_term(row: MetaRow, term: int) -> None:
         )
 
 
-def check_hard_state(held: HardState, new: HardState) -> None:
-    """Check that `new` may follow `held`.
+def check_hard_state(current: HardState, new: HardState) -> None:
+    """Check that `new` may follow `current`.
 
     Raises:
         InvariantError: the term or the commit index decreases, or the vote changes within a term.
     """
-    if new.term < held.term:
-        raise InvariantError(f"the term went back from {held.term} to {new.term}")
-    if new.commit < held.commit:
-        raise InvariantError(f"the commit index went back from {held.commit} to {new.commit}")
-    if new.term == held.term and held.vote not in (NONE, new.vote):
-        raise InvariantError(f"the vote in term {held.term} changed from {held.vote} to {new.vote}")
+    if new.term < current.term:
+        raise InvariantError(f"the term went back from {current.term} to {new.term}")
+    if new.commit < current.commit:
+        raise InvariantError(f"the commit index went back from {current.commit} to {new.commit}")
+    if new.term == current.term and current.vote not in (NONE, new.vote):
+        raise InvariantError(f"the vote in term {current.term} changed from {current.vote} to {new.vote}")

@@ -53,8 +53,8 @@ class LogStore(LogTransactions):
         """The indexes of the damaged records found so far, ascending. It is replaced by a new object when it
         changes.
         """
-        self._seen = EMPTY
-        self._seen_hard_state = HardState()
+        self._published = EMPTY
+        self._published_hard_state = HardState()
         self._window = LogWindow(WINDOW_BYTES, next_index=1)
 
     # -- opening and closing
@@ -121,8 +121,8 @@ class LogStore(LogTransactions):
                     rows=txn.stat()["entries"],
                 )
                 check_ends(txn, meta)
-                store._meta = store._seen = meta
-                store._hard_state = store._seen_hard_state = hard_state
+                store._meta = store._published = meta
+                store._hard_state = store._published_hard_state = hard_state
                 store._load(txn, verify_after, window_bytes)
             if verify_after > meta.boundary_index:
                 last = min(verify_after, meta.last_index)
@@ -175,21 +175,21 @@ class LogStore(LogTransactions):
     @property
     def last_hard_state(self) -> HardState:
         """The hard state of the last published write."""
-        return self._seen_hard_state
+        return self._published_hard_state
 
     def initial_state(self) -> tuple[HardState, ConfState]:
         """Return the hard state. The configuration is empty here, because the state contains it, not the
         log.
         """
-        return self._seen_hard_state, ConfState()
+        return self._published_hard_state, ConfState()
 
     def first_index(self) -> int:
         """See `Storage.first_index`."""
-        return self._seen.boundary_index + 1
+        return self._published.boundary_index + 1
 
     def last_index(self) -> int:
         """See `Storage.last_index`."""
-        return self._seen.last_index
+        return self._published.last_index
 
     def term(self, index: int) -> int:
         """See `Storage.term`.
@@ -199,17 +199,19 @@ class LogStore(LogTransactions):
                 known.
             StorageError: it can't be read.
         """
-        if index >= self._window.first_index and index <= self._seen.last_index:
+        if index >= self._window.first_index and index <= self._published.last_index:
             return self._window.term(index)
-        term = self._seen.end_term(index)
+        term = self._published.end_term(index)
         if term is not None:
             return term
-        if index < self._seen.boundary_index:
+        if index < self._published.boundary_index:
             raise Compacted(
-                f"the term of entry {index} is compacted; the boundary is {self._seen.boundary_index}"
+                f"the term of entry {index} is compacted; the boundary is {self._published.boundary_index}"
             )
-        if index > self._seen.last_index:
-            raise Unavailable(f"entry {index} is not in the log; the last index is {self._seen.last_index}")
+        if index > self._published.last_index:
+            raise Unavailable(
+                f"entry {index} is not in the log; the last index is {self._published.last_index}"
+            )
         return self._read(index, index + 1, 0)[0].term
 
     def entries(self, lo: int, hi: int, max_bytes: int) -> list[Entry]:
@@ -219,10 +221,14 @@ class LogStore(LogTransactions):
             Damaged: a record is damaged.
             StorageError: one can't be read.
         """
-        if lo <= self._seen.boundary_index:
-            raise Compacted(f"entry {lo} is compacted; the first index is {self._seen.boundary_index + 1}")
-        if hi > self._seen.last_index + 1:
-            raise Unavailable(f"entry {hi - 1} is not in the log; the last index is {self._seen.last_index}")
+        if lo <= self._published.boundary_index:
+            raise Compacted(
+                f"entry {lo} is compacted; the first index is {self._published.boundary_index + 1}"
+            )
+        if hi > self._published.last_index + 1:
+            raise Unavailable(
+                f"entry {hi - 1} is not in the log; the last index is {self._published.last_index}"
+            )
         start = self._window.first_index
         if lo >= start:
             return limit_entries(self._window.slice(lo, hi), max_bytes)
@@ -237,11 +243,11 @@ class LogStore(LogTransactions):
         Raises:
             Compacted, Unavailable, Damaged, DataLossError, StorageError: as for `entries`.
         """
-        return self._read(lo, hi, max_bytes, note=False)
+        return self._read(lo, hi, max_bytes, record_damage=False)
 
     def note_damage(self, index: int) -> None:
         """Record that another thread has found this entry damaged, if the log still contains it."""
-        if self._seen.boundary_index < index <= self._seen.last_index and index not in self.damaged:
+        if self._published.boundary_index < index <= self._published.last_index and index not in self.damaged:
             self.damaged = tuple(sorted({*self.damaged, index}))
 
     def snapshot(self) -> Snapshot:
@@ -254,9 +260,10 @@ class LogStore(LogTransactions):
         Raises:
             InvariantError: `write` is not newer than the last one published.
         """
-        if write.meta.transaction_id <= self._seen.transaction_id and not write.in_new_files:
+        if write.meta.transaction_id <= self._published.transaction_id and not write.in_new_files:
             raise InvariantError(
-                f"log transaction {write.meta.transaction_id} was published after {self._seen.transaction_id}"
+                f"log transaction {write.meta.transaction_id} was published after "
+                f"{self._published.transaction_id}"
             )
         if write.is_reset:
             self._window = LogWindow(self._window.max_bytes, next_index=write.meta.boundary_index + 1)
@@ -265,10 +272,10 @@ class LogStore(LogTransactions):
         self._window.drop_through(write.meta.boundary_index)
         if self.damaged:
             self._forget_damage(write)
-        self._seen = write.meta
-        self._seen_hard_state = write.hard_state
+        self._published = write.meta
+        self._published_hard_state = write.hard_state
 
-    def _read(self, lo: int, hi: int, max_bytes: int, *, note: bool = True) -> list[Entry]:
+    def _read(self, lo: int, hi: int, max_bytes: int, *, record_damage: bool = True) -> list[Entry]:
         """Return entries from disk, from `lo` on, as many as fit into `max_bytes`, but at least one."""
         found: list[Entry] = []
         size = 0
@@ -286,11 +293,11 @@ class LogStore(LogTransactions):
                     try:
                         entry = format.decode_record(index, stored_record(cursor, index))
                     except Damaged:
-                        if note:
+                        if record_damage:
                             self.note_damage(index)
                         raise
                     except DataLossError as error:
-                        if note:
+                        if record_damage:
                             raise self.distrust(error) from error
                         raise
                     found.append(entry)

@@ -6,7 +6,7 @@ is written to that file. Its readable contents are copied to a new file, which i
 every log at opening, and then replaces the old one in one step. If parts of the failed write are in the copy,
 they are durable by then. Everything acknowledged earlier is in the copy, because its own sync had succeeded.
 
-May live here: this copy. If it reveals damage, the usual rules for damage apply.
+If the copy reveals damage, the usual rules for damage apply.
 """
 
 from __future__ import annotations

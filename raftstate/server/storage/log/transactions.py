@@ -35,7 +35,7 @@ from raftstate.server.storage.space import Space, environment_space, pages_bytes
 BULK_BYTES = 16 << 10
 """Smaller writes are made as long as there is any room: a vote, a leader's first entry, a deletion."""
 AHEAD_BYTES = 128 << 10
-"""While there is room, the file gets disk space for so much more. It is for smaller writes on a full disk."""
+"""While there is room, the file gets disk space this far ahead, for small writes on a full disk."""
 BULK_MARGIN_BYTES = 1 << 20
 """Additional free space for larger writes: for tree pages, and for what others write at the same moment."""
 
@@ -100,7 +100,7 @@ class LogTransactions:
             ClosedError: `stop_verifying` was called.
             StorageError: the disk failed, or more than records is damaged; see `distrust`.
         """
-        return self._verified_rest(hurry=False)
+        return self._finish_verifying(hurry=False)
 
     @property
     def is_verified(self) -> bool:
@@ -123,7 +123,7 @@ class LogTransactions:
         if self._unverified is not None:
             self._unverified.stop()
 
-    def _verified_rest(self, *, hurry: bool = True) -> tuple[int, ...]:
+    def _finish_verifying(self, *, hurry: bool = True) -> tuple[int, ...]:
         if self._unverified is None:
             return ()
         try:
@@ -219,12 +219,12 @@ class LogTransactions:
                 f"commit index {target.commit} exceeds the last index {meta.last_index} of the log"
             )
         if entries and entries[0].index <= self._meta.last_index:
-            self._verified_rest()
+            self._finish_verifying()
         with self._transaction() as txn:
             if entries:
                 delete_entries(txn, entries[0].index, self._meta.last_index)
                 append_entries(txn, entries)
-            meta = self._seal(txn, meta, target)
+            meta = self._put_fixed_rows(txn, meta, target)
         self._meta, self._hard_state = meta, target
         return LogWrite(entries, target, meta)
 
@@ -254,25 +254,27 @@ class LogTransactions:
                 f"the log can't be compacted to {to_index}: its last index is {self._meta.last_index}"
             )
         wanted = min(to_index, first + entries_max - 1)
-        found = (wanted, term) if wanted == to_index and term is not None else None
-        found = found or self._sound_boundary(first, wanted, to_index)
-        if found is None:
-            return None
-        boundary, term = found
+        if wanted == to_index and term is not None:
+            boundary = wanted
+        else:
+            found = self._intact_boundary(first, wanted, to_index)
+            if found is None:
+                return None
+            boundary, term = found
         # Applied entries are committed, even if the saved commit index lags behind. The core refuses a commit
         # index before the boundary.
         hard_state = self._hard_state
         if hard_state.commit < boundary:
             hard_state = msgspec.structs.replace(hard_state, commit=boundary)
-        self._verified_rest()
+        self._finish_verifying()
         with self._transaction() as txn:
             delete_entries(txn, first, boundary)
             meta = self._meta._replace(boundary_index=boundary, boundary_term=term)
-            meta = self._seal(txn, meta, hard_state)
+            meta = self._put_fixed_rows(txn, meta, hard_state)
         self._meta, self._hard_state = meta, hard_state
         return LogWrite((), hard_state, meta)
 
-    def _sound_boundary(self, first: int, wanted: int, to_index: int) -> tuple[int, int] | None:
+    def _intact_boundary(self, first: int, wanted: int, to_index: int) -> tuple[int, int] | None:
         """Return the entry between `first` and `to_index` at which to cut, and its term: `wanted` or the next
         best.
         """
@@ -306,37 +308,37 @@ class LogTransactions:
             StorageError: see `write`.
         """
         meta = self._meta
-        sound: list[int] = []
-        self._verified_rest()
+        intact: list[int] = []
+        self._finish_verifying()
         with self._transaction() as txn:
             with txn.cursor() as cursor:
-                if anchor is None or self._holds(cursor, *anchor):
+                if anchor is None or self._has_entry(cursor, *anchor):
                     for entry in entries:
                         if meta.boundary_index < entry.index <= meta.last_index:
-                            sound.append(entry.index)
-                            self._put_right(txn, cursor, entry)
-            meta = self._seal(txn, meta, self._hard_state)
+                            intact.append(entry.index)
+                            self._repair_record(txn, cursor, entry)
+            meta = self._put_fixed_rows(txn, meta, self._hard_state)
         self._meta = meta
-        return LogWrite((), self._hard_state, meta, sound)
+        return LogWrite((), self._hard_state, meta, intact)
 
-    def _put_right(
+    def _repair_record(
         self, txn: lmdb.Transaction[memoryview], cursor: lmdb.Cursor[memoryview], entry: Entry
     ) -> None:
         try:
             read_term(cursor, entry.index)
         except Damaged:
             key, value = format.encode_record(entry)
-            held = len(cursor.value())
+            stored_bytes = len(cursor.value())
             # When LMDB replaces a node in a page, it trusts the node's size and moves its neighbours
             # accordingly. Large values have pages of their own.
-            if held != len(value) and min(held, len(value)) <= self._page_bytes // 2:
+            if stored_bytes != len(value) and min(stored_bytes, len(value)) <= self._page_bytes // 2:
                 raise DataLossError(
-                    f"log entry {entry.index} has a record of {held} bytes, and {len(value)} belong there: "
-                    "the page that it stands on is damaged"
+                    f"log entry {entry.index} has a record of {stored_bytes} bytes, and {len(value)} belong "
+                    "there: the page that it stands on is damaged"
                 ) from None
             txn.put(key, value)
 
-    def _holds(self, cursor: lmdb.Cursor[memoryview], index: int, term: int) -> bool:
+    def _has_entry(self, cursor: lmdb.Cursor[memoryview], index: int, term: int) -> bool:
         if index == self._meta.last_index:
             return term == self._meta.last_term
         if not self._meta.boundary_index < index < self._meta.last_index:
@@ -359,7 +361,7 @@ class LogTransactions:
                 too.
         """
         self._require_no_failure()
-        self._verified_rest()
+        self._finish_verifying()
         copy = copy_log(
             self._environment,
             self._path.with_name(self._path.name + ".copy"),
@@ -424,13 +426,13 @@ class LogTransactions:
             raise InvariantError(
                 f"the log holds entry {index} of term {term}, up to {self._meta.last_index}: it is not reset"
             )
-        self._verified_rest()
+        self._finish_verifying()
         with self._transaction() as txn:
             txn.drop(self._main, delete=False)
             meta = self._meta._replace(
                 last_index=index, last_term=term, boundary_index=index, boundary_term=term
             )
-            meta = self._seal(txn, meta, hard_state, anew=True)
+            meta = self._put_fixed_rows(txn, meta, hard_state, is_empty=True)
         self._meta, self._hard_state = meta, hard_state
         return LogWrite((), hard_state, meta, is_reset=True)
 
@@ -497,20 +499,20 @@ class LogTransactions:
         failure.detail["distrust"] = "log"
         try:
             mark_eio(self._path.parent, failure.message)
-        except StorageError as unmarked:
-            failure.add_note(f"nor could this be noted for the next start: {unmarked}")
+        except StorageError as mark_error:
+            failure.add_note(f"nor could this be noted for the next start: {mark_error}")
 
-    def _seal(
+    def _put_fixed_rows(
         self,
         txn: lmdb.Transaction[memoryview],
         meta: MetaRow,
         hard_state: HardState,
         *,
-        anew: bool = False,
+        is_empty: bool = False,
     ) -> MetaRow:
-        """Write the two fixed rows, and return the meta row. `anew`: neither exists yet."""
+        """Write the two fixed rows, and return the meta row. `is_empty`: neither exists yet."""
         sealed = put_meta(txn, self._data_file, self._page_bytes, meta, self._path)
-        if anew or hard_state is not self._hard_state:
+        if is_empty or hard_state is not self._hard_state:
             txn.put(HARD_STATE_KEY, format.encode_hard_state(hard_state))
         return sealed
 

@@ -8,8 +8,6 @@ slot has a page that no commit ever had.
 The commit itself is complete, so this module writes its meta page. As after a crash, Raft may keep durable
 entries that were not acknowledged. An acknowledged commit whose transaction id was damaged can look the same,
 and is saved in this way, too.
-
-May live here: recognizing such a commit, and writing its meta page.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from msgspec.structs import replace
 
 from raftstate._util.fsync import sync_file
 from raftstate.errors import DataLossError
-from raftstate.server.storage.files import disk_errors
+from raftstate.server.storage.files import disk_errors, open_descriptor
 from raftstate.server.storage.log.format import META_KEY, decode_meta, page_checksum
 from raftstate.server.storage.pages.meta_page import META_BYTES, MetaPage, read_meta_page
 from raftstate.server.storage.pages.tables import PageTree, mapped
@@ -61,23 +59,22 @@ def finish_commit(data_file: Path, newest: MetaPage) -> None:
     Raises:
         StorageError: the disk failed again. The log is unchanged.
     """
-    with disk_errors("finishing a commit of the log", data_file):
-        # The write is durable when it returns, so killing the process can't leave a page that only exists in
-        # the cache.
-        file = os.open(data_file, os.O_RDWR | os.O_CLOEXEC | os.O_DSYNC)
-        try:
-            slot = newest.page_number
-            if read_meta_page(file, slot, newest.page_bytes, source=str(data_file)) != newest:
-                _replace(file, newest.to_bytes()[:META_BYTES], slot * newest.page_bytes)
-        finally:
-            os.close(file)
+    # With O_DSYNC, the write is durable when it returns. So killing the process can't leave a page that only
+    # exists in the cache.
+    with (
+        disk_errors("finishing a commit of the log", data_file),
+        open_descriptor(data_file, os.O_RDWR | os.O_DSYNC) as file,
+    ):
+        slot = newest.page_number
+        if read_meta_page(file, slot, newest.page_bytes, source=str(data_file)) != newest:
+            _write_meta_head(file, newest.to_bytes()[:META_BYTES], slot * newest.page_bytes)
 
 
-def _replace(file: int, head: bytes, at: int) -> None:
+def _write_meta_head(file: int, head: bytes, at: int) -> None:
     """Write the part of a meta page that LMDB reads. It fits into one sector, so it is written completely or
     not at all.
     """
-    held = os.pread(file, len(head), at)
+    old_bytes = os.pread(file, len(head), at)
     try:
         if os.pwrite(file, head, at) != len(head):
             raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -85,5 +82,5 @@ def _replace(file: int, head: bytes, at: int) -> None:
     except OSError:
         # The page cache may show the new page although it is not on disk, and the next start would trust it.
         with suppress(OSError):
-            os.pwrite(file, held, at)
+            os.pwrite(file, old_bytes, at)
         raise

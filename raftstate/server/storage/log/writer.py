@@ -8,8 +8,6 @@ After a failure, nothing more is written, and all waiting and later requests get
 such a failure: the log thread gives up the reserved space, and retries the same group until there is room.
 Everything else waits behind it, except compactions, which make room. A new commit index alone is not worth a
 transaction, because it can be learned again from the leader, so it goes with the next one.
-
-May live here: the thread, and combining waiting appends.
 """
 
 from __future__ import annotations
@@ -110,9 +108,9 @@ class LogWriter:
         # Belongs to the loop thread: unreported appends and installs, oldest first.
         self._outstanding: deque[_Append | _Install] = deque()
         # The newest hard state, and the same one if its commit index still waits for the next write.
-        self._given = log.last_hard_state
-        self._riding: HardState | None = None
-        self._given_count = 0
+        self._latest_hard_state = log.last_hard_state
+        self._unsent_hard_state: HardState | None = None
+        self._submitted_count = 0
         self._failed = False
         self._closed = False
         self.commit_seconds = Histogram()
@@ -120,7 +118,7 @@ class LogWriter:
         # From the loop thread to the log thread; None: end.
         self._queue: SimpleQueue[_Request | None] = SimpleQueue()
         # Belongs to the log thread: requests that arrived while it waited for room, and later ones.
-        self._later: deque[_Request | None] = deque()
+        self._deferred: deque[_Request | None] = deque()
         # The commit index after a compaction that overtook a waiting group.
         self._commit_at_least = 0
         self._published: _Install | None = None
@@ -148,8 +146,8 @@ class LogWriter:
         has nothing to do. So writes waiting behind others don't count as stuck, nor do finished writes that
         are not reported yet.
         """
-        owed = self._given_count - self._done_count
-        return max(self._outstanding[-owed].since_ns, self._done_ns) if owed else None
+        unfinished = self._submitted_count - self._done_count
+        return max(self._outstanding[-unfinished].since_ns, self._done_ns) if unfinished else None
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry], done: Done) -> None:
         """Hand over entries and a hard state. They are written after everything handed over before.
@@ -165,17 +163,22 @@ class LogWriter:
             ClosedError: the writer was closed.
         """
         self._check_open()
-        before = self._given
+        before = self._latest_hard_state
         if hard_state is not None:
-            self._given = self._riding = hard_state
-        if not entries and not self._outstanding and not self._failed and _only_commits(before, self._given):
+            self._latest_hard_state = self._unsent_hard_state = hard_state
+        if (
+            not entries
+            and not self._outstanding
+            and not self._failed
+            and _only_commits(before, self._latest_hard_state)
+        ):
             # Everything that must be durable already is. The log thread would have nothing to write, and
             # going through it would cost more than all other work for a single put on a follower.
             done(None)
             return
-        request = _Append(self._riding, entries, done, self._clock_ns())
-        self._riding = None
-        self._hand_over(request)
+        request = _Append(self._unsent_hard_state, entries, done, self._clock_ns())
+        self._unsent_hard_state = None
+        self._submit(request)
 
     def install(
         self, publish: Callable[[], None], hard_state: HardState, index: int, term: int, done: Done
@@ -197,9 +200,8 @@ class LogWriter:
             ClosedError: the writer was closed.
         """
         self._check_open()
-        self._given, self._riding = hard_state, None
-        request = _Install(publish, hard_state, index, term, done, self._clock_ns())
-        self._hand_over(request)
+        self._latest_hard_state, self._unsent_hard_state = hard_state, None
+        self._submit(_Install(publish, hard_state, index, term, done, self._clock_ns()))
 
     def compact(self, to_index: int, done: Done) -> None:
         """Remove entries up to and including `to_index`, in slices, with appends written in between.
@@ -265,16 +267,15 @@ class LogWriter:
         if self._closed:
             return
         self._closed = True
-        if self._riding is not None:
-            request = _Append(self._riding, (), lambda _error: None, self._clock_ns())
-            self._hand_over(request)
+        if self._unsent_hard_state is not None:
+            self._submit(_Append(self._unsent_hard_state, (), lambda _error: None, self._clock_ns()))
         self._queue.put(None)
         self._thread.join()
         if self._last_failure is not None:
             raise self._last_failure
 
-    def _hand_over(self, request: _Append | _Install) -> None:
-        self._given_count += 1
+    def _submit(self, request: _Append | _Install) -> None:
+        self._submitted_count += 1
         self._outstanding.append(request)
         self._queue.put(request)
 
@@ -298,20 +299,20 @@ class LogWriter:
     def _run(self) -> None:
         running = True
         while running:
-            appends, install, running = self._take()
+            appends, install, running = self._take_requests()
             if appends:
                 self._write_group(appends)
             while self._refills:
                 self._refill(self._refills.popleft())
             if install is not None:
-                self._install(install)
+                self._run_and_report((install,), partial(self._switch_and_reset, install))
             if self._compactions and running:
                 self._compact_slice(self._compactions[0])
             elif self._rewrites and running:
                 self._rewrite(self._rewrites.popleft())
         self._finish()
 
-    def _take(self) -> tuple[list[_Append], _Install | None, bool]:
+    def _take_requests(self) -> tuple[list[_Append], _Install | None, bool]:
         """Return the waiting appends, up to the next install or the maximum for one transaction; that
         install; and whether to continue. If there is nothing to compact, wait for a request.
         """
@@ -320,7 +321,7 @@ class LogWriter:
         block = not self._compactions and not self._rewrites
         while size_bytes < GROUP_BYTES_MAX:
             try:
-                request = self._later.popleft() if self._later else self._queue.get(block)
+                request = self._deferred.popleft() if self._deferred else self._queue.get(block)
             except Empty:
                 return appends, None, True
             block = False
@@ -342,18 +343,17 @@ class LogWriter:
         return appends, None, True
 
     def _write_group(self, appends: list[_Append]) -> None:
-        self._do(appends, partial(self._write, appends))
+        self._run_and_report(appends, partial(self._write, appends))
 
-    def _install(self, install: _Install) -> None:
-        self._do((install,), partial(self._replace, install))
-
-    def _do(self, requests: Sequence[_Append | _Install], work: Callable[[], LogWrite | None]) -> None:
+    def _run_and_report(
+        self, requests: Sequence[_Append | _Install], work: Callable[[], LogWrite | None]
+    ) -> None:
         """Run the requested work, unless something failed before, and post the report."""
         write: LogWrite | None = None
         error: BaseException | None = self._failure
         if error is None:
             try:
-                write = self._once_there_is_room(work)
+                write = self._retry_until_room(work)
             except Exception as raised:  # noqa: BLE001 - the waiting callers must learn of any error
                 error = raised
                 self._failure = StorageError(
@@ -364,7 +364,7 @@ class LogWriter:
         self._done_count += len(requests)
         self._post(partial(self._report, requests, write, error))
 
-    def _replace(self, install: _Install) -> LogWrite:
+    def _switch_and_reset(self, install: _Install) -> LogWrite:
         """Make the new state current, once, and reset the log."""
         check_hard_state(self._newest, install.hard_state)
         if self._published is not install:
@@ -374,7 +374,7 @@ class LogWriter:
         self._newest = self._saved = write.hard_state
         return write
 
-    def _once_there_is_room(self, work: Callable[[], LogWrite | None]) -> LogWrite | None:
+    def _retry_until_room(self, work: Callable[[], LogWrite | None]) -> LogWrite | None:
         """Run the work, and repeat it until the disk has room for it. No later request overtakes it."""
         while True:
             try:
@@ -388,7 +388,7 @@ class LogWriter:
                     raise
             else:
                 self.full = None
-                if not self._later:
+                if not self._deferred:
                     self._commit_at_least = 0
                 return write
 
@@ -405,8 +405,8 @@ class LogWriter:
             if isinstance(request, _Compaction):
                 self._compactions.append(request)
             else:
-                self._later.append(request)
-        return None not in self._later
+                self._deferred.append(request)
+        return None not in self._deferred
 
     def _write(self, appends: list[_Append]) -> LogWrite | None:
         """Write a group in one transaction; None: nothing in it needs one."""
@@ -475,9 +475,8 @@ class LogWriter:
 
     def _finish(self) -> None:
         for rewrite in self._rewrites:
-            self._post(
-                partial(rewrite.done, ClosedError("the log writer was closed before it had rewritten it"))
-            )
+            error = ClosedError("the log writer was closed before it had rewritten it")
+            self._post(partial(rewrite.done, error))
         for compaction in self._compactions:
             error = ClosedError(f"the log writer was closed before it had compacted to {compaction.to_index}")
             self._post(partial(compaction.done, error))
@@ -490,9 +489,9 @@ class LogWriter:
                 self._post(partial(self._report, (), write, None))
 
 
-def _only_commits(held: HardState, new: HardState) -> bool:
-    """Whether `new` only differs from `held` by a commit index that is not lower."""
-    return (new.term, new.vote) == (held.term, held.vote) and new.commit >= held.commit
+def _only_commits(current: HardState, new: HardState) -> bool:
+    """Whether `new` only differs from `current` by a commit index that is not lower."""
+    return (new.term, new.vote) == (current.term, current.vote) and new.commit >= current.commit
 
 
 def merge_entries(waiting: list[Entry], more: Sequence[Entry]) -> None:

@@ -12,12 +12,8 @@ pages that are in use, or is killed by a signal. The walk follows both trees fro
 - no page in use is on the free list, and no free page lies beyond the last page;
 - the newest transaction in the free list is the meta page's, because each commit but the first frees pages.
 
-The walk reads each leaf once, so it takes longer for a longer log, like verifying the records. The format is
-that of LMDB 0.9 on a 64-bit machine. The main tree has either rows, as in the log, or the records of named
-trees, as in the state.
-
-    page header (16 bytes)  number u64, pad u16, flags u16, lower u16 and upper u16 (overflow: page count u32)
-    node (8 bytes + key)    low u16, high u16, flags u16, key size u16; a leaf's data follows the key
+The walk reads each leaf once, so it takes longer for a longer log, like verifying the records. `layout` has
+the format. The main tree has either rows, as in the log, or the records of named trees, as in the state.
 """
 
 from __future__ import annotations
@@ -28,23 +24,27 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from raftstate.errors import DataLossError
+from raftstate.server.storage.pages.layout import (
+    BRANCH,
+    HEADER,
+    LEAF,
+    NO_PAGE,
+    NODE,
+    NODE_BIG_DATA,
+    NODE_TREE,
+    NUMBER,
+    OVERFLOW,
+    TREE,
+)
 from raftstate.server.storage.pages.meta_page import MetaPage, TreeRecord
 from raftstate.server.storage.pages.tables import mapped
 
-_HEADER = struct.Struct("=QHHHH")
 _OVERFLOW_PAGES = struct.Struct("=I")
-_NODE = struct.Struct("=HHHH")
-_NUMBER = struct.Struct("=Q")
 _FIRST_DATA_PAGE = 2
-_NO_PAGE = (1 << 64) - 1
-"""The root of an empty tree."""
-_BRANCH, _LEAF, _OVERFLOW = 0x01, 0x02, 0x04
-_BYTE_ORDER_FLAGS_NOT = 0x02 | 0x04 | 0x08
+_OTHER_ORDER_FLAGS = 0x02 | 0x04 | 0x08
 """MDB_REVERSEKEY, MDB_DUPSORT, MDB_INTEGERKEY: trees with one of these flags, such as the free list, have
 another order.
 """
-_NODE_BIG_DATA, _NODE_TREE = 0x01, 0x02
-_TREE = struct.Struct("=IHHQQQQQ")
 
 
 def check_pages(
@@ -111,13 +111,13 @@ class Walk:
         """Check the free list, and return its pages."""
         free_pages: set[int] = set()
         newest = 0
-        for key_at, data_at, size in self._tree("free", self._meta.free):
-            newest = max(newest, _NUMBER.unpack_from(self._content, key_at)[0])
-            (count,) = _NUMBER.unpack_from(self._content, data_at)
-            if (count + 1) * _NUMBER.size > size:
+        for key_at, data_at, size in self._walk_tree("free", self._meta.free):
+            newest = max(newest, NUMBER.unpack_from(self._content, key_at)[0])
+            (count,) = NUMBER.unpack_from(self._content, data_at)
+            if (count + 1) * NUMBER.size > size:
                 raise DataLossError(f"a free list of {size} bytes says that it has {count} pages")
             expected = len(free_pages) + count
-            free_pages.update(struct.unpack_from(f"={count}Q", self._content, data_at + _NUMBER.size))
+            free_pages.update(struct.unpack_from(f"={count}Q", self._content, data_at + NUMBER.size))
             if len(free_pages) != expected:
                 raise DataLossError("a page is on the free list twice")
         if not self._named:
@@ -131,12 +131,12 @@ class Walk:
         """Check all trees but the free list."""
         trees = []
         self._trusted_key = self._trusted_key_in_main
-        kind = _NODE_TREE if self._named else 0
-        for key_at, data_at, size in self._tree("main", self._meta.main, kind):
+        kind = NODE_TREE if self._named else 0
+        for key_at, data_at, size in self._walk_tree("main", self._meta.main, kind):
             if self._named:
                 trees.append((repr(self._content[key_at:data_at]), self._record(data_at, size)))
         for name, tree in trees:
-            for _ in self._tree(name, tree):
+            for _ in self._walk_tree(name, tree):
                 pass
 
     def run(self) -> int:
@@ -153,33 +153,33 @@ class Walk:
         return max(self._reached | free_pages, default=_FIRST_DATA_PAGE - 1)
 
     def _record(self, data_at: int, size: int) -> TreeRecord:
-        if size != _TREE.size:
-            raise DataLossError(f"the record of a named tree has {size} bytes, not {_TREE.size}")
-        return TreeRecord(*_TREE.unpack_from(self._content, data_at))
+        if size != TREE.size:
+            raise DataLossError(f"the record of a named tree has {size} bytes, not {TREE.size}")
+        return TreeRecord(*TREE.unpack_from(self._content, data_at))
 
-    def _tree(self, name: str, tree: TreeRecord, kind: int = 0) -> Iterator[tuple[int, int, int]]:
+    def _walk_tree(self, name: str, tree: TreeRecord, kind: int = 0) -> Iterator[tuple[int, int, int]]:
         """Yield (offset of key, offset and size of data) of each node in the leaves, then check the
         counts.
         """
         self._branch_pages = self._leaf_pages = self._overflow_pages = entries = 0
         pages: list[tuple[int, int, bytes, bytes | None]] = []
-        if tree.root != _NO_PAGE:
+        if tree.root != NO_PAGE:
             pages.append((tree.root, 1, b"", None))
-        is_ordered = not tree.flags & _BYTE_ORDER_FLAGS_NOT
+        is_ordered = not tree.flags & _OTHER_ORDER_FLAGS
         while pages:
             page, depth, first_key, end_key = pages.pop()
             offset, flags, upper, nodes = self._page(page)
             keys = self._keys(offset, nodes) if is_ordered else [b""] * len(nodes)
-            if flags == _BRANCH and depth < tree.depth:
+            if flags == BRANCH and depth < tree.depth:
                 self._branch_pages += 1
                 if is_ordered:
                     keys[:1] = [first_key]  # the first key of a branch has no meaning
                     self._check_order(page, keys, first_key, end_key)
                 for at, node in enumerate(nodes):
-                    low, high, top, _ = _NODE.unpack_from(self._content, offset + node)
-                    behind = keys[at + 1] if at + 1 < len(nodes) else end_key
-                    pages.append((low | high << 16 | top << 32, depth + 1, keys[at], behind))
-            elif flags == _LEAF and depth == tree.depth:
+                    low, high, top, _ = NODE.unpack_from(self._content, offset + node)
+                    next_key = keys[at + 1] if at + 1 < len(nodes) else end_key
+                    pages.append((low | high << 16 | top << 32, depth + 1, keys[at], next_key))
+            elif flags == LEAF and depth == tree.depth:
                 self._leaf_pages += 1
                 entries += len(nodes)
                 if is_ordered:
@@ -196,7 +196,7 @@ class Walk:
                 raise DataLossError(f"page {page} of the {name} tree has flags {flags:#x} at depth {depth}")
         got = (self._branch_pages, self._leaf_pages, self._overflow_pages, entries)
         expected = (tree.branch_pages, tree.leaf_pages, tree.overflow_pages, tree.entries)
-        if got != expected or (tree.root == _NO_PAGE and tree.depth):
+        if got != expected or (tree.root == NO_PAGE and tree.depth):
             raise DataLossError(
                 f"the {name} tree's branch, leaf, overflow pages and entries are {got}, not {expected}"
             )
@@ -204,13 +204,14 @@ class Walk:
     def _keys(self, offset: int, nodes: tuple[int, ...]) -> list[bytes]:
         keys = []
         for node in nodes:
-            at = offset + node + _NODE.size
-            keys.append(self._content[at : at + _NODE.unpack_from(self._content, offset + node)[3]])
+            _, _, _, key_bytes = NODE.unpack_from(self._content, offset + node)
+            key_at = offset + node + NODE.size
+            keys.append(self._content[key_at : key_at + key_bytes])
         return keys
 
     def _check_order(self, page: int, keys: list[bytes], first_key: bytes, end_key: bytes | None) -> None:
         """Check that the keys of a page ascend, beginning at `first_key`, and stay below `end_key`."""
-        ends = [*keys[1:], *([] if end_key is None else [end_key])]
+        ends = keys[1:] if end_key is None else [*keys[1:], end_key]
         if keys and (keys[0] < first_key or any(key >= end for key, end in zip(keys, ends, strict=False))):
             raise DataLossError(f"the keys of page {page} are not in order")
 
@@ -218,50 +219,50 @@ class Walk:
         """Visit a branch or leaf page. Return its offset in the file, its flags, the end of its space, and
         the offsets of its nodes within the page.
         """
-        offset = self._reach(page, 1)
-        number, _, flags, lower, upper = _HEADER.unpack_from(self._content, offset)
-        if number != page or not _HEADER.size <= lower <= upper <= self._meta.page_bytes:
+        offset = self._mark_used(page, 1)
+        number, _, flags, lower, upper = HEADER.unpack_from(self._content, offset)
+        if number != page or not HEADER.size <= lower <= upper <= self._meta.page_bytes:
             raise DataLossError(
                 f"page {page} says that it is page {number}, with its space at {lower} to {upper}"
             )
-        count = (lower - _HEADER.size) // 2
-        return offset, flags, upper, struct.unpack_from(f"={count}H", self._content, offset + _HEADER.size)
+        count = (lower - HEADER.size) // 2
+        return offset, flags, upper, struct.unpack_from(f"={count}H", self._content, offset + HEADER.size)
 
     def _leaf_node(self, offset: int, end: int, kind: int) -> tuple[int, int, int]:
         """Check the node between `offset` and `end`. Its flags must be `kind`, unless its value has pages of
         its own. Return the offsets of its key and data, and its size.
         """
-        low, high, flags, key_bytes = _NODE.unpack_from(self._content, offset)
+        low, high, flags, key_bytes = NODE.unpack_from(self._content, offset)
         size = low | high << 16
-        key_at = offset + _NODE.size
+        key_at = offset + NODE.size
         data_at = key_at + key_bytes
-        node_end = data_at + (_NUMBER.size if flags == _NODE_BIG_DATA else size)
+        node_end = data_at + (NUMBER.size if flags == NODE_BIG_DATA else size)
         if node_end + (node_end & 1) != end:
             raise DataLossError(f"the node at offset {offset} ends at {node_end}, the next begins at {end}")
-        if flags == _NODE_BIG_DATA:
-            (page,) = _NUMBER.unpack_from(self._content, data_at)
-            count = -(-(size + _HEADER.size) // self._meta.page_bytes)
-            data_at = self._reach(page, count) + _HEADER.size
+        if flags == NODE_BIG_DATA:
+            (page,) = NUMBER.unpack_from(self._content, data_at)
+            count = -(-(size + HEADER.size) // self._meta.page_bytes)
+            data_at = self._mark_used(page, count) + HEADER.size
             self._overflow_pages += count
             if self._trusted_key and self._content[key_at : key_at + key_bytes] <= self._trusted_key:
                 return key_at, data_at, size
-            number, _, kind = _HEADER.unpack_from(self._content, data_at - _HEADER.size)[:3]
-            (held,) = _OVERFLOW_PAGES.unpack_from(self._content, data_at - _OVERFLOW_PAGES.size)
+            number, _, kind, _, _ = HEADER.unpack_from(self._content, data_at - HEADER.size)
+            (page_count,) = _OVERFLOW_PAGES.unpack_from(self._content, data_at - _OVERFLOW_PAGES.size)
             # A value keeps its pages if it shrinks in the transaction that wrote it. No log record does.
-            fits = held >= count if self._named else held == count
-            if (number, kind) != (page, _OVERFLOW) or not fits:
+            fits = page_count >= count if self._named else page_count == count
+            if (number, kind) != (page, OVERFLOW) or not fits:
                 raise DataLossError(
-                    f"overflow page {page} has (number, flags, pages) {(number, kind, held)}, "
-                    f"and should have {(page, _OVERFLOW, count)}"
+                    f"overflow page {page} has (number, flags, pages) {(number, kind, page_count)}, "
+                    f"and should have {(page, OVERFLOW, count)}"
                 )
-            if held > count:
-                self._reach(page + count, held - count)
-                self._overflow_pages += held - count
+            if page_count > count:
+                self._mark_used(page + count, page_count - count)
+                self._overflow_pages += page_count - count
         elif flags != kind:
             raise DataLossError(f"the node at offset {offset} has flags {flags:#x} and {size} bytes of data")
         return key_at, data_at, size
 
-    def _reach(self, page: int, count: int) -> int:
+    def _mark_used(self, page: int, count: int) -> int:
         """Mark `count` pages from `page` on as used. Return the offset of the first one in the file."""
         if not _FIRST_DATA_PAGE <= page <= self._page_count - count:
             raise DataLossError(

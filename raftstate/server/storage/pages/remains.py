@@ -1,7 +1,8 @@
-"""Reads what is left of a damaged LMDB file. It believes no row without its checksum.
+"""Reads the surviving rows of a damaged LMDB file, for `raftstate recover`. A row counts as whole only if
+its checksum matches.
 
 A file also holds pages that earlier commits have freed, and their rows are whole but out of date. Two
-structures tell which pages a commit uses: its trees, and its free list. Either one is enough.
+structures show which pages a commit uses: its trees, and its free list. Either one is enough.
 """
 
 from __future__ import annotations
@@ -17,17 +18,21 @@ from pathlib import Path
 from raftstate.errors import DataLossError
 from raftstate.server.storage.files import disk_errors
 from raftstate.server.storage.pages.check import Walk
+from raftstate.server.storage.pages.layout import (
+    BRANCH,
+    HEADER,
+    LEAF,
+    NODE,
+    NODE_BIG_DATA,
+    NUMBER,
+    OVERFLOW,
+    TREE,
+)
 from raftstate.server.storage.pages.meta_page import META_BYTES, MetaPage, TreeRecord
 
 Row = tuple[bytes, bytes]
 
-_HEADER = struct.Struct("=QHHHH")
 _OVERFLOW_HEADER = struct.Struct("=QHHI")
-_NODE = struct.Struct("=HHHH")
-_NUMBER = struct.Struct("=Q")
-_TREE = struct.Struct("=IHHQQQQQ")
-_BRANCH, _LEAF, _OVERFLOW = 0x01, 0x02, 0x04
-_NODE_BIG_DATA = 0x01
 _CORRECTED_BYTES_MAX = 16 << 10
 """The search for a flipped bit takes quadratic time: some tenths of a second for a row of this size."""
 _CORRECTIONS_MAX = 1_000
@@ -48,7 +53,7 @@ class Remains:
     def __init__(
         self, file: Path, is_whole: Callable[[bytes, bytes], bool], meta: MetaPage | None = None
     ) -> None:
-        self._content = _read(file)
+        self._content = _copy_into_memory(file)
         self._is_whole = is_whole
         self._corrections = 0
         self._meta = meta or self._newest_meta()
@@ -64,11 +69,13 @@ class Remains:
 
     def trees(self) -> dict[bytes, TreeRecord]:
         """Return the records of the named trees that can be found."""
+        if self._meta is None:
+            return {}
         return {
-            name: TreeRecord(*_TREE.unpack(record))
-            for page in ([] if self._meta is None else self._leaves(self._meta.main))
+            name: TreeRecord(*TREE.unpack(record))
+            for page in self._leaves(self._meta.main)
             for name, record in self._nodes(page)
-            if len(record) == _TREE.size
+            if len(record) == TREE.size
         }
 
     def current(self) -> Iterator[list[Row]]:
@@ -76,24 +83,24 @@ class Remains:
         for page in self._current_pages():
             yield self._rows(page, lambda _: True)
 
-    def everything(self, corrects: Callable[[bytes], bool] = lambda _: False) -> Iterator[list[Row]]:
-        """Yield the whole rows of each leaf, also of earlier and later commits. `corrects`: returns
+    def everything(self, should_correct: Callable[[bytes], bool] = lambda _: False) -> Iterator[list[Row]]:
+        """Yield the whole rows of each leaf, also of earlier and later commits. `should_correct`: returns
         whether to search a damaged row with this key for a flipped bit.
         """
         for page in range(2, self._page_count):
-            yield self._rows(page, corrects)
+            yield self._rows(page, should_correct)
 
     def large_values(self) -> Iterator[tuple[bytes, int]]:
         """Yield each value that has pages of its own, up to the end of the last one, and its least size."""
         for page in range(2, self._page_count):
             offset = page * self._page_bytes
             number, _, kind, count = _OVERFLOW_HEADER.unpack_from(self._content, offset)
-            if (number, kind) == (page, _OVERFLOW) and count:
-                value = self._content[offset + _HEADER.size : offset + count * self._page_bytes]
+            if (number, kind) == (page, OVERFLOW) and count:
+                value = self._content[offset + HEADER.size : offset + count * self._page_bytes]
                 yield value, len(value) - self._page_bytes
 
     def beginning_with(self, start: bytes) -> Iterator[bytes]:
-        """Yield as many bytes as a page has, from each place where these stand."""
+        """Yield a page's length of bytes from each place in the file where `start` occurs."""
         at = -1
         while (at := self._content.find(start, at + 1)) >= 0:
             yield self._content[at : at + self._page_bytes]
@@ -107,8 +114,8 @@ class Remains:
         except (struct.error, DataLossError):
             with suppress(struct.error, DataLossError):  # then the rest of the trees has to do
                 walk = Walk(self._content, meta, named=True)
-                others = walk.free_pages() | self._leaves(meta.free) | {meta.main.root}
-                return set(range(2, min(meta.last_page + 1, self._page_count))) - others
+                not_leaves = walk.free_pages() | self._leaves(meta.free) | {meta.main.root}
+                return set(range(2, min(meta.last_page + 1, self._page_count))) - not_leaves
         return {page for tree in self.trees().values() for page in self._leaves(tree)}
 
     def _leaves(self, tree: TreeRecord) -> set[int]:
@@ -119,57 +126,63 @@ class Remains:
                 continue
             seen.add(page)
             offset = page * self._page_bytes
-            if _HEADER.unpack_from(self._content, offset)[2] != _BRANCH:
+            _, _, kind, _, _ = HEADER.unpack_from(self._content, offset)
+            if kind != BRANCH:
                 leaves.add(page)
                 continue
-            for node in self._pointers(offset):
-                low, high, top, _ = _NODE.unpack_from(self._content, offset + node)
+            for node in self._node_offsets(offset):
+                low, high, top, _ = NODE.unpack_from(self._content, offset + node)
                 pages.append(low | high << 16 | top << 32)
         return leaves
 
-    def _pointers(self, offset: int) -> list[int]:
-        lower = min(_HEADER.unpack_from(self._content, offset)[3], self._page_bytes)
-        count = max(0, lower - _HEADER.size) // 2
-        pointers = struct.unpack_from(f"={count}H", self._content, offset + _HEADER.size)
-        return [node for node in pointers if node <= self._page_bytes - _NODE.size]
+    def _node_offsets(self, offset: int) -> list[int]:
+        _, _, _, lower, _ = HEADER.unpack_from(self._content, offset)
+        count = max(0, min(lower, self._page_bytes) - HEADER.size) // 2
+        pointers = struct.unpack_from(f"={count}H", self._content, offset + HEADER.size)
+        return [node for node in pointers if node <= self._page_bytes - NODE.size]
 
     def _nodes(self, page: int) -> Iterator[Row]:
-        """Yield what may be rows. The header points to each node, and each begins where another one ends."""
+        """Yield the unverified rows of a page. Nodes are found in two ways, because either may be damaged: by
+        their offsets after the header, and because each begins where another one ends.
+        """
         content, offset = self._content, page * self._page_bytes
-        number, _, kind, _, upper = _HEADER.unpack_from(content, offset)
-        # One field of the header may be damaged, but a page within a large value has none.
-        if kind in (_BRANCH, _OVERFLOW) or (number ^ page).bit_count() + (kind != _LEAF) > 1:
+        number, _, kind, _, upper = HEADER.unpack_from(content, offset)
+        # Allow for one fault in the header. With more, the page may be inside a large value and have none.
+        faults = (number ^ page).bit_count() + (kind != LEAF)
+        if kind in (BRANCH, OVERFLOW) or faults > 1:
             return
-        seen, nodes = set(), [upper, *self._pointers(offset)]
+        seen, nodes = set(), [upper, *self._node_offsets(offset)]
         while nodes:
             node = nodes.pop()
-            if node in seen or not _HEADER.size <= node <= self._page_bytes - _NODE.size - _NUMBER.size:
+            if node in seen or not HEADER.size <= node <= self._page_bytes - NODE.size - NUMBER.size:
                 continue
             seen.add(node)
-            low, high, flags, key_bytes = _NODE.unpack_from(content, offset + node)
-            size, key_at = low | high << 16, offset + node + _NODE.size
+            low, high, flags, key_bytes = NODE.unpack_from(content, offset + node)
+            size, key_at = low | high << 16, offset + node + NODE.size
             data_at = key_at + key_bytes
-            end = data_at - offset + (_NUMBER.size if flags & _NODE_BIG_DATA else size)
+            end = data_at - offset + (NUMBER.size if flags & NODE_BIG_DATA else size)
             if key_bytes and end <= self._page_bytes:
                 nodes.append(end + (end & 1))
-                if flags & _NODE_BIG_DATA:
-                    data_at = _NUMBER.unpack_from(content, data_at)[0] * self._page_bytes + _HEADER.size
+                if flags & NODE_BIG_DATA:
+                    data_at = NUMBER.unpack_from(content, data_at)[0] * self._page_bytes + HEADER.size
                 yield content[key_at : key_at + key_bytes], content[data_at : data_at + size]
 
-    def _rows(self, page: int, corrects: Callable[[bytes], bool]) -> list[Row]:
+    def _rows(self, page: int, should_correct: Callable[[bytes], bool]) -> list[Row]:
         rows = []
         for key, value in self._nodes(page):
             if self._is_whole(key, value):
                 rows.append((key, value))
             elif (
-                corrects(key) and len(value) <= _CORRECTED_BYTES_MAX and self._corrections < _CORRECTIONS_MAX
+                should_correct(key)
+                and len(value) <= _CORRECTED_BYTES_MAX
+                and self._corrections < _CORRECTIONS_MAX
             ):
                 self._corrections += 1
-                rows += self._corrected(key, value)
+                rows += self._correct_flipped_bit(key, value)
         return rows
 
-    def _corrected(self, key: bytes, value: bytes) -> list[Row]:
-        """Return the row if one flipped bit makes it fit its checksum. By chance, none does with 64 bits."""
+    def _correct_flipped_bit(self, key: bytes, value: bytes) -> list[Row]:
+        """Return the row if flipping one bit makes it fit its checksum. 64 bits rule out a chance match."""
         both = bytearray(key + value)
         for bit in range(8 * len(both)):
             both[bit >> 3] ^= 1 << (bit & 7)
@@ -180,7 +193,7 @@ class Remains:
         return []
 
 
-def _read(file: Path) -> mmap.mmap:
+def _copy_into_memory(file: Path) -> mmap.mmap:
     """Copy a file into memory. A map of it would kill the process at a block that the disk can't read."""
     with disk_errors("reading a damaged file", file), suppress(FileNotFoundError), open(file, "rb") as opened:
         content = mmap.mmap(-1, os.fstat(opened.fileno()).st_size or 1)

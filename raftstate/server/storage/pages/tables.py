@@ -6,7 +6,7 @@ meta page can be used, and every inconsistency raises a `DataLossError`. This is
 LMDB. Only counting the rows between two keys is faster, because the page headers contain the numbers, while
 LMDB would have to visit every row. So the running node counts here, too.
 
-May live here: lookups, scans and counts. `check` decides whether the pages are intact as a whole.
+This module only looks up, scans and counts. `check` decides whether the pages are intact as a whole.
 """
 
 from __future__ import annotations
@@ -21,17 +21,19 @@ from pathlib import Path
 
 from raftstate.errors import DataLossError
 from raftstate.server.machine.rows.tables import Table
-from raftstate.server.storage.files import disk_failure
+from raftstate.server.storage.files import disk_failure, open_descriptor
+from raftstate.server.storage.pages.layout import (
+    BRANCH,
+    HEADER,
+    LEAF,
+    NO_PAGE,
+    NODE,
+    NODE_BIG_DATA,
+    NUMBER,
+    TREE,
+)
 from raftstate.server.storage.pages.meta_page import MetaPage, TreeRecord
 from raftstate.server.storage.state.transactions import table_name
-
-_HEADER = struct.Struct("=QHHHH")
-_NODE = struct.Struct("=HHHH")
-_NUMBER = struct.Struct("=Q")
-_TREE = struct.Struct("=IHHQQQQQ")
-_NO_PAGE = (1 << 64) - 1
-_BRANCH, _LEAF = 0x01, 0x02
-_NODE_BIG_DATA = 0x01
 
 
 class PageTree:
@@ -55,10 +57,10 @@ class PageTree:
 
     def scan(self, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         """Yield (key, value) from `start` on. Raises `DataLossError`."""
-        if self._tree.root == _NO_PAGE:
+        if self._tree.root == NO_PAGE:
             return
         try:
-            yield from self._from(self._tree.root, 1, start)
+            yield from self._scan_page(self._tree.root, 1, start)
         except (struct.error, IndexError) as error:
             raise DataLossError(f"the pages do not hold together: {error}") from error
 
@@ -69,59 +71,61 @@ class PageTree:
         fewer. The tree's record has the total.
         """
         root = self._tree.root
-        if root == _NO_PAGE or (end is not None and end <= start):
+        if root == NO_PAGE or (end is not None and end <= start):
             return 0
         try:
             nodes = self._nodes(root, 1)
             first, last = self._bounds(root, 1, nodes, start, end)
             if 2 * (last - first) < len(nodes):
-                return self._between(root, 1, start, end)
-            after = 0 if end is None else self._between(root, 1, end, None)
-            return self._tree.entries - self._between(root, 1, b"", start) - after
+                return self._count_in_page(root, 1, start, end)
+            after = 0 if end is None else self._count_in_page(root, 1, end, None)
+            return self._tree.entries - self._count_in_page(root, 1, b"", start) - after
         except (struct.error, IndexError) as error:
             raise DataLossError(f"the pages do not hold together: {error}") from error
 
     def check_headers(self) -> None:
         """Check the header of each page, and the number of rows. Raises `DataLossError`."""
         try:
-            found = 0 if self._tree.root == _NO_PAGE else self._between(self._tree.root, 1, b"", None)
+            found = 0 if self._tree.root == NO_PAGE else self._count_in_page(self._tree.root, 1, b"", None)
         except (struct.error, IndexError, OverflowError) as error:
             raise DataLossError(f"the pages do not hold together: {error}") from error
         if found != self.count:
             raise DataLossError(f"a table has {found} rows, and its record says {self.count}")
 
-    def _between(self, page: int, depth: int, start: bytes, end: bytes | None) -> int:
+    def _count_in_page(self, page: int, depth: int, start: bytes, end: bytes | None) -> int:
         nodes = self._nodes(page, depth)
         first, last = self._bounds(page, depth, nodes, start, end)
         if depth == self._tree.depth:
             return last - first
         if first == last:
-            return self._between(self._child(page, nodes[first]), depth + 1, start, end)
+            return self._count_in_page(self._child(page, nodes[first]), depth + 1, start, end)
         return (
-            self._between(self._child(page, nodes[first]), depth + 1, start, None)
-            + self._below(page, depth, nodes[first + 1 : last])
-            + self._between(self._child(page, nodes[last]), depth + 1, b"", end)
+            self._count_in_page(self._child(page, nodes[first]), depth + 1, start, None)
+            + self._count_below(page, depth, nodes[first + 1 : last])
+            + self._count_in_page(self._child(page, nodes[last]), depth + 1, b"", end)
         )
 
-    def _below(self, page: int, depth: int, nodes: tuple[int, ...]) -> int:
+    def _count_below(self, page: int, depth: int, nodes: tuple[int, ...]) -> int:
         """Return the number of rows below some nodes of a branch."""
         if depth + 1 < self._tree.depth:
             children = [self._child(page, node) for node in nodes]
-            return sum(self._below(child, depth + 1, self._nodes(child, depth + 1)) for child in children)
+            return sum(
+                self._count_below(child, depth + 1, self._nodes(child, depth + 1)) for child in children
+            )
         # A million rows have about 20,000 leaves, so each call saved in this loop saves some milliseconds.
         content, page_bytes, offset = self._content, self._page_bytes, page * self._page_bytes
-        read_node, read_header, header_bytes = _NODE.unpack_from, _HEADER.unpack_from, _HEADER.size
+        read_node, read_header, header_bytes = NODE.unpack_from, HEADER.unpack_from, HEADER.size
         count = 0
         for node in nodes:
             low, high, top, _ = read_node(content, offset + node)
             leaf = low | high << 16 | top << 32
             number, _, flags, lower, upper = read_header(content, leaf * page_bytes)
-            if number != leaf or flags != _LEAF or not header_bytes <= lower <= upper <= page_bytes:
-                raise self._damage(leaf)
+            if number != leaf or flags != LEAF or not header_bytes <= lower <= upper <= page_bytes:
+                raise self._damage_error(leaf)
             count += (lower - header_bytes) // 2
         return count
 
-    def _from(self, page: int, depth: int, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def _scan_page(self, page: int, depth: int, start: bytes) -> Iterator[tuple[bytes, bytes]]:
         nodes = self._nodes(page, depth)
         first, _ = self._bounds(page, depth, nodes, start, None)
         for position in range(first, len(nodes)):
@@ -129,7 +133,7 @@ class PageTree:
                 yield self._row(page * self._page_bytes + nodes[position])
             else:
                 child = self._child(page, nodes[position])
-                yield from self._from(child, depth + 1, start if position == first else b"")
+                yield from self._scan_page(child, depth + 1, start if position == first else b"")
 
     # -- pages
 
@@ -138,14 +142,14 @@ class PageTree:
         offset = page * self._page_bytes
         if offset + self._page_bytes > len(self._content):
             raise DataLossError(f"page {page} lies behind the end of the file")
-        number, _, flags, lower, upper = _HEADER.unpack_from(self._content, offset)
-        kind = _LEAF if depth == self._tree.depth else _BRANCH
-        if number != page or flags != kind or not _HEADER.size <= lower <= upper <= self._page_bytes:
-            raise self._damage(page)
-        return struct.unpack_from(f"={(lower - _HEADER.size) // 2}H", self._content, offset + _HEADER.size)
+        number, _, flags, lower, upper = HEADER.unpack_from(self._content, offset)
+        kind = LEAF if depth == self._tree.depth else BRANCH
+        if number != page or flags != kind or not HEADER.size <= lower <= upper <= self._page_bytes:
+            raise self._damage_error(page)
+        return struct.unpack_from(f"={(lower - HEADER.size) // 2}H", self._content, offset + HEADER.size)
 
-    def _damage(self, page: int) -> DataLossError:
-        number, _, flags, lower, upper = _HEADER.unpack_from(self._content, page * self._page_bytes)
+    def _damage_error(self, page: int) -> DataLossError:
+        number, _, flags, lower, upper = HEADER.unpack_from(self._content, page * self._page_bytes)
         return DataLossError(
             f"page {page} is not what its tree says: its head has page number {number}, flags {flags:#x} and "
             f"bounds {lower} and {upper}"
@@ -171,22 +175,22 @@ class PageTree:
         return first, (len(nodes) if end is None else bisect_left(nodes, end, lo=1, key=key)) - 1
 
     def _child(self, page: int, node: int) -> int:
-        low, high, top, _ = _NODE.unpack_from(self._content, page * self._page_bytes + node)
+        low, high, top, _ = NODE.unpack_from(self._content, page * self._page_bytes + node)
         child: int = low | high << 16 | top << 32
         return child
 
     def _key(self, at: int) -> bytes:
-        key_bytes = _NODE.unpack_from(self._content, at)[3]
-        return self._content[at + _NODE.size : at + _NODE.size + key_bytes]
+        _, _, _, key_bytes = NODE.unpack_from(self._content, at)
+        return self._content[at + NODE.size : at + NODE.size + key_bytes]
 
     def _row(self, at: int) -> tuple[bytes, bytes]:
-        low, high, flags, key_bytes = _NODE.unpack_from(self._content, at)
+        low, high, flags, key_bytes = NODE.unpack_from(self._content, at)
         size = low | high << 16
-        data_at = at + _NODE.size + key_bytes
-        key = self._content[at + _NODE.size : data_at]
-        if flags == _NODE_BIG_DATA:
-            (page,) = _NUMBER.unpack_from(self._content, data_at)
-            data_at = page * self._page_bytes + _HEADER.size
+        data_at = at + NODE.size + key_bytes
+        key = self._content[at + NODE.size : data_at]
+        if flags == NODE_BIG_DATA:
+            (page,) = NUMBER.unpack_from(self._content, data_at)
+            data_at = page * self._page_bytes + HEADER.size
         value = self._content[data_at : data_at + size]
         if len(value) != size:
             raise DataLossError(f"the value at byte {data_at} is cut off")  # its key must not get into logs
@@ -197,9 +201,9 @@ def table_tree(content: mmap.mmap, page_bytes: int, table: Table, record: bytes 
     """Return the tree of a table from its record in the table of tables. Raises `DataLossError` if the record
     is invalid.
     """
-    if record is None or len(record) != _TREE.size:
+    if record is None or len(record) != TREE.size:
         raise DataLossError(f"the record of table {table.name} is missing")
-    tree = TreeRecord(*_TREE.unpack(record))
+    tree = TreeRecord(*TREE.unpack(record))
     if tree.flags:  # LMDB would take the keys for another kind
         raise DataLossError(f"the record of table {table.name} has flags {tree.flags:#x}")
     return PageTree(content, page_bytes, tree)
@@ -246,11 +250,8 @@ def mapped(data_file: Path) -> Iterator[mmap.mmap]:
         StorageError: it can't be read.
     """
     try:
-        descriptor = os.open(data_file, os.O_RDONLY | os.O_CLOEXEC)
-        try:
+        with open_descriptor(data_file, os.O_RDONLY) as descriptor:
             content = mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ)
-        finally:
-            os.close(descriptor)
     except FileNotFoundError as error:
         raise DataLossError(f"{data_file} is missing") from error
     except ValueError as error:

@@ -5,7 +5,7 @@ cost a page of its own. Rows that are flushed together share their pages, and a 
 never reaches the disk.
 
 The classes here put the buffers over the stored tables, so that their users see one state. The stored tables
-alone are a state only after a flush. May live here: nothing of LMDB, because the simulator uses this, too.
+alone are a state only after a flush. This module must not use LMDB, because the simulator uses it, too.
 
 Threads: a transaction copies a buffer before it changes it. So a buffer that readers can see never changes,
 and an abort only has to drop the copy.
@@ -22,7 +22,7 @@ from raftstate.server.machine.rows.tables import ReadTables, Table, WriteTables
 BUFFERED_TABLES = frozenset({Table.INDEX, Table.MILESTONES})
 """Their rows are small. Changes to the other tables lie close together anyway."""
 ROWS_MAX = 4_096
-"""The most rows in one table's buffer. A flush of so many holds the event loop for some milliseconds."""
+"""The most rows in one table's buffer. Flushing this many holds the event loop for some milliseconds."""
 
 Readable = TypeVar("Readable", bound=ReadTables)
 Writable = TypeVar("Writable", bound=WriteTables)
@@ -54,33 +54,33 @@ class Buffer:
 
     def put(self, stored: ReadTables, table: Table, rows: Sequence[tuple[bytes, bytes]]) -> None:
         """Insert or replace rows."""
-        own = self.rows
+        buffered = self.rows
         for key, row in rows:
-            if key not in own:
+            if key not in buffered:
                 if stored.get(table, key) is None:
                     insort(self.added, key)
                 insort(self.keys, key)
                 self.size_bytes += len(key) + len(row)
-            elif own[key] is None:
+            elif buffered[key] is None:
                 _discard(self.removed, key)
-            own[key] = row
+            buffered[key] = row
 
     def delete(self, stored: ReadTables, table: Table, keys: Sequence[bytes]) -> None:
         """Delete rows. Missing ones are ignored."""
-        own = self.rows
+        buffered = self.rows
         for key in keys:
-            if key not in own:
+            if key not in buffered:
                 if stored.get(table, key) is None:
                     continue
                 insort(self.keys, key)
-            elif own[key] is None:
+            elif buffered[key] is None:
                 continue
             elif _discard(self.added, key):
                 _discard(self.keys, key)
-                del own[key]
+                del buffered[key]
                 continue
             insort(self.removed, key)
-            own[key] = None
+            buffered[key] = None
 
     def count_between(self, start: bytes, end: bytes | None) -> int:
         """Return how many more rows than stored ones have start <= key < end (None: no end)."""
@@ -88,20 +88,20 @@ class Buffer:
 
     def merge(self, stored: Iterator[tuple[bytes, bytes]], positions: range) -> Iterator[tuple[bytes, bytes]]:
         """Yield the stored rows of an interval, changed by the rows at these positions of `keys`."""
-        own = self.rows
+        buffered = self.rows
         keys = iter(self.keys[positions.start : positions.stop])
         key = next(keys, None)
         for stored_row in stored:
             is_replaced = False
             while key is not None and key <= stored_row[0]:
                 is_replaced = key == stored_row[0]
-                if (row := own.get(key)) is not None:
+                if (row := buffered.get(key)) is not None:
                     yield key, row
                 key = next(keys, None)
             if not is_replaced:
                 yield stored_row
         while key is not None:
-            if (row := own.get(key)) is not None:
+            if (row := buffered.get(key)) is not None:
                 yield key, row
             key = next(keys, None)
 
@@ -205,7 +205,7 @@ class BufferedWrites(BufferedReads[Writable]):
         return was_there
 
     def _buffer_for(self, table: Table, rows: int) -> Buffer | None:
-        """Return the buffer that takes so many rows. None: write them to the stored table, which is up to
+        """Return the buffer that takes this many rows. None: write them to the stored table, which is up to
         date.
         """
         if table not in BUFFERED_TABLES:
@@ -228,9 +228,11 @@ class BufferedWrites(BufferedReads[Writable]):
     def _flush(self, table: Table) -> None:
         buffer = self._buffers.pop(table, None)
         if buffer is not None:
-            own = buffer.rows
+            buffered = buffer.rows
             self._stored.delete_many(table, buffer.removed)
-            self._stored.put_many(table, [(key, row) for key in buffer.keys if (row := own[key]) is not None])
+            self._stored.put_many(
+                table, [(key, row) for key in buffer.keys if (row := buffered[key]) is not None]
+            )
 
     def freeze(self) -> Buffers:
         """Return the buffers, for readers and later transactions. They will not change any more."""
@@ -266,6 +268,9 @@ class BufferVersion:
     def at(self, transaction_id: int) -> Buffers:
         """Return the buffers for a reader that began after this version was the newest."""
         version = self
-        while (link := version._next) is not None and link[0] <= transaction_id:
-            version = link[1]
+        while (link := version._next) is not None:
+            next_id, following = link
+            if next_id > transaction_id:
+                break
+            version = following
         return version.buffers

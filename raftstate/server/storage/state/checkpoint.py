@@ -35,7 +35,7 @@ from raftstate.server.storage.files import (
     disk_failure,
     durable_write,
     fsync_directory,
-    marked_anyway,
+    mark_unsynced_on_failure,
     read_if_there,
 )
 from raftstate.server.storage.pages.meta_page import META_BYTES, MetaPage, read_meta_page
@@ -140,7 +140,7 @@ class Pin:
             raise
         self._slot = f"{os.getpid():10d} {get_ident():x} {transaction_id}\n"
 
-    def stands(self) -> bool:
+    def is_registered(self) -> bool:
         """Whether LMDB still protects the pages that this transaction reads, because it is in the reader
         table.
 
@@ -207,18 +207,18 @@ class Checkpoint:
                 sync_data(self._environment)
             except (lmdb.Error, OSError) as error:
                 failure = disk_failure("syncing the state", path, error)
-                self._never_again(failure)
+                self._stop_for_good(failure)
                 raise failure from error
             self._synced = True
-        if not self.pin.stands():
-            failure = lost_slot(path)
+        if not self.pin.is_registered():
+            failure = lost_slot_error(path)
             self._stop(failure)
             raise failure
         try:
             self._publish()
         except StorageError as failure:
             if not is_shortage(failure):
-                self._never_again(failure)
+                self._stop_for_good(failure)
             raise
         self._published = True
 
@@ -245,7 +245,7 @@ class Checkpoint:
             )
         self._finished(self)
 
-    def _never_again(self, failure: StorageError) -> None:
+    def _stop_for_good(self, failure: StorageError) -> None:
         """Stop, and make sure that this file is never synced again.
 
         The kernel reports a lost write only once, and the next sync of the same file succeeds (Rebello et
@@ -254,14 +254,14 @@ class Checkpoint:
         """
         self._stop(failure)
         try:
-            with marked_anyway(self._generation.eio_marker):
+            with mark_unsynced_on_failure(self._generation.eio_marker):
                 durable_write(self._generation.eio_marker, b"")
-        except StorageError as unmarked:
+        except StorageError as mark_error:
             failure.detail["distrust"] = "state"
-            failure.add_note(f"nor could this be noted for the next start: {unmarked}")
+            failure.add_note(f"nor could this be noted for the next start: {mark_error}")
 
 
-def lost_slot(path: Path) -> StorageError:
+def lost_slot_error(path: Path) -> StorageError:
     """Return the error for a checkpoint whose reader LMDB no longer knows."""
     return StorageError(
         f"the reader slot that protects the checkpoint in {path} is gone: another program opened lock.mdb "

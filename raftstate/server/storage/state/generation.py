@@ -4,8 +4,8 @@ A generation is complete and synced before CURRENT names it. It never turns into
 state can't continue in its files, because a sync has failed, it continues in a copy, which is the next
 generation.
 
-May live here: names, the CURRENT file, and removal. raftstate.server.storage.state.start decides which
-generation a start opens, and how.
+This module has the names, the CURRENT file, and removal. `start` decides which generation a start opens, and
+how.
 """
 
 from __future__ import annotations

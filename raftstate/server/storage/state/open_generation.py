@@ -26,7 +26,7 @@ from raftstate.server.storage.files import disk_errors, disk_failure, remove
 from raftstate.server.storage.pages.tables import mapped, table_tree
 from raftstate.server.storage.space import Reader, Space, environment_space, file_system, parse_readers
 from raftstate.server.storage.state.buffer import BufferedReads, BufferedWrites, Buffers, BufferVersion
-from raftstate.server.storage.state.checkpoint import Checkpoint, CheckpointRecord, Pin, lost_slot
+from raftstate.server.storage.state.checkpoint import Checkpoint, CheckpointRecord, Pin, lost_slot_error
 from raftstate.server.storage.state.generation import Generation
 from raftstate.server.storage.state.start import create_environment, open_environment, open_tables
 from raftstate.server.storage.state.transactions import Rows, WritableRows, lmdb_errors, lmdb_failure
@@ -182,7 +182,7 @@ class OpenGeneration:
         self._lock = Lock()
         """Held while readers are counted, but never while anything waits."""
         self._readers = 0
-        self._ends: Callable[[], object] | None = None
+        self._on_last_reader_left: Callable[[], object] | None = None
         """Called when the last reader has left. Once it is set, no new readers are admitted."""
         self._closed = False
 
@@ -200,21 +200,21 @@ class OpenGeneration:
             StorageError: LMDB or the disk failed.
         """
         # Set the size before anything is read, because a map must not grow under a live transaction.
-        return cls._of(
+        return cls._from_environment(
             lambda: _open(generation, record.meta.map_bytes, map_bytes), generation, record.applied_index
         )
 
     @classmethod
     def create(cls, generation: Generation, map_bytes: int) -> OpenGeneration:
         """Create the environment of a generation, with empty tables. Raises as `open`."""
-        return cls._of(lambda: create_environment(generation, map_bytes), generation, 0)
+        return cls._from_environment(lambda: create_environment(generation, map_bytes), generation, 0)
 
     @classmethod
-    def _of(
-        cls, open_it: Callable[[], lmdb.Environment], generation: Generation, applied_index: int
+    def _from_environment(
+        cls, make_environment: Callable[[], lmdb.Environment], generation: Generation, applied_index: int
     ) -> OpenGeneration:
         try:
-            environment = open_it()
+            environment = make_environment()
             try:
                 return cls(environment, generation, applied_index)
             except BaseException:
@@ -336,7 +336,7 @@ class OpenGeneration:
         with lmdb_errors("clearing dead readers", self.path):
             return self.environment.reader_check()
 
-    # -- its end
+    # -- closing
 
     def retire(self, ended: Callable[[], object]) -> None:
         """Admit no new readers. Call `ended` once, when the last reader has left: on that reader's thread, or
@@ -351,7 +351,7 @@ class OpenGeneration:
         if not self.is_idle:
             raise InvariantError(f"{self.path} is retired within a transaction or a checkpoint")
         with self._lock:
-            self._ends = ended
+            self._on_last_reader_left = ended
             is_last = self._readers == 0
         pin, self._pin = self._pin, None
         if pin is not None:
@@ -372,14 +372,14 @@ class OpenGeneration:
     def _reader_left(self) -> None:
         with self._lock:
             self._readers -= 1
-            ended = self._ends if self._readers == 0 else None
+            ended = self._on_last_reader_left if self._readers == 0 else None
         if ended is not None:
             ended()
 
     # -- writing
 
     def _require_open(self) -> None:
-        if self._closed or self._ends is not None:
+        if self._closed or self._on_last_reader_left is not None:
             raise ClosedError(f"the state in {self.path} is closed")
 
     def _require_no_failure(self) -> None:
@@ -396,8 +396,8 @@ class OpenGeneration:
         self._require_no_failure()
         if self._pin is None:
             raise InvariantError("a transaction before the checkpoint that every start begins with")
-        if not self._pin.stands():
-            failure = lost_slot(self.path)
+        if not self._pin.is_registered():
+            failure = lost_slot_error(self.path)
             self._stop(failure)
             raise failure
 
@@ -407,7 +407,7 @@ class OpenGeneration:
         self._room_bytes = min(map_left_bytes, file_system(self.path).free_bytes)
 
     def _has_room(self, written_bytes: int) -> bool:
-        """Return whether rows may stay in memory after a commit of so many bytes."""
+        """Return whether rows may stay in memory after a commit of this many bytes."""
         return self._written_bytes + written_bytes + BUFFER_ROOM_BYTES <= self._room_bytes
 
     def _commit(self, transaction: lmdb.Transaction[bytes], written_bytes: int) -> None:

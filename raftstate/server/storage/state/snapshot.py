@@ -2,7 +2,7 @@
 file.
 
 Snapshots contain rows, not pages. So damage to a tree page is not copied, page sizes may differ, and the new
-file has no free pages. raftstate.server.storage.state.snapshot_format defines the format.
+file has no free pages. `snapshot_format` defines the format.
 
     with store.read() as tables: write_snapshot(tables, meta, path, pause)      on a thread
 
@@ -344,16 +344,16 @@ def _check_counts(tables: ReadTables, rows: dict[Table, int]) -> None:
 
 
 def _check_agree(meta: SnapshotMeta, found: Meta) -> None:
-    said = (meta.cluster_id, meta.index, meta.term, meta.machine_version, meta.conf_state)
-    held = (
+    declared = (meta.cluster_id, meta.index, meta.term, meta.machine_version, meta.conf_state)
+    stored = (
         found.cluster_id,
         found.applied_index,
         found.applied_term,
         found.machine_version,
         found.conf_state,
     )
-    if said != held:
+    if declared != stored:
         raise DataLossError(
             "a snapshot's (cluster, index, term, machine version, configuration) should be "
-            f"{said}, and its rows say {held}"
+            f"{declared}, and its rows say {stored}"
         )

@@ -105,7 +105,7 @@ class SnapshotEncoder:
         """Return the head and the meta."""
         encoded = msgspec.msgpack.encode(meta)
         head = _HEAD.pack(_MAGIC, FORMAT, len(encoded))
-        return self._sealed(head) + self._sealed(encoded)
+        return self._with_checksum(head) + self._with_checksum(encoded)
 
     def block(self, table: Table, rows: Sequence[Row]) -> bytes:
         """Return a block with `rows`, at least one, which must come after those of earlier blocks."""
@@ -126,15 +126,15 @@ class SnapshotEncoder:
         self._raw_bytes += len(raw)
         self._rows[table] += count
         head = _BLOCK.pack(_ROWS, table, count, len(raw), len(stored), xxh3_64_intdigest(stored))
-        return self._sealed(head) + stored
+        return self._with_checksum(head) + stored
 
     def end(self) -> bytes:
         """Return the end of the file."""
         counts = _END.pack(self._blocks, self._raw_bytes, *self._rows.values())
         head = _BLOCK.pack(_IS_END, 0, 0, len(counts), len(counts), xxh3_64_intdigest(counts))
-        return self._sealed(head) + counts
+        return self._with_checksum(head) + counts
 
-    def _sealed(self, head: bytes) -> bytes:
+    def _with_checksum(self, head: bytes) -> bytes:
         self._chain = xxh3_64_intdigest(head, self._chain)
         return head + _CHECKSUM.pack(self._chain)
 
@@ -192,7 +192,7 @@ class SnapshotParser:
 
     def _read_meta(self) -> bool:
         if self._meta_bytes is None:
-            head = self._take_sealed(_HEAD.size, "head")
+            head = self._take_verified(_HEAD.size, "head")
             if head is None:
                 return False
             magic, version, meta_bytes = _HEAD.unpack(head)
@@ -206,7 +206,7 @@ class SnapshotParser:
             if meta_bytes > _META_BYTES_MAX:
                 raise DataLossError(f"a snapshot's meta has {meta_bytes} bytes, limit {_META_BYTES_MAX}")
             self._meta_bytes = meta_bytes
-        encoded = self._take_sealed(self._meta_bytes, "meta")
+        encoded = self._take_verified(self._meta_bytes, "meta")
         if encoded is None:
             return False
         try:
@@ -220,7 +220,7 @@ class SnapshotParser:
             if self._buffer:
                 raise DataLossError(f"a snapshot goes on after its end with {len(self._buffer)} bytes")
             return None
-        head = self._take_sealed(_BLOCK.size, f"block {self._blocks}")
+        head = self._take_verified(_BLOCK.size, f"block {self._blocks}")
         if head is None:
             return None
         kind, table, rows, raw_bytes, stored_bytes, checksum = _BLOCK.unpack(head)
@@ -272,7 +272,7 @@ class SnapshotParser:
         self.is_complete = True
         self._read_head()  # raises if anything follows
 
-    def _take_sealed(self, size: int, what: str) -> bytes | None:
+    def _take_verified(self, size: int, what: str) -> bytes | None:
         """Take `size` bytes and the checksum after them; None: they have not all arrived yet."""
         if len(self._buffer) < size + _CHECKSUM.size:
             return None
@@ -307,8 +307,7 @@ def _unpack_rows(raw: bytes, count: int) -> list[Row]:
     if not count or keys_at > len(raw):
         raise DataLossError(f"a block of a snapshot with {len(raw)} bytes can't have {count} rows")
     lengths = struct.unpack_from(f"<{count}H{count}I", raw)
-    ends = accumulate(lengths, initial=keys_at)
-    cuts = list(ends)
+    cuts = list(accumulate(lengths, initial=keys_at))
     if cuts[-1] != len(raw):
         raise DataLossError(f"the rows of a snapshot's block have {cuts[-1]} bytes, the block {len(raw)}")
     pieces = [raw[start:end] for start, end in pairwise(cuts)]

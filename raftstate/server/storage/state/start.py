@@ -35,6 +35,7 @@ from raftstate.server.storage.files import (
     disk_failure,
     durable_remove,
     durable_write,
+    open_descriptor,
     open_lmdb,
     read_if_there,
     remove,
@@ -50,7 +51,7 @@ MAX_READERS = 512
 """Reader slots of the environment. Each takes 64 bytes."""
 
 WALKED_ROWS_MAX = 100_000
-"""A start looks at so many rows in some tenths of a second. Of more, it checks only the pages' headers."""
+"""A start looks at this many rows in some tenths of a second. Of more, it checks only the pages' headers."""
 
 _CLEAN_STOP = "clean-stop"
 _BAD_COPY = "the copy of the state made after a failed sync can't be trusted"
@@ -60,7 +61,7 @@ _REPLACE = "replace this node, or recover it if it is the only one"
 def open_environment(generation: Generation, map_bytes: int, *, create: bool = False) -> lmdb.Environment:
     """Open the environment of a generation for writing.
 
-    `sync=False` is intended; see raftstate.server.storage.state.checkpoint. Readahead is off, because the
+    `sync=False` is intended; see `checkpoint`. Readahead is off, because the
     keys of a batch are scattered over the file.
     """
     return open_lmdb(
@@ -153,7 +154,7 @@ def distrust_state(data_directory: Path) -> None:
         durable_write(generation.eio_marker, b"")
 
 
-def startable(data_directory: Path) -> tuple[Generation, CheckpointRecord]:
+def prepare_for_opening(data_directory: Path) -> tuple[Generation, CheckpointRecord]:
     """Prepare the state for opening, by the rule above.
 
     Args:
@@ -203,12 +204,10 @@ def _ends_with(generation: Generation, meta: MetaPage) -> bool:
 def _rewind(generation: Generation, record: CheckpointRecord) -> None:
     """Make LMDB open the checkpoint, in place."""
     with disk_errors("going back to the last checkpoint", generation.data_file):
-        fd = os.open(generation.data_file, os.O_RDWR | os.O_CLOEXEC)
-        try:
+        with open_descriptor(generation.data_file, os.O_RDWR) as fd:
             is_short = os.fstat(fd).st_size < (record.meta.last_page + 1) * record.meta.page_bytes
             write_meta_pages(fd, record.meta)
-        finally:
-            os.close(fd)
+
         if is_short:
             # LMDB does not report some truncated pages; the process is killed instead.
             check_pages(generation)

@@ -9,8 +9,7 @@
     store.close(clean=True)                     if all is checkpointed: the next open is quick
 
 A commit is visible at once, and durable with the next checkpoint. The log has everything since the last one.
-raftstate.server.storage.state.checkpoint explains checkpoints, and raftstate.server.storage.state.start
-explains how a start works.
+The module `checkpoint` explains checkpoints, and `start` explains how a start works.
 
 Threads: `write`, `begin_checkpoint`, `finish` and `close` belong to the thread that applies. Any thread may
 call `read`. Never fork while a store is open.
@@ -48,7 +47,7 @@ from raftstate.server.storage.state.start import (
     check_sole_state,
     create_first_generation,
     mark_clean_stop,
-    startable,
+    prepare_for_opening,
 )
 
 T = TypeVar("T")
@@ -66,7 +65,7 @@ class StateStore:
         self._data_directory = opened.generation.data_directory
         self._offered: PreparedGeneration | None = None
         """The generation that CURRENT names, or is about to name, and that is not adopted yet."""
-        self._unnamed: PreparedGeneration | None = None
+        self._not_yet_current: PreparedGeneration | None = None
         """The same generation, if CURRENT could not be written yet. Belongs to the thread that offered it."""
         self._adopted = Condition()
         """Notified when the new current generation is adopted."""
@@ -115,7 +114,7 @@ class StateStore:
             DataLossError: CURRENT or the checkpoint is missing or damaged, or a copy can't be trusted.
             StorageError: the disk or LMDB failed.
         """
-        generation, record = startable(data_directory)
+        generation, record = prepare_for_opening(data_directory)
         if suspect:
             check_pages(generation)
         if is_sole:
@@ -213,9 +212,9 @@ class StateStore:
             StorageError: LMDB failed.
             ClosedError: the store is closed.
         """
-        return self._of_opened(OpenGeneration.read)
+        return self._call_on_open_generation(OpenGeneration.read)
 
-    def _of_opened(self, call: Callable[[OpenGeneration], T]) -> T:
+    def _call_on_open_generation(self, call: Callable[[OpenGeneration], T]) -> T:
         """Call a function with the open generation. Any thread may do so, even while another generation is
         being adopted and the old one closed.
         """
@@ -270,7 +269,7 @@ class StateStore:
         """Free the slots of readers whose process is gone, and with them their pages. Return how many. Any
         thread may call it.
         """
-        return self._of_opened(OpenGeneration.clear_dead_readers)
+        return self._call_on_open_generation(OpenGeneration.clear_dead_readers)
 
     # -- replacing the state
 
@@ -307,11 +306,11 @@ class StateStore:
             StorageError: CURRENT could not be written, so it is unknown which generation a start would open.
                 If the disk is full, call it again. Otherwise stop.
         """
-        if prepared is not self._unnamed:
+        if prepared is not self._not_yet_current:
             self._offer_in_turn(prepared, instead_of, wait_s)
-            self._unnamed = prepared
+            self._not_yet_current = prepared
         prepared.opened.generation.make_current()
-        self._unnamed = None
+        self._not_yet_current = None
 
     def _offer_in_turn(self, prepared: PreparedGeneration, instead_of: Path | None, wait_s: float) -> None:
         with self._adopted:
@@ -380,7 +379,7 @@ class StateStore:
             StorageError: LMDB failed.
             ClosedError: the store is closed.
         """
-        return self._of_opened(OpenGeneration.space)
+        return self._call_on_open_generation(OpenGeneration.space)
 
     def readers(self) -> tuple[list[Reader], int]:
         """Return the state's current readers, in this process and in others, and the id of the newest commit.
@@ -390,7 +389,7 @@ class StateStore:
             StorageError: LMDB failed.
             ClosedError: the store is closed.
         """
-        return self._of_opened(OpenGeneration.readers)
+        return self._call_on_open_generation(OpenGeneration.readers)
 
     def close(self, *, clean: bool) -> None:
         """Close the environment. No other thread may be reading, or running the cleanup that `adopt` passed

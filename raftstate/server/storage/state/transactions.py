@@ -1,8 +1,7 @@
 """The machine's tables in an LMDB transaction: one named database for each table, with rows as bytes.
 
-May live here: reading and writing rows in a transaction, translating LMDB's errors, and estimating how much a
-transaction has written. raftstate.server.storage.state.state decides when a transaction may begin, and what
-must hold before it commits.
+This module reads and writes rows, translates LMDB's errors, and estimates how much a transaction has written.
+`state` decides when a transaction may begin, and what must hold before it commits.
 
 Rows are not wrapped in objects: a batch of a few hundred commands makes a few hundred `get`s and two or three
 `put_many`s, and each should cost little more than LMDB's own call.
@@ -246,7 +245,7 @@ class WritableRows(Rows):
         return (pages + pages // _FREED_PER_PAGE) * page_bytes
 
     def pages_for(self, table: Table, rows: int, put_bytes: int) -> tuple[int, int]:
-        """Estimate how many pages of a table are written if so many rows change. Also return their size."""
+        """Estimate how many pages of a table are written if this many rows change. Also return their size."""
         try:
             tree = self._transaction.stat(self._handles[table])
         except lmdb.Error as error:

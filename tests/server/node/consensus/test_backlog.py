@@ -65,7 +65,7 @@ def test_two_bulk_writers_get_equal_shares_whatever_their_batches():
 
 def test_a_full_node_refuses_the_bulk_and_takes_the_small_write_of_another(monkeypatch):
     monkeypatch.setattr(backlog, "HELD_BYTES_MAX", 1_000)
-    monkeypatch.setattr(backlog, "MODEST_BYTES_MAX", 500)
+    monkeypatch.setattr(backlog, "SMALL_QUEUE_BYTES_MAX", 500)
     cluster, leader = crowded("leader")
     bulk = [submit(leader, "bulk", puts(10)) for _ in range(20)]
     assert (bulk[-1][0].fault.code, bulk[-1][0].applied_never) == (Code.RESOURCE_EXHAUSTED, True)

@@ -47,7 +47,7 @@ def test_the_lag_is_less_precise_for_older_entries_and_limited_for_the_oldest() 
     end_ms = 2 * COARSE_MAX * COARSE_NS // MS
     for at_ms in range(0, end_ms, 10):
         ages.note(at_ms * MS, at_ms)
-    assert (len(ages._fine.notes), len(ages._coarse.notes)) == (FINE_MAX, COARSE_MAX)
+    assert (len(ages._fine.samples), len(ages._coarse.samples)) == (FINE_MAX, COARSE_MAX)
 
     def excess_ms(behind_ms: int) -> int:
         return ages.behind_ns(end_ms * MS, end_ms - behind_ms - 1) // MS - behind_ms

@@ -526,7 +526,7 @@ def test_a_cluster_moves_to_a_new_machine_version_once_all_members_know_it() -> 
     old = cluster.nodes[3]
     old.knows = 3
     for node in cluster.nodes.values():
-        node.driver.upkeep.met(3, 3)
+        node.driver.upkeep.note_version(3, 3)
     cluster.elect()
     cluster.run_for(5)
     assert versions(cluster) == [3, 3, 3]
@@ -543,7 +543,7 @@ def test_a_cluster_moves_to_a_new_machine_version_once_all_members_know_it() -> 
 def test_a_leader_that_has_not_heard_from_all_members_keeps_the_machine_version() -> None:
     cluster = SimCluster(3, 15, machine_version=3)
     for node in cluster.nodes.values():
-        node.driver.upkeep.lost(3)
+        node.driver.upkeep.forget_version(3)
     cluster.nodes[3].crash()
     cluster.elect()
     cluster.run_for(5)

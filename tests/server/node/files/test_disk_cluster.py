@@ -128,7 +128,7 @@ def test_if_no_node_has_room_one_of_them_leads_nevertheless() -> None:
     leader = cluster.elect()
     cluster.run_for(0.1)
     for node in cluster.nodes.values():
-        node.driver.health.limit("disk", "full", may_lead=False, at_need=True)
+        node.driver.health.limit("disk", "full", may_lead=False, as_last_resort=True)
     cluster.crash(leader.id)
     cluster.run_until(cluster.leader, seconds=20)
     reads = cluster.read(cluster.elect().id)
@@ -153,7 +153,7 @@ def test_an_unfit_leader_hands_over_to_a_fit_node_that_comes_back() -> None:
     cluster, leader, fit, unfit = elected(SimCluster(3, 52))
     cluster.crash(fit.id)
     for node in (leader, unfit):
-        node.driver.health.limit("disk", "full", may_lead=False, at_need=True)
+        node.driver.health.limit("disk", "full", may_lead=False, as_last_resort=True)
     cluster.run_for(3)
     assert cluster.leader() is leader
     fit.start()
@@ -164,7 +164,7 @@ def test_an_unfit_leader_soon_asks_a_node_again_that_was_not_ready_to_take_over(
     """For example, a node that has just started may hold a membership change that it has not applied yet."""
     cluster, leader, late, unfit = elected(SimCluster(3, 53))
     for node in (leader, late, unfit):
-        node.driver.health.limit("disk", "full", may_lead=False, at_need=True)
+        node.driver.health.limit("disk", "full", may_lead=False, as_last_resort=True)
     cluster.run_for(1.2)
     assert cluster.leader() is leader
     late.driver.health.lift("disk")
@@ -175,7 +175,7 @@ def test_an_unfit_leader_hands_over_once_the_follower_s_disk_keeps_up_again() ->
     cluster, leader, slow, away = elected(SimCluster(3, 54))
     cluster.crash(away.id)
     slow.disk_delay_ms = 900
-    leader.driver.health.limit("state", "odd", may_lead=False, at_need=True)
+    leader.driver.health.limit("state", "odd", may_lead=False, as_last_resort=True)
     for number in range(40):
         cluster.put(leader.id, f"k{number}")
         cluster.run_for(0.2)

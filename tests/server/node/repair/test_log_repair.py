@@ -133,7 +133,7 @@ def test_a_node_acknowledges_nothing_at_or_above_its_first_damaged_entry() -> No
     sent = acknowledgements(follower)
     # The follower gets no records, because it takes its peers for not connected.
     for peer in (leader, other):
-        follower.driver.upkeep.lost(peer.id)
+        follower.driver.upkeep.forget_version(peer.id)
     outcomes = [cluster.put(leader.id, f"more{number}") for number in range(10)]
     cluster.run_until(lambda: all(map(was_applied, outcomes)))
     cluster.run_for(0.5)
@@ -147,7 +147,7 @@ def test_a_node_acknowledges_nothing_at_or_above_its_first_damaged_entry() -> No
     assert max(sent) <= 8
     assert follower.driver.applied_index == 8
     for peer in (leader, other):
-        follower.driver.upkeep.met(peer.id, 3)
+        follower.driver.upkeep.note_version(peer.id, 3)
     cluster.run_until(is_repaired(follower), 20)
     cluster.cut.clear()
     write_keys(cluster, 3, "after")
@@ -410,7 +410,7 @@ def test_without_an_anchor_records_are_accepted_only_up_to_the_commit_index_of_b
     entries = [Entry(index, 1, data=b"any") for index in range(committed - 1, committed + 2)]
     wanted = _Wanted(committed - 1, committed + 1, committed + 2, 1)
     reply = RecordsReply(committed - 1, entries, committed + 2, 2, committed + at_peer, 0)
-    assert refill._believed(wanted, reply) == (entries[:believed], None)
+    assert refill._proven_entries(wanted, reply) == (entries[:believed], None)
 
 
 def restart_unaware_nodes(cluster: SimCluster) -> None:

@@ -25,7 +25,7 @@ SMALL = WatchLimits(
     total_bytes=9_000,
     groups=5,
     on_loop=SliceLimits(changes=4, size_bytes=2_000, matches=12),
-    beside=SliceLimits(changes=7, size_bytes=3_000, matches=9),
+    on_thread=SliceLimits(changes=7, size_bytes=3_000, matches=9),
 )
 
 
@@ -119,7 +119,7 @@ class WatchRig:
             self.clock.advance(0.002)
             if self.jobs:
                 self.run_job()
-            elif not self.clock.soon and not self.hub._pass_soon:
+            elif not self.clock.soon and not self.hub._is_pass_scheduled:
                 return
         raise AssertionError("the hub still has work after 10,000 steps")
 

@@ -85,7 +85,7 @@ async def test_a_slice_reads_a_limited_number_of_changes_and_so_does_a_pass(
     read.clear()
     rig.settle()
     assert sum(read) in range(100, 130)
-    assert max(read) == SMALL.beside.changes
+    assert max(read) == SMALL.on_thread.changes
     read.clear()
     rig.write(*(put(n, b"k%d" % n, b"v" * 1_000) for n in range(1, 10)))
     rig.settle()
@@ -93,7 +93,7 @@ async def test_a_slice_reads_a_limited_number_of_changes_and_so_does_a_pass(
     await create(stream, *[spec(3, b"k", prefix=True, start=2)])
     read.clear()
     drain(rig, stream)
-    assert max(read) == SMALL.beside.changes
+    assert max(read) == SMALL.on_thread.changes
 
 
 async def test_a_pass_finds_a_limited_number_of_matches() -> None:
@@ -117,7 +117,7 @@ async def test_watches_that_are_behind_at_similar_positions_share_a_scan() -> No
         await created(stream, spec(1, b"none", start=2 + n))
     before = rig.reads
     rig.settle()
-    alone = 100 / SMALL.beside.changes
+    alone = 100 / SMALL.on_thread.changes
     assert rig.reads - before < 4 * alone
     assert all(stream.up_to_date for stream in streams)
 

@@ -133,7 +133,7 @@ async def run_random(seed: int, rounds: int) -> None:
         total_bytes=rng.choice([1_500, 9_000, 1 << 20]),
         groups=rng.choice([1, 3, 100]),
         on_loop=SliceLimits(rng.choice([2, 4, 15]), 10_000, rng.choice([1, 20])),
-        beside=SliceLimits(rng.choice([3, 20, 50]), rng.choice([300, 10_000]), 40),
+        on_thread=SliceLimits(rng.choice([3, 20, 50]), rng.choice([300, 10_000]), 40),
     )
     rig, chronicle = WatchRig(limits), Chronicle()
     clients = [Client(rig.open(), is_read=n % 3 != 0) for n in range(8)]

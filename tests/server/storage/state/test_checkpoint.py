@@ -55,12 +55,12 @@ def test_a_checkpoint_syncs_checks_its_reader_slot_is_published_and_ends_the_pre
     checkpoint = store.begin_checkpoint(1)
     steps: list[str] = []
 
-    def stands(pin: Pin) -> bool:
+    def is_registered(pin: Pin) -> bool:
         steps.append("look")
         return True
 
     monkeypatch.setattr(checkpoint_module, "sync_data", lambda environment: steps.append("sync"))
-    monkeypatch.setattr(Pin, "stands", stands)
+    monkeypatch.setattr(Pin, "is_registered", is_registered)
     monkeypatch.setattr(checkpoint_module, "durable_write", lambda path, content: steps.append(path.name))
     monkeypatch.setattr(
         Pin, "end", lambda pin: steps.append("end the new" if pin is checkpoint.pin else "end")

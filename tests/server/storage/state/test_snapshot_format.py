@@ -185,7 +185,7 @@ class Forger(SnapshotEncoder):
     """Adds valid checksums to any content."""
 
     def raw(self, head: bytes, stored: bytes = b"") -> bytes:
-        return self._sealed(head) + stored
+        return self._with_checksum(head) + stored
 
     def rows(self, table: int, count: int, raw: bytes, raw_bytes: int | None = None) -> bytes:
         stored = snapshot_format.zstd.compress(raw, 1)

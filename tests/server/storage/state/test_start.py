@@ -20,7 +20,7 @@ from raftstate.server.storage.state import checkpoint as checkpoint_module
 from raftstate.server.storage.state import start
 from raftstate.server.storage.state.checkpoint import CheckpointRecord
 from raftstate.server.storage.state.generation import current_generation
-from raftstate.server.storage.state.start import startable
+from raftstate.server.storage.state.start import prepare_for_opening
 from raftstate.server.storage.state.state import StateStore
 from tests.server.storage.state_model import lmdb_error, rows_in
 
@@ -81,7 +81,7 @@ def assert_opens_exactly(directory: Path) -> None:
 def test_a_state_is_opened_unchanged_after_a_clean_stop(tmp_path: Path) -> None:
     stopped_cleanly(tmp_path)
     before = (tmp_path / "state-1" / "data.mdb").read_bytes()
-    generation, record = startable(tmp_path)
+    generation, record = prepare_for_opening(tmp_path)
     assert generation.data_file.read_bytes() == before
     assert generation.lock_file.exists()
     assert record.applied_index == 10
@@ -100,7 +100,7 @@ def test_the_marker_of_a_clean_stop_is_ignored_beside_another_data_file(tmp_path
 def test_after_an_unclean_stop_both_meta_pages_are_those_of_the_checkpoint(tmp_path: Path) -> None:
     stopped_uncleanly(tmp_path)
     record = CheckpointRecord.read(tmp_path / "state-1" / "checkpoint")
-    generation, _ = startable(tmp_path)
+    generation, _ = prepare_for_opening(tmp_path)
     assert not generation.lock_file.exists()
     pages = read_meta_pages(generation.data_file)
     assert pages[record.meta.page_number] == record.meta
