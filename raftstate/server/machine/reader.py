@@ -23,17 +23,7 @@ from raftstate.server.machine.history import (
     rows_at,
 )
 from raftstate.server.machine.limits import PAIR_OVERHEAD_BYTES_MAX, SORT_KEYS_MAX
-from raftstate.server.machine.rows.hot_rows import (
-    LEASES_END,
-    Point,
-    attachments,
-    lease_key,
-    read_attachment,
-    read_lease,
-    read_lease_key,
-    read_meta,
-    read_times,
-)
+from raftstate.server.machine.rows import hot_rows
 from raftstate.server.machine.rows.layout import (
     CREATE_REVISION,
     LEASE,
@@ -105,7 +95,7 @@ class Reader:
     """
 
     def __init__(self, tables: CommittedTables) -> None:
-        meta = read_meta(tables)
+        meta = hot_rows.read_meta(tables)
         self.revision = meta.revision
         self.compacted_revision = meta.compacted_revision
         self.applied_index = meta.applied_index
@@ -207,14 +197,14 @@ class Reader:
         record times yet.
         """
         meta = self._meta
-        points = read_times(self._tables)
+        points = hot_rows.read_times(self._tables)
         if meta.revision_ms:
-            points.append(Point(meta.revision, meta.revision_ms))
+            points.append(hot_rows.Point(meta.revision, meta.revision_ms))
         return find_time(points, time_ms, meta.machine_version)
 
     def lease(self, lease_id: int, clock_ms: int) -> LeaseStatus | None:
         """Return a lease as of lease clock `clock_ms`; None: there is no such lease."""
-        row_key = lease_key(lease_id)
+        row_key = hot_rows.lease_key(lease_id)
         row = self._tables.get(Table.HOT, row_key)
         return None if row is None else _lease_status(row_key, row, clock_ms)
 
@@ -230,7 +220,9 @@ class Reader:
             owner: only leases of this user; None: all.
         """
         found: list[LeaseStatus] = []
-        for row_key, row in self._tables.scan(Table.HOT, lease_key(above) + b"\x00", LEASES_END):
+        for row_key, row in self._tables.scan(
+            Table.HOT, hot_rows.lease_key(above) + b"\x00", hot_rows.LEASES_END
+        ):
             status = _lease_status(row_key, row, clock_ms)
             if owner is not None and status.owner != owner:
                 continue
@@ -242,8 +234,8 @@ class Reader:
     def lease_keys(self, lease_id: int, bytes_max: int) -> list[bytes]:
         """Return the keys attached to a lease, in order, up to `bytes_max` bytes in total."""
         keys = []
-        for row_key, row in self._tables.scan(Table.HOT, *attachments(lease_id)):
-            key = read_attachment(row_key, row)
+        for row_key, row in self._tables.scan(Table.HOT, *hot_rows.attachments(lease_id)):
+            key = hot_rows.read_attachment(row_key, row)
             bytes_max -= len(key)
             if bytes_max < 0:
                 break
@@ -348,6 +340,6 @@ def _pair(tables: ReadTables, key: bytes, live: IndexRow) -> KeyValue:
 
 
 def _lease_status(row_key: bytes, row: bytes, clock_ms: int) -> LeaseStatus:
-    renewed_ms, ttl_ms, key_count, owner = read_lease(row_key, row)
+    renewed_ms, ttl_ms, key_count, owner = hot_rows.read_lease(row_key, row)
     remaining_ms = max(0, renewed_ms + ttl_ms - clock_ms)
-    return LeaseStatus(read_lease_key(row_key), ttl_ms, min(ttl_ms, remaining_ms), key_count, owner)
+    return LeaseStatus(hot_rows.read_lease_key(row_key), ttl_ms, min(ttl_ms, remaining_ms), key_count, owner)

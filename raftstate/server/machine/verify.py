@@ -39,34 +39,7 @@ from raftstate.errors import DataLossError
 from raftstate.server.machine.digest import BUCKET_MASK, BUCKETS, SUM_MASK, SumChanges
 from raftstate.server.machine.history import FIRST_REVISION, Position, check_next
 from raftstate.server.machine.limits import KEY_BYTES_MAX
-from raftstate.server.machine.rows.hot_rows import (
-    ANSWERS_START,
-    LEASES_START,
-    META_KEY,
-    SESSIONS_START,
-    SUMS_KEY,
-    SWEEP_KEY,
-    TIMES_KEY,
-    USERS_KEY,
-    Meta,
-    attachment_key,
-    attachments,
-    lease_key,
-    read_answers,
-    read_answers_key,
-    read_attachment,
-    read_attachment_lease,
-    read_lease,
-    read_lease_key,
-    read_meta,
-    read_session,
-    read_session_key,
-    read_sums,
-    read_sweep,
-    read_times,
-    read_users,
-    session_key,
-)
+from raftstate.server.machine.rows import hot_rows
 from raftstate.server.machine.rows.layout import (
     ATTACHMENTS_START,
     CHANGE_HEADER,
@@ -98,16 +71,16 @@ _PUT, _DELETE, _NOTHING = int(ChangeKind.PUT), int(ChangeKind.DELETE), int(Chang
 _ERASED = int(ChangeKind.ERASED)
 _CHANGES, _INDEX, _MILESTONES, _HOT = _TABLES = tuple(Table)
 _READ_SINGLE: dict[bytes, Callable[[ReadTables], object]] = {
-    META_KEY: read_users,  # the machine's own record says whether there must be users
-    SUMS_KEY: read_sums,
-    SWEEP_KEY: read_sweep,
-    TIMES_KEY: read_times,
-    USERS_KEY: read_users,
+    hot_rows.META_KEY: hot_rows.read_users,  # the machine's own record says whether there must be users
+    hot_rows.SUMS_KEY: hot_rows.read_sums,
+    hot_rows.SWEEP_KEY: hot_rows.read_sweep,
+    hot_rows.TIMES_KEY: hot_rows.read_times,
+    hot_rows.USERS_KEY: hot_rows.read_users,
 }
 """Reads the rows of HOT that exist only once."""
 
 
-def check_state(tables: ReadTables, pause: Callable[[], None] = lambda: None) -> Meta:
+def check_state(tables: ReadTables, pause: Callable[[], None] = lambda: None) -> hot_rows.Meta:
     """Check a complete state. This takes some seconds for a million rows, so run it on a thread that nobody
     waits for.
 
@@ -132,7 +105,7 @@ def check_state(tables: ReadTables, pause: Callable[[], None] = lambda: None) ->
             raise VanishedError(
                 f"table {table.name} has {found} rows, and its record says {tables.count(table)}"
             )
-    return read_meta(tables)
+    return hot_rows.read_meta(tables)
 
 
 class Scrub:
@@ -160,7 +133,7 @@ class Scrub:
         self._sums = [0] * BUCKETS
         self._changes: SumChanges | None = None
         self._work = 0
-        self._reading = _HOT, META_KEY
+        self._reading = _HOT, hot_rows.META_KEY
         """The table and key of the row that is being checked."""
 
     @property
@@ -200,8 +173,8 @@ class Scrub:
             ) from error
 
     def _step(self, tables: ReadTables) -> int:
-        self._reading = _HOT, META_KEY
-        meta = read_meta(tables)
+        self._reading = _HOT, hot_rows.META_KEY
+        meta = hot_rows.read_meta(tables)
         if not 0 <= meta.compacted_revision <= meta.revision:
             raise DataLossError(
                 f"the state is compacted at revision {meta.compacted_revision}, and its latest one is "
@@ -239,7 +212,7 @@ class Scrub:
         self._next_key = b""
         del self._tables_left[0]
 
-    def _step_changes(self, tables: ReadTables, meta: Meta) -> None:
+    def _step_changes(self, tables: ReadTables, meta: hot_rows.Meta) -> None:
         if self._last_revision is None:
             self._last_revision = meta.revision
         end = (self._last_revision + 1, 0)
@@ -260,7 +233,7 @@ class Scrub:
                 f"{meta.revision}"
             )
 
-    def _step_index(self, tables: ReadTables, meta: Meta) -> None:
+    def _step_index(self, tables: ReadTables, meta: hot_rows.Meta) -> None:
         if self._changes is None:
             self._changes = self._begin_sums()
         sums = self._sums
@@ -271,8 +244,8 @@ class Scrub:
             sums[checksum(key) & BUCKET_MASK] += _check_key(tables, key, row)
         if self._tables_left[0] is _INDEX or self._changes.is_lost:
             return
-        self._reading = _HOT, SUMS_KEY
-        stored = read_sums(tables)
+        self._reading = _HOT, hot_rows.SUMS_KEY
+        stored = hot_rows.read_sums(tables)
         bad_buckets = [bucket for bucket, total in enumerate(sums) if total & SUM_MASK != stored[bucket]]
         if bad_buckets:
             first = bad_buckets[0]
@@ -343,7 +316,7 @@ def _check_key(tables: ReadTables, key: bytes, row: bytes) -> int:
             f"{change_checksum:016x}, but that change is of {name_key(found)} and has checksum "
             f"{found_checksum:016x}, or its versions or lease differ"
         )
-    if lease and tables.get(_HOT, attachment_key(lease, key)) is None:
+    if lease and tables.get(_HOT, hot_rows.attachment_key(lease, key)) is None:
         raise VanishedError(f"{name_key(key)} is attached to lease {lease} by the index alone")
     return change_checksum
 
@@ -362,37 +335,37 @@ def _check_milestone(tables: ReadTables, row_key: bytes, row: bytes) -> None:
         )
 
 
-def _check_hot(tables: ReadTables, meta: Meta, row_key: bytes, row: bytes) -> int:
+def _check_hot(tables: ReadTables, meta: hot_rows.Meta, row_key: bytes, row: bytes) -> int:
     """Check a row of HOT. Return the additional work that it took."""
     kind = row_key[:1]
     if row_key in _READ_SINGLE:
         _READ_SINGLE[row_key](tables)
-    elif kind == SESSIONS_START:
-        read_session(row_key, row)
-        opened = read_session_key(row_key).index
+    elif kind == hot_rows.SESSIONS_START:
+        hot_rows.read_session(row_key, row)
+        opened = hot_rows.read_session_key(row_key).index
         if opened > meta.applied_index:
             raise DataLossError(f"session {opened} was opened after the applied index {meta.applied_index}")
-    elif kind == ANSWERS_START:
-        owner, answers = read_answers_key(row_key), read_answers(row_key, row)
-        if tables.get(_HOT, session_key(owner)) is None:
+    elif kind == hot_rows.ANSWERS_START:
+        owner, answers = hot_rows.read_answers_key(row_key), hot_rows.read_answers(row_key, row)
+        if tables.get(_HOT, hot_rows.session_key(owner)) is None:
             raise VanishedError(
                 f"row {row_key.hex()} of table HOT holds answers of {owner}, and there is no such session"
             )
         if len(answers.serials) != len(answers.revisions) or not (answers.serials or answers.answers):
             raise DataLossError(f"row {row_key.hex()} of table HOT holds no answers, or not whole ones")
     elif kind == ATTACHMENTS_START:
-        key, lease = read_attachment(row_key, row), read_attachment_lease(row_key)
+        key, lease = hot_rows.read_attachment(row_key, row), hot_rows.read_attachment_lease(row_key)
         live = tables.get(_INDEX, key)
         indexed_lease = 0 if live is None else read_index(key, live)[LEASE]
         if indexed_lease != lease:
             raise VanishedError(
                 f"{name_key(key)} is attached to lease {lease}, and by the index to {indexed_lease or 'none'}"
             )
-        if tables.get(_HOT, lease_key(lease)) is None:
+        if tables.get(_HOT, hot_rows.lease_key(lease)) is None:
             raise VanishedError(f"{name_key(key)} is attached to lease {lease}, and there is none")
-    elif kind == LEASES_START:
-        lease, (_, _, count, _) = read_lease_key(row_key), read_lease(row_key, row)
-        found = sum(1 for _ in tables.scan(_HOT, *attachments(lease)))
+    elif kind == hot_rows.LEASES_START:
+        lease, (_, _, count, _) = hot_rows.read_lease_key(row_key), hot_rows.read_lease(row_key, row)
+        found = sum(1 for _ in tables.scan(_HOT, *hot_rows.attachments(lease)))
         if found != count:
             raise VanishedError(f"lease {lease} has {count} keys by its own row, and {found} by theirs")
         return found * ROW_WORK // 8

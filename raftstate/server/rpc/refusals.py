@@ -14,27 +14,8 @@ from typing import NamedTuple
 
 import grpc
 
+from raftstate import errors
 from raftstate._util.logs import get_logger
-from raftstate.errors import (
-    ClosedError,
-    ConflictError,
-    DataLossError,
-    DeadlineError,
-    FailedPreconditionError,
-    IndefiniteError,
-    InvalidArgumentError,
-    LeaseNotFoundError,
-    NeededKeyMissingError,
-    NoLeaderError,
-    OutOfRangeError,
-    PermissionDeniedError,
-    RaftstateError,
-    ResourceExhaustedError,
-    SessionExpiredError,
-    UnauthenticatedError,
-    UnimplementedError,
-    WrongClusterError,
-)
 from raftstate.pb.v1 import common_pb2
 from raftstate.server.machine.types import Code, Fault
 
@@ -53,40 +34,40 @@ class Row(NamedTuple):
     """
 
     code: int
-    error: type[RaftstateError] | None
+    error: type[errors.RaftstateError] | None
     status: grpc.StatusCode
 
 
 ROWS = (
-    Row(Code.INVALID, InvalidArgumentError, grpc.StatusCode.INVALID_ARGUMENT),
-    Row(Code.RESOURCE_EXHAUSTED, ResourceExhaustedError, grpc.StatusCode.RESOURCE_EXHAUSTED),
-    Row(Code.OUT_OF_RANGE, OutOfRangeError, grpc.StatusCode.OUT_OF_RANGE),
-    Row(Code.CONFLICT, ConflictError, grpc.StatusCode.FAILED_PRECONDITION),
-    Row(Code.NO_LEADER, NoLeaderError, grpc.StatusCode.UNAVAILABLE),
-    Row(Code.UNKNOWN_OUTCOME, IndefiniteError, grpc.StatusCode.UNKNOWN),
-    Row(Code.SESSION_EXPIRED, SessionExpiredError, grpc.StatusCode.FAILED_PRECONDITION),
+    Row(Code.INVALID, errors.InvalidArgumentError, grpc.StatusCode.INVALID_ARGUMENT),
+    Row(Code.RESOURCE_EXHAUSTED, errors.ResourceExhaustedError, grpc.StatusCode.RESOURCE_EXHAUSTED),
+    Row(Code.OUT_OF_RANGE, errors.OutOfRangeError, grpc.StatusCode.OUT_OF_RANGE),
+    Row(Code.CONFLICT, errors.ConflictError, grpc.StatusCode.FAILED_PRECONDITION),
+    Row(Code.NO_LEADER, errors.NoLeaderError, grpc.StatusCode.UNAVAILABLE),
+    Row(Code.UNKNOWN_OUTCOME, errors.IndefiniteError, grpc.StatusCode.UNKNOWN),
+    Row(Code.SESSION_EXPIRED, errors.SessionExpiredError, grpc.StatusCode.FAILED_PRECONDITION),
     Row(Code.STALE, None, grpc.StatusCode.FAILED_PRECONDITION),
     Row(Code.WINDOW, None, grpc.StatusCode.FAILED_PRECONDITION),
     Row(Code.CANCELLED, None, grpc.StatusCode.CANCELLED),
-    Row(Code.WRONG_CLUSTER, WrongClusterError, grpc.StatusCode.FAILED_PRECONDITION),
-    Row(Code.DATA_LOSS, DataLossError, grpc.StatusCode.DATA_LOSS),
-    Row(Code.UNIMPLEMENTED, UnimplementedError, grpc.StatusCode.UNIMPLEMENTED),
-    Row(Code.FAILED_PRECONDITION, FailedPreconditionError, grpc.StatusCode.FAILED_PRECONDITION),
-    Row(Code.LEASE_NOT_FOUND, LeaseNotFoundError, grpc.StatusCode.NOT_FOUND),
-    Row(Code.UNAUTHENTICATED, UnauthenticatedError, grpc.StatusCode.UNAUTHENTICATED),
-    Row(Code.PERMISSION_DENIED, PermissionDeniedError, grpc.StatusCode.PERMISSION_DENIED),
-    Row(Code.NEEDED_KEY_MISSING, NeededKeyMissingError, grpc.StatusCode.FAILED_PRECONDITION),
+    Row(Code.WRONG_CLUSTER, errors.WrongClusterError, grpc.StatusCode.FAILED_PRECONDITION),
+    Row(Code.DATA_LOSS, errors.DataLossError, grpc.StatusCode.DATA_LOSS),
+    Row(Code.UNIMPLEMENTED, errors.UnimplementedError, grpc.StatusCode.UNIMPLEMENTED),
+    Row(Code.FAILED_PRECONDITION, errors.FailedPreconditionError, grpc.StatusCode.FAILED_PRECONDITION),
+    Row(Code.LEASE_NOT_FOUND, errors.LeaseNotFoundError, grpc.StatusCode.NOT_FOUND),
+    Row(Code.UNAUTHENTICATED, errors.UnauthenticatedError, grpc.StatusCode.UNAUTHENTICATED),
+    Row(Code.PERMISSION_DENIED, errors.PermissionDeniedError, grpc.StatusCode.PERMISSION_DENIED),
+    Row(Code.NEEDED_KEY_MISSING, errors.NeededKeyMissingError, grpc.StatusCode.FAILED_PRECONDITION),
     # To clients, a stopping node is like a missing leader: nothing was appended, and another node may accept
     # the request.
-    Row(Code.NO_LEADER, ClosedError, grpc.StatusCode.UNAVAILABLE),
-    Row(0, DeadlineError, grpc.StatusCode.DEADLINE_EXCEEDED),
+    Row(Code.NO_LEADER, errors.ClosedError, grpc.StatusCode.UNAVAILABLE),
+    Row(0, errors.DeadlineError, grpc.StatusCode.DEADLINE_EXCEEDED),
 )
 
 _STATUS_OF_CODE = {row.code: row.status for row in reversed(ROWS) if row.code}
 _ROW_OF_ERROR = {row.error: row for row in ROWS if row.error is not None}
 
 # A node may also find damaged data while it applies a write, when the write is already in the log.
-_DEFINITE_ON_WRITES = frozenset(_ROW_OF_ERROR) - {DataLossError, IndefiniteError}
+_DEFINITE_ON_WRITES = frozenset(_ROW_OF_ERROR) - {errors.DataLossError, errors.IndefiniteError}
 
 
 class Refusal(NamedTuple):
@@ -96,7 +77,7 @@ class Refusal(NamedTuple):
     error: common_pb2.Error
 
 
-class RefusedError(RaftstateError):
+class RefusedError(errors.RaftstateError):
     """A request was refused. `refusal` is the client's answer."""
 
     def __init__(self, refusal: Refusal) -> None:
@@ -135,9 +116,9 @@ def refusal_of_error(error: Exception, *, write: bool) -> Refusal:
     if isinstance(error, RefusedError):
         return error.refusal
     row = next((_ROW_OF_ERROR[kind] for kind in type(error).__mro__ if kind in _ROW_OF_ERROR), None)
-    if row is None or not isinstance(error, RaftstateError):
+    if row is None or not isinstance(error, errors.RaftstateError):
         return _refuse_unexpected(error, write=write)
-    definite = row.error in _DEFINITE_ON_WRITES if write else row.error is not IndefiniteError
+    definite = row.error in _DEFINITE_ON_WRITES if write else row.error is not errors.IndefiniteError
     detail = error.detail
     message = common_pb2.Error(
         code=common_pb2.ErrorCode.Name(row.code),

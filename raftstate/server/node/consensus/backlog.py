@@ -90,7 +90,7 @@ class Backlog:
     def first(self) -> Request | None:
         """Return the open request whose turn is next; None: there is none."""
         while self._by_tag:
-            request = self._by_tag[0][2]
+            _, _, request = self._by_tag[0]
             if request.is_open:
                 return request
             self.pop()

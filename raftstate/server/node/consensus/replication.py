@@ -128,4 +128,5 @@ class LogAges:
                 return 0
             if position > 0:  # otherwise the entry may be older than the first sample
                 break
-        return max(0, now_ns - samples[position][1])
+        _, appended_ns = samples[position]
+        return max(0, now_ns - appended_ns)

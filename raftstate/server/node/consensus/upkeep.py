@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftstate.server.machine.limits import BATCH_COMMANDS_MAX
 from raftstate.server.machine.types import (
@@ -58,6 +58,11 @@ SAMPLE_NS_MIN = 1_000_000_000
 """The minimum time between two samples."""
 
 
+class _Sample(NamedTuple):
+    monotonic_ns: int
+    revision: int
+
+
 class RevisionAges:
     """Remembers which revision was the latest at which time, up to `retention_ns` ago.
 
@@ -69,16 +74,16 @@ class RevisionAges:
         self._retention_ns = retention_ns
         self._interval_ns = max(SAMPLE_NS_MIN, retention_ns // SAMPLES_MAX)
         self._due_ns: int | None = None
-        self._samples: deque[tuple[int, int]] = deque()
-        """(monotonic time, revision), both ascending."""
+        self._samples: deque[_Sample] = deque()
+        """Both the times and the revisions ascend."""
 
     def note(self, now_ns: int, revision: int) -> None:
         """Note the latest revision, if the next sample is due."""
         if self._due_ns is not None and now_ns < self._due_ns:
             return
         self._due_ns = now_ns + self._interval_ns
-        if not self._samples or self._samples[-1][1] != revision:
-            self._samples.append((now_ns, revision))
+        if not self._samples or self._samples[-1].revision != revision:
+            self._samples.append(_Sample(now_ns, revision))
 
     def revision_before(self, now_ns: int) -> int | None:
         """Return the revision that was the latest `retention_ns` before `now_ns`, or slightly earlier; None:
@@ -86,9 +91,9 @@ class RevisionAges:
         """
         samples = self._samples
         kept_ns = now_ns - self._retention_ns
-        while len(samples) > 1 and samples[1][0] <= kept_ns:
+        while len(samples) > 1 and samples[1].monotonic_ns <= kept_ns:
             samples.popleft()
-        return samples[0][1] if samples and samples[0][0] <= kept_ns else None
+        return samples[0].revision if samples and samples[0].monotonic_ns <= kept_ns else None
 
 
 class Upkeep:

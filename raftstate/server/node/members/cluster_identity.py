@@ -134,7 +134,7 @@ class ClusterIdentity:
         """
         is_other = self.is_same(hello.birth) is False
         if not hello.wiped and self._is_alone():
-            # The log of a cluster of one names whoever was added to it.
+            # The log of a cluster of one names every node that was added to it.
             is_unknown = not self._lowest_id <= hello.from_id <= self._driver.applied.last_member_id
             if is_other or is_unknown or (was_removed and not self.may_judge(hello)):
                 if self._has_applied_log():
