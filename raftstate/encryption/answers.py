@@ -13,7 +13,7 @@ from raftstate.protocol.types import KeyValue
 
 
 def check_rows(rows: Iterable[KeyValue | None], start: bytes, end: bytes = b"") -> None:
-    """Raise `DataLossError` unless all rows are in [start, end). An empty end stands for one key."""
+    """Raise `DataLossError` unless all rows are in [start, end). An empty end means one key."""
     end = end or start + b"\x00"
     for row in rows:
         if row is not None and (row.key < start or (row.key >= end and end != ALL_KEYS)):

@@ -1,6 +1,6 @@
 """The client with keys: it seals each value on its way out, and opens it on its way in.
 
-Everything else that a client offers stands on the few calls here, so it needs no code for encryption.
+All other calls of a client are built on the few calls here, so they need no code for encryption.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from raftstate.encryption import comparing, forgetting, reading, writing
 from raftstate.encryption.answers import check_rows
 from raftstate.encryption.keyring import Keyring
 from raftstate.encryption.keys import Keys
+from raftstate.encryption.sealing import OwnerKey
 from raftstate.encryption.watching import OpeningWatch
 from raftstate.errors import FailedPreconditionError, WrongClusterError
 from raftstate.pb.v1 import common_pb2, kv_pb2, watch_pb2
@@ -86,9 +87,13 @@ class EncryptingClient(AsyncClient):
     # ---- on the way out
 
     def _put(self, put: Put, timeout: float | None) -> Awaitable[PutResult]:
-        cache, owner = self.encryption.trusted(), put.owner and bound(put.owner)
+        cache = self.encryption.trusted()
         if cache is not None and not put.prev_kv and cache.root.phase != "announced":
-            key = cache.store_key if not owner else None if type(owner) is Owner else cache.by_name.get(owner)
+            # The fast path: the key is in memory.
+            key: OwnerKey | None = cache.store_key
+            if put.owner:
+                owner = bound(put.owner)
+                key = None if type(owner) is Owner else cache.by_name.get(owner)
             if key is not None:
                 return self._execute(writing.seal(put, key), timeout)
         return self._write(put, timeout)
@@ -97,7 +102,7 @@ class EncryptingClient(AsyncClient):
         cache = await self.encryption.fresh(timeout)
         sealed = []
         for put in puts:
-            sealed.append(await writing.sealed(self.encryption, cache, put, timeout))
+            sealed.append(await writing.prepare_put(self.encryption, cache, put, timeout))
             if not len(sealed) % PORTION:
                 await asyncio.sleep(0)
         return await super()._put_all(sealed, timeout)

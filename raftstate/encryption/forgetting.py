@@ -1,4 +1,4 @@
-"""Forgets owners.
+"""Forgets an owner: destroys its encryption key, so that its values can't be read any more.
 
 1. One transaction deletes the owner's key, writes its tombstone, and changes the root row. From then on the
    owner is forgotten: nodes refuse writes under the key, and clients drop it (see `keys`).
@@ -33,9 +33,8 @@ _PAGE_ROWS = 1_000
 async def forget(keys: Keys, owner: str, sweeps: bool, timeout: float | None) -> ForgetResult:
     """Forget an owner; see `AsyncClient.forget`."""
     had_key = await _destroy_key(keys, owner, timeout)
-    was_known = (
-        had_key or (await keys.raw.range(prefix=FORGOTTEN + keys.id_start(owner), timeout=timeout)).kvs
-    )
+    tombstones = FORGOTTEN + keys.id_start(owner)
+    was_known = had_key or bool((await keys.raw.range(prefix=tombstones, timeout=timeout)).kvs)
     index = keys.raw._connected().tracker.applied_index if was_known else 0
     try:
         await keys.outlast_trust()
@@ -94,7 +93,7 @@ async def sweep(keys: Keys, timeout: float | None) -> int:
 async def delete_forgotten(
     keys: Keys, intervals: Collection[tuple[bytes, bytes]], timeout: float | None
 ) -> None:
-    """Delete the rows of forgotten owners in some intervals. An empty end stands for one key."""
+    """Delete the rows of forgotten owners in some intervals. An empty end means one key."""
 
     async def clear(start: bytes, end: bytes) -> None:
         async for rows in pages(keys.raw, start, end or start + b"\x00", timeout):
@@ -111,7 +110,8 @@ async def pages(
     while True:
         page = await raw.range(start, end, limit=_PAGE_ROWS, skip_count=True, timeout=timeout)
         yield page.kvs
-        if (start := page.next_start) is None:
+        start = page.next_start
+        if start is None:
             return
 
 

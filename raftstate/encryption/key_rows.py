@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from raftstate._util.threads import to_thread
 from raftstate.encryption.keyring import Keyring
-from raftstate.encryption.sealing import NONCE_BYTES, derived
+from raftstate.encryption.sealing import NONCE_BYTES, derive_key
 from raftstate.errors import ConfigError, DataLossError
 from raftstate.protocol.types import KeyValue
 from raftstate.protocol.wrapped_keys import PREFIX
@@ -37,9 +37,10 @@ START, END = PREFIX, PREFIX[:-1] + b"\x02"
 HASH_BYTES = 10
 
 Phase = Literal["announced", "moving", "encrypted"]
-"""How far a store is. "announced": it has keys, but values are still written in clear, because some programs
-may have no keyring yet. "moving": values are written sealed, and read in both forms. "encrypted": values in
-clear are refused.
+"""The stage of a store's move to encryption.
+
+"announced": it has keys, but values are still written in clear, because some programs may have no keyring
+yet. "moving": values are written sealed, and read in both forms. "encrypted": values in clear are refused.
 """
 
 
@@ -56,7 +57,7 @@ class Root(msgspec.Struct, frozen=True):
 
     @property
     def progress(self) -> tuple[int, int]:
-        """It grows with each change of the phase."""
+        """A value that grows with each change of the phase."""
         return self.reopened_ms, get_args(Phase).index(self.phase)
 
 
@@ -86,7 +87,7 @@ class Wrapped(msgspec.Struct, array_like=True, frozen=True, tag=1):
 async def wrap(keyring: Keyring, master: str, key: bytes, content: Root | StoredKey) -> bytes:
     """Return the value of a row, wrapped by a master key. Raises `ConfigError`."""
     secret, nonce = await _master(keyring, master), urandom(NONCE_BYTES)
-    ciphertext = AESGCM(derived(secret, b"wrap")).encrypt(nonce, msgspec.msgpack.encode(content), key)
+    ciphertext = AESGCM(derive_key(secret, b"wrap")).encrypt(nonce, msgspec.msgpack.encode(content), key)
     return msgspec.msgpack.encode(Wrapped(master, _fingerprint(secret), nonce, ciphertext))
 
 
@@ -98,7 +99,7 @@ async def unwrap(keyring: Keyring, row: KeyValue, kind: type[T]) -> tuple[T, str
     wrapped = decode(row, Wrapped)
     secret = await _master(keyring, wrapped.master)
     try:
-        content = AESGCM(derived(secret, b"wrap")).decrypt(wrapped.nonce, wrapped.ciphertext, row.key)
+        content = AESGCM(derive_key(secret, b"wrap")).decrypt(wrapped.nonce, wrapped.ciphertext, row.key)
     except (InvalidTag, ValueError):
         if wrapped.fingerprint == _fingerprint(secret):
             raise _damaged(row) from None
@@ -123,7 +124,7 @@ async def _master(keyring: Keyring, name: str) -> bytes:
 
 
 def _fingerprint(secret: bytes) -> bytes:
-    return derived(secret, b"fingerprint")[:6]
+    return derive_key(secret, b"fingerprint")[:6]
 
 
 def _damaged(row: KeyValue) -> DataLossError:

@@ -80,7 +80,7 @@ class Keyring:
         RAFTSTATE_KEYS_FILE names. Raises `ConfigError` if there are none, or one is damaged.
         """
         if text := os.environ.get(KEYS_VARIABLE, "").strip():
-            keys = _parsed(text, KEYS_VARIABLE)
+            keys = _parse_keys(text, KEYS_VARIABLE)
             return cls(keys.get, next(iter(keys)), source=KEYS_VARIABLE)
         if path := os.environ.get(KEYS_FILE_VARIABLE, ""):
             return cls.from_file(path)
@@ -97,17 +97,17 @@ class Keyring:
         The file is read again when the store names another key. So a rotation needs no restart.
         """
         source = f"the file {os.fspath(path)}"
-        if any(map(_key_in, _TEXT.findall(source))):
+        if any(map(_decode_key, _TEXT.findall(source))):
             raise ConfigError(
                 f"a master key was given in place of the path of a file; put it in {KEYS_VARIABLE}",
                 field="keys",
             )
-        whole = Path(path).expanduser().absolute()
+        file = Path(path).expanduser().absolute()
 
-        first = _keys_in(whole, source)
-        if found := exposure(whole):
+        first = _read_keys(file, source)
+        if found := exposure(file):
             logging.getLogger("raftstate.encryption").warning("%s; %s", *found)
-        return cls(partial(_key_of_file, first, whole, source), next(iter(first)), source=source)
+        return cls(partial(_key_of_file, first, file, source), next(iter(first)), source=source)
 
     @staticmethod
     def text_of(name: str, key: bytes) -> str:
@@ -117,7 +117,7 @@ class Keyring:
         return f"{checked_name(name)}:{urlsafe_b64encode(key + _checksum(key)).decode()}"
 
     def has_fetched(self, name: str) -> bool:
-        """Return whether `master` answers at once."""
+        """Return whether the key is cached, so that `master` won't block."""
         return name in self._fetched
 
     def master(self, name: str) -> bytes:
@@ -175,17 +175,17 @@ def checked_name(name: str) -> str:
     return name
 
 
-def _parsed(text: str, source: str) -> dict[str, bytes]:
+def _parse_keys(text: str, source: str) -> dict[str, bytes]:
     lines = (line.partition("#")[0] for line in text.splitlines())
     keys: dict[str, bytes] = {}
     for number, word in enumerate(_WORD.findall(" ".join(lines)), 1):
-        name, colon, letters = word.partition(":")
+        name, colon, key_text = word.partition(":")
         if not colon or not _NAME.fullmatch(name):
             raise ConfigError(
                 f"master key number {number} in {source} is not NAME:TEXT, as `raftstate keys new` prints it",
                 field="keys",
             )
-        if (key := _key_in(letters)) is None:
+        if (key := _decode_key(key_text)) is None:
             raise ConfigError(
                 f"master key {name!r} in {source} is damaged: a letter is wrong or missing; copy it again",
                 field="keys",
@@ -197,8 +197,8 @@ def _parsed(text: str, source: str) -> dict[str, bytes]:
     return keys
 
 
-def _key_in(letters: str) -> bytes | None:
-    raw = urlsafe_b64decode(letters) if _TEXT.fullmatch(letters) else b""
+def _decode_key(key_text: str) -> bytes | None:
+    raw = urlsafe_b64decode(key_text) if _TEXT.fullmatch(key_text) else b""
     return raw[:KEY_BYTES] if raw[KEY_BYTES:] == _checksum(raw[:KEY_BYTES]) else None
 
 
@@ -206,15 +206,15 @@ def _checksum(key: bytes) -> bytes:
     return crc32(key).to_bytes(4)
 
 
-def _keys_in(file: Path, source: str) -> dict[str, bytes]:
+def _read_keys(file: Path, source: str) -> dict[str, bytes]:
     try:
         text = decoded(file.read_bytes())
     except (OSError, ValueError) as error:
         why = error.strerror if isinstance(error, OSError) else "it is no text"
         raise ConfigError(f"can't read the master keys in {source}: {why}", field="keys") from None
-    return _parsed(text, source)
+    return _parse_keys(text, source)
 
 
 def _key_of_file(known: dict[str, bytes], file: Path, source: str, name: str) -> bytes | None:
-    """Unlike a closure, this can go to a worker's child process."""
-    return known.get(name) or _keys_in(file, source).get(name)
+    """The `fetch` of `Keyring.from_file`. Unlike a closure, it can be sent to a worker's child process."""
+    return known.get(name) or _read_keys(file, source).get(name)

@@ -1,4 +1,4 @@
-"""The keys that a client knows, and for how long it may use them.
+"""A client's cache of encryption keys, and how long it may use them. `key_rows` describes the stored keys.
 
 Nodes refuse a write whose key is gone. But they can't stop a client from opening values with a key that it
 has in memory. So a client trusts its keys for only `TRUST_S` after it asked for the root row, and drops them
@@ -30,7 +30,7 @@ from raftstate.encryption.sealing import (
     ID,
     ID_BYTES,
     OwnerKey,
-    derived,
+    derive_key,
     is_sealed,
 )
 from raftstate.errors import (
@@ -57,13 +57,13 @@ _TURN_S_MAX = 1.0
 """How long to wait for another task that does the same. It may have a longer timeout."""
 
 
-class _Turns(asyncio.Lock):
+class _TurnLock(asyncio.Lock):
     ended = 0
     """How many turns have ended."""
 
 
 class KeyCache:
-    """What a client knows while the root row stays the same."""
+    """The keys that a client has read. They are valid while the root row stays the same."""
 
     def __init__(self, root: Root, master: str, revision: int, store_key: OwnerKey) -> None:
         self.root = root
@@ -80,14 +80,14 @@ class KeyCache:
         self.compared: dict[bytes, KeyValue] = {}
         """Small rows whose values were compared; see `comparing`."""
 
-    def emptied(self) -> KeyCache:
-        """Return the same without the owners' keys."""
+    def without_owners(self) -> KeyCache:
+        """Return a copy without the owners' keys."""
         cache = KeyCache(self.root, self.master, self.revision, self.store_key)
         cache.is_swept = self.is_swept
         return cache
 
     def can_open(self, row: KeyValue) -> bool:
-        """Return whether `open` needs nothing more for this row."""
+        """Return whether the cache has all that `open` needs for this row."""
         return row.value[:HEADER_BYTES] in self.ciphers or not is_sealed(row.value) or is_unsealed(row.key)
 
     def is_forgotten(self, row: KeyValue) -> bool:
@@ -116,7 +116,7 @@ class KeyCache:
                 value[HEADER_BYTES:CIPHERTEXT_START], value[CIPHERTEXT_START:], header + key
             )
         except InvalidTag:
-            raise _forged(key) from None
+            raise _forged_error(key) from None
         numbers = row.create_revision, row.mod_revision, row.version, row.lease
         if owner:
             return OwnedKeyValue(key, value, *numbers, owner, staleness_ms=row.staleness_ms)
@@ -124,7 +124,7 @@ class KeyCache:
 
 
 def is_unsealed(key: bytes) -> bool:
-    """Return whether a row stays as it is: those of the keys, and those of backups, which have no keyring."""
+    """Return whether a row is never sealed: the rows of keys, and those of backups, which have no keyring."""
     return START <= key < END or key.startswith(backup_note.PREFIX)
 
 
@@ -146,15 +146,17 @@ class Keys:
         self._renew_ns = self._trusted_ns = 0
         self._progress = 0, 0
         """The highest `Root.progress` that this client has seen."""
-        self._turns: WeakValueDictionary[Hashable, _Turns] = WeakValueDictionary()
+        self._turns: WeakValueDictionary[Hashable, _TurnLock] = WeakValueDictionary()
 
     @asynccontextmanager
     async def turn(self, name: Hashable) -> AsyncIterator[bool]:
-        """Let tasks that do the same take turns. This only saves work, so nobody waits in a queue that stands
-        still. Yield whether it is this task's turn.
+        """Let tasks that do the same work run one at a time. Yield whether this task holds the lock.
+
+        The lock only saves work, so a task stops waiting if no turn ends for `_TURN_S_MAX`.
         """
-        lock = self._turns.setdefault((asyncio.get_running_loop(), name), _Turns())
-        is_held, ended = not lock.locked() and await lock.acquire(), -1
+        lock = self._turns.setdefault((asyncio.get_running_loop(), name), _TurnLock())
+        is_held = not lock.locked() and await lock.acquire()
+        ended = -1
         while not is_held and ended != lock.ended:
             ended = lock.ended
             with suppress(TimeoutError):
@@ -170,11 +172,11 @@ class Keys:
     # ---- the root row
 
     def trusted(self) -> KeyCache | None:
-        """Return what is known, unless it is time to ask again. Any thread may call this."""
+        """Return the cache, unless it is time to read the root row again. Any thread may call this."""
         return self.cache if now_ns() < self._renew_ns else None
 
     async def fresh(self, timeout: float | None) -> KeyCache:
-        """Return what may be used for a call that has begun by now."""
+        """Return a cache that a call may use if it has begun by now. Read the root row if that is due."""
         began_ns = now_ns()
         if began_ns >= self._trusted_ns:
             async with self.turn(ROOT):
@@ -200,21 +202,23 @@ class Keys:
         if cache is None or row.mod_revision > cache.revision:
             cache = await self._read_root(row, timeout)
         elif len(cache.by_id) + len(cache.ciphers) > 2 * _KNOWN_MAX:
-            cache = cache.emptied()
+            cache = cache.without_owners()
         if not cache.is_swept:
             swept = await self.raw.get(SWEPT, timeout=timeout)
             cache.is_swept = swept is not None and key_rows.decode(swept, int) >= cache.root.forgets
         if self.cache is None or cache.revision >= self.cache.revision:
             self._check_not_older(cache.root)
             self.cache = cache
-        if (until_ns := asked_ns + int(TRUST_S * 1e9)) > self._trusted_ns:
+        until_ns = asked_ns + int(TRUST_S * 1e9)
+        if until_ns > self._trusted_ns:
             self._trusted_ns, self._renew_ns = until_ns, asked_ns + int(TRUST_S * _RENEWED_AFTER * 1e9)
         return self.cache
 
     def distrust(self) -> None:
         """Read all keys again before their next use, because the store has lost commits."""
         self._renew_ns = self._trusted_ns = 0
-        if (cache := self.cache) is not None and cache.revision:
+        cache = self.cache
+        if cache is not None and cache.revision:
             self.cache = KeyCache(cache.root, cache.master, 1, cache.store_key)  # older than any root row
 
     async def outlast_trust(self) -> None:
@@ -223,20 +227,16 @@ class Keys:
 
     async def _read_root(self, row: KeyValue, timeout: float | None) -> KeyCache:
         root, master = await key_rows.unwrap(self.keyring, row, Root)
-        own = await self.raw.get(KEYS + root.store_key_id, timeout=timeout)
-        if own is None:
-            raise _missing(root.store_key_id, "the store's own key")
-        return KeyCache(root, master, row.mod_revision, await self._unwrapped(own))
+        store_key_row = await self.raw.get(KEYS + root.store_key_id, timeout=timeout)
+        if store_key_row is None:
+            raise _missing_key_error(root.store_key_id, "the store's own key")
+        return KeyCache(root, master, row.mod_revision, await self._unwrap_key(store_key_row))
 
     def _check_not_older(self, root: Root) -> None:
         """Raise `DataLossError` if a root row would make this client take or write values in clear again."""
         known = self.cache
-        if (
-            known is not None
-            and known.revision
-            and known.root.phase != "announced"
-            and root.phase != "encrypted"
-        ):
+        was_sealing = known is not None and known.revision and known.root.phase != "announced"
+        if known is not None and was_sealing and root.phase != "encrypted":
             is_other = root.store_key_id != known.root.store_key_id
             if is_other or root.phase == "announced" or root.progress < self._progress:
                 raise DataLossError(
@@ -273,17 +273,12 @@ class Keys:
         await self.raw.txn().when(rows.missing()).then(*puts).commit(timeout=timeout)
 
     async def replace_root(
-        self,
-        cache: KeyCache,
-        root: Root,
-        *beside: Put | Delete,
-        master: str = "",
-        timeout: float | None = None,
+        self, cache: KeyCache, root: Root, *more: Put | Delete, master: str = "", timeout: float | None = None
     ) -> bool:
         """Write the root row, unless it has changed since it was `cache`. Return whether it was written."""
         # A cluster with nodes that are too old refuses `needs`. So no move begins that would stop all writes.
         put = Put(ROOT, await key_rows.wrap(self.keyring, master or cache.master, ROOT, root), needs=ROOT)
-        txn = self.raw.txn().when(where(ROOT).mod_revision == cache.revision).then(put, *beside)
+        txn = self.raw.txn().when(where(ROOT).mod_revision == cache.revision).then(put, *more)
         return (await txn.commit(timeout=timeout)).succeeded
 
     # ---- the keys of owners
@@ -295,19 +290,20 @@ class Keys:
         """
         if not owner or not cache.revision:
             return cache.store_key
-        if not isinstance(owner := bound(owner), Owner):
-            return cache.by_name.get(owner) or await self._found_or_made(cache, owner, timeout)
+        owner = bound(owner)
+        if not isinstance(owner, Owner):
+            return cache.by_name.get(owner) or await self._find_or_create(cache, owner, timeout)
         key = await self._by_id(cache, owner.key_id, timeout)
         if key is None:
-            raise forgotten(owner)
+            raise forgotten_error(owner)
         return key
 
     def id_start(self, owner: str) -> bytes:
-        """Return how the ids of an owner's keys begin."""
+        """Return the prefix of the ids of an owner's keys."""
         assert self.cache is not None
-        return derived(self.cache.root.hash_secret, b"key of " + owner.encode())[: key_rows.HASH_BYTES]
+        return derive_key(self.cache.root.hash_secret, b"key of " + owner.encode())[: key_rows.HASH_BYTES]
 
-    async def _found_or_made(self, cache: KeyCache, owner: str, timeout: float | None) -> OwnerKey:
+    async def _find_or_create(self, cache: KeyCache, owner: str, timeout: float | None) -> OwnerKey:
         async with self.turn(owner):
             while (key := cache.by_name.get(owner) or await self._find(cache, owner, timeout)) is None:
                 start = self.id_start(owner)
@@ -320,7 +316,7 @@ class Keys:
 
     async def _find(self, cache: KeyCache, owner: str, timeout: float | None) -> OwnerKey | None:
         for row in await self.raw.range(prefix=KEYS + self.id_start(owner), timeout=timeout):
-            key = await self._unwrapped(row)
+            key = await self._unwrap_key(row)
             if key.owner != owner:
                 raise DataLossError(f"the row of keys for owner {owner!r:.80} holds the key of somebody else")
             cache.by_name[owner] = cache.by_id[key.owner.key_id] = key
@@ -341,12 +337,12 @@ class Keys:
         row = await self.raw.get(KEYS + id, timeout=timeout)
         if row is None:
             if await self.raw.get(FORGOTTEN + id, timeout=timeout) is None:
-                raise _missing(id, "a value's key")
+                raise _missing_key_error(id, "a value's key")
             self._renew_ns = 0  # the root row may have changed, too
-        key = cache.by_id[id] = None if row is None else await self._unwrapped(row)
+        key = cache.by_id[id] = None if row is None else await self._unwrap_key(row)
         return key
 
-    async def _unwrapped(self, row: KeyValue) -> OwnerKey:
+    async def _unwrap_key(self, row: KeyValue) -> OwnerKey:
         stored, _ = await key_rows.unwrap(self.keyring, row, StoredKey)
         return OwnerKey(Owner(stored.owner, row.key.removeprefix(KEYS)), row.key, stored.secrets)
 
@@ -358,24 +354,29 @@ class Keys:
         return [row for row in map(cache.open, rows) if row is not None]
 
     def trusted_for(self, rows: Sequence[KeyValue]) -> KeyCache | None:
-        """Return what is known, if it may be used for these rows. Any thread may call this.
+        """Return the cache, if it may be used for these rows. Any thread may call this.
 
         The store's own key is never forgotten. So local reads of its values need no leader.
         """
         cache = self.trusted()
-        if cache is None and (cache := self.cache) is not None:
-            return cache if all(row.value[ID] == cache.root.store_key_id for row in rows) else None
-        return cache
+        if cache is not None:
+            return cache
+        cache = self.cache
+        if cache is not None and all(row.value[ID] == cache.root.store_key_id for row in rows):
+            return cache
+        return None
 
     async def for_rows(self, rows: Sequence[KeyValue], timeout: float | None) -> KeyCache:
-        """Return what opens these rows."""
+        """Return a cache that can open these rows. Missing keys are read."""
         cache = self.trusted_for(rows) or await self.fresh(timeout)
         unknown = {row.value[:HEADER_BYTES]: row.key for row in rows if not cache.can_open(row)}
         if unknown:
-            await asyncio.gather(*(self._learn(cache, *each, timeout) for each in unknown.items()))
+            await asyncio.gather(*(self._add_cipher(cache, *each, timeout) for each in unknown.items()))
         return cache
 
-    async def _learn(self, cache: KeyCache, header: bytes, row_key: bytes, timeout: float | None) -> None:
+    async def _add_cipher(
+        self, cache: KeyCache, header: bytes, row_key: bytes, timeout: float | None
+    ) -> None:
         try:
             key = await self._by_id(cache, header[ID], timeout)
             if key is not None and key.cipher(header) is None:  # a rotation has added a generation
@@ -387,7 +388,7 @@ class Keys:
         elif (cipher := key.cipher(header)) is not None:
             cache.ciphers[header] = cipher, key.owner
         else:
-            raise _forged(row_key)
+            raise _forged_error(row_key)
 
     # ---- for the models
 
@@ -404,13 +405,13 @@ class Keys:
         if not returns and name not in cache.by_name and not await self._find(cache, name, timeout):
             tombstones = await self.raw.range(prefix=FORGOTTEN + self.id_start(name), timeout=timeout)
             if tombstones.kvs:
-                raise forgotten(name)
+                raise forgotten_error(name)
         return (await self.key_of(cache, name, timeout)).owner
 
     async def hash_key(self, owner: str | None, timeout: float | None) -> bytes:
         """See `Encryption.hash_key`."""
         key = await self.key_of(await self.fresh(timeout), owner, timeout)
-        return derived(key.secrets[0], b"hashes")
+        return derive_key(key.secrets[0], b"hashes")
 
     def hashed(self, owner: str) -> bytes | None:
         """See `Encryption.hashed`."""
@@ -418,7 +419,7 @@ class Keys:
         root = self.cache.root
         if root.phase == "announced":
             return None
-        return derived(root.hash_secret, b"list of " + owner.encode())[:HASHED_OWNER_BYTES]
+        return derive_key(root.hash_secret, b"list of " + owner.encode())[:HASHED_OWNER_BYTES]
 
     @property
     def has_forgotten(self) -> bool:
@@ -443,7 +444,7 @@ def check_phase(cache: KeyCache, owner: str) -> None:
         )
 
 
-def forgotten(owner: str) -> NeededKeyMissingError:
+def forgotten_error(owner: str) -> NeededKeyMissingError:
     """Return the error for a write with a key that was forgotten."""
     return NeededKeyMissingError(
         f"owner {owner!r:.80} was forgotten, so nothing was written. To begin anew under that name, open a"
@@ -452,14 +453,14 @@ def forgotten(owner: str) -> NeededKeyMissingError:
     )
 
 
-def _missing(id: bytes, what: str) -> DataLossError:
+def _missing_key_error(id: bytes, what: str) -> DataLossError:
     return DataLossError(
         f"{what}, key/{id.hex()}, is not among the store's rows of keys, and nobody has forgotten it. The row"
         " was deleted, or the value is damaged or comes from another store"
     )
 
 
-def _forged(key: bytes) -> DataLossError:
+def _forged_error(key: bytes) -> DataLossError:
     return DataLossError(
         f"the value of {key!r:.200} was changed after it was encrypted, or was moved here from another key,"
         " so it was not returned"

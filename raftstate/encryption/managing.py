@@ -34,7 +34,7 @@ class Listed(NamedTuple):
 
 
 async def init(keys: Keys) -> Phase:
-    """Give a store keys, unless it has some. Return how far it is."""
+    """Give a store keys, unless it has some. Return its phase."""
     if await keys.raw.get(ROOT) is None:
         if await keys.is_empty(None):
             await keys.begin("encrypted", None)
@@ -55,28 +55,30 @@ async def listed(keys: Keys, owner: str | None = None) -> AsyncIterator[Listed]:
         yield Listed(row.key.removeprefix(FORGOTTEN).hex(), None, None, 0, at_ms)
 
 
-async def rotate(keys: Keys, master: str, tell: Callable[[int], None]) -> int:
+async def rotate(keys: Keys, master: str, report: Callable[[int], None]) -> int:
     """Wrap all keys by a master key, and give each a new secret for the values from now on. Return their
-    number; `tell` gets it as it grows.
+    number; `report` gets it as it grows.
 
     No value is written, so no revision of the data changes. The old secrets stay, for the values and the
     backups that need them.
     """
     checked_name(master)
-    while not await keys.replace_root(cache := await keys.refresh(None), cache.root, master=master):
-        pass  # once this is done, new keys are wrapped by it
+    cache = await keys.refresh(None)
+    while not await keys.replace_root(cache, cache.root, master=master):  # new keys now use this master key
+        cache = await keys.refresh(None)
     await keys.refresh(None)
     count = 0
     async for rows in pages(keys.raw, *prefix_interval(KEYS), None):
         count += sum(await asyncio.gather(*(_renew(keys, row, master) for row in rows)))
-        tell(count)
-    while not await keys.replace_root(cache := _still(master, await keys.refresh(None)), cache.root):
-        pass  # once this is done, all clients drop the keys that they hold
+        report(count)
+    cache = _check_master(master, await keys.refresh(None))
+    while not await keys.replace_root(cache, cache.root):  # this makes all clients drop their cached keys
+        cache = _check_master(master, await keys.refresh(None))
     await keys.outlast_trust()
     return count
 
 
-def _still(master: str, cache: KeyCache | None) -> KeyCache:
+def _check_master(master: str, cache: KeyCache | None) -> KeyCache:
     """Raise `ConflictError` if a later rotation has begun. Otherwise both would report success, and leave
     keys under either master key.
     """
@@ -90,12 +92,12 @@ def _still(master: str, cache: KeyCache | None) -> KeyCache:
 
 
 async def _renew(keys: Keys, row: KeyValue | None, master: str) -> bool:
-    """Return False if the key was forgotten meanwhile. The compare keeps it from coming back."""
+    """Rotate one key. Return False if it was forgotten meanwhile; the compare keeps it from coming back."""
     while row is not None:
         stored, _ = await key_rows.unwrap(keys.keyring, row, StoredKey)
         stored = replace(stored, secrets=(*stored.secrets, token_bytes(KEY_BYTES)))
         put = Put(row.key, await key_rows.wrap(keys.keyring, master, row.key, stored))
-        same_root = where(ROOT).mod_revision == _still(master, keys.cache).revision
+        same_root = where(ROOT).mod_revision == _check_master(master, keys.cache).revision
         txn = keys.raw.txn().when(where(row.key).mod_revision == row.mod_revision, same_root).then(put)
         if (await txn.commit()).succeeded:
             return True

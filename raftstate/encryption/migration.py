@@ -49,7 +49,7 @@ _IsDue = Callable[[KeyValue, str | None], Awaitable[bool]]
 
 
 class Progress(NamedTuple):
-    """How far a move is. `read` and `waiting` are of this pass; rows wait while their job runs."""
+    """The progress of a move. `read` and `waiting` are of this pass; rows wait while their job runs."""
 
     passes: int
     read: int
@@ -57,19 +57,22 @@ class Progress(NamedTuple):
     waiting: int
 
 
-async def move(client: EncryptingClient, tell: Callable[[Progress], None]) -> tuple[int, int]:
+_Report = Callable[[Progress], None]
+
+
+async def move(client: EncryptingClient, report: _Report) -> tuple[int, int]:
     """Encrypt all values. Return how many writes that took, and the index for `erase_progress`."""
     keys = client.encryption
-    await _enter(keys, "moving")
+    await _set_phase(keys, "moving")
     async with client.lock(_LOCK) as lock:
-        await _enter(keys, "moving")  # another move may have ended meanwhile
+        await _set_phase(keys, "moving")  # another move may have ended meanwhile
         await keys.outlast_trust()
         await keys.outlast_trust()  # for the writes in clear that are still on their way
         await keys.raw._execute(Put(REQUIRED, b""), None)
         await client.upkeep()  # what has expired would otherwise look as if it was just written
-        written = await _passes(client, _is_clear, lock.held(), tell)
+        written = await _run_passes(client, _is_clear, lock.held(), report)
         erased = await keys.raw.erase(CLEAR_TEXT)  # this erases the history of all keys
-        await _enter(keys, "encrypted")
+        await _set_phase(keys, "encrypted")
     return written, erased.index
 
 
@@ -77,7 +80,7 @@ async def _is_clear(stored: KeyValue, owner: str | None) -> bool:
     return not is_sealed(stored.value)
 
 
-async def rewrite(client: EncryptingClient, tell: Callable[[Progress], None]) -> tuple[int, int]:
+async def rewrite(client: EncryptingClient, report: _Report) -> tuple[int, int]:
     """Seal all values under the newest secrets, and erase the history. The result is as for `move`."""
     keys = client.encryption
 
@@ -91,25 +94,23 @@ async def rewrite(client: EncryptingClient, tell: Callable[[Progress], None]) ->
         )
     async with client.lock(_LOCK) as lock:
         await client.upkeep()  # what has expired would otherwise look as if it was just written
-        written = await _passes(client, is_old, lock.held(), tell)
+        written = await _run_passes(client, is_old, lock.held(), report)
         return written, (await keys.raw.erase(CLEAR_TEXT)).index
 
 
-async def _passes(
-    client: EncryptingClient, is_due: _IsDue, alone: object, tell: Callable[[Progress], None]
-) -> int:
+async def _run_passes(client: EncryptingClient, is_due: _IsDue, holds_lock: object, report: _Report) -> int:
     """Go over all rows until nothing is left to do. Return the number of writes."""
     done = Progress(0, 0, 0, 0)
     while True:
         before = done.written
-        done = await _one_pass(client, is_due, Mover(client, alone), done, tell)
+        done = await _one_pass(client, is_due, Mover(client, holds_lock), done, report)
         if done.written == before and not done.waiting:
             return done.written
         if done.written == before:
             await asyncio.sleep(_PAUSE_S)
 
 
-async def _enter(keys: Keys, phase: Phase) -> None:
+async def _set_phase(keys: Keys, phase: Phase) -> None:
     while (cache := await keys.refresh(None)).root.phase != phase:
         root = replace(cache.root, phase=phase)
         if cache.root.phase == "encrypted":
@@ -118,11 +119,7 @@ async def _enter(keys: Keys, phase: Phase) -> None:
 
 
 async def _one_pass(
-    client: EncryptingClient,
-    is_due: _IsDue,
-    mover: Mover,
-    before: Progress,
-    tell: Callable[[Progress], None],
+    client: EncryptingClient, is_due: _IsDue, mover: Mover, before: Progress, report: _Report
 ) -> Progress:
     async def write(stored: KeyValue) -> bool | None:
         """Return whether a row was written; None: it must wait for the next pass."""
@@ -131,7 +128,7 @@ async def _one_pass(
                 change = await mover.prepare(row, await is_due(stored, row.owner))
                 if change is None or not change.operations:
                     return None if change is None else False
-                return (await send(client, change, None)).succeeded or None
+                return True if (await send(client, change, None)).succeeded else None
             except (LeaseNotFoundError, NeededKeyMissingError):
                 return None
             except InvalidArgumentError as error:
@@ -146,7 +143,7 @@ async def _one_pass(
             some = list(of_kind)
             for first in range(0, len(some), _AT_ONCE):
                 results = await asyncio.gather(*map(write, some[first : first + _AT_ONCE]))
-                counts = len(results), results.count(True), results.count(None)
-                done = Progress(done.passes, *(a + b for a, b in zip(done[1:], counts, strict=True)))
-        tell(done)
+                written, waiting = done.written + results.count(True), done.waiting + results.count(None)
+                done = Progress(done.passes, done.read + len(results), written, waiting)
+        report(done)
     return done

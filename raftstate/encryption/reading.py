@@ -1,4 +1,7 @@
-"""Reads ranges. It hides the rows of encryption keys and of forgotten owners, and reads more instead."""
+"""Reads ranges for a client with keys.
+
+The rows of encryption keys and of forgotten owners are hidden, and more rows are read to fill the page.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +27,9 @@ def refuse_sorting_by_value(target: txn_pb2.SortTarget) -> None:
 
 def key_rows_within(start: bytes, end: bytes) -> tuple[bytes, bytes] | None:
     """Return the overlap of an interval with the rows of encryption keys; None: there is none."""
-    part = max(start, START), END if end == limits.ALL_KEYS else min(end, END)
-    return part if end and part[0] < part[1] else None
+    first = max(start, START)
+    last = END if end == limits.ALL_KEYS else min(end, END)
+    return (first, last) if end and first < last else None
 
 
 async def visible_rows(
@@ -36,16 +40,9 @@ async def visible_rows(
         return [row for row in rows if not START <= row.key < END]
     if not keys_only:
         return await keys.opened(rows, timeout)
-    forgotten = await _forgotten_keys(keys, rows, timeout)
-    return [
-        replace(row, value=b"") for row in rows if row.key not in forgotten and not START <= row.key < END
-    ]
-
-
-async def _forgotten_keys(keys: Keys, rows: tuple[KeyValue, ...], timeout: float | None) -> set[bytes]:
-    """Return the keys of the rows whose owners were forgotten."""
     cache = await keys.for_rows(rows, timeout)
-    return {row.key for row in rows if cache.is_forgotten(row)}
+    visible = (row for row in rows if not cache.is_forgotten(row) and not START <= row.key < END)
+    return [replace(row, value=b"") for row in visible]
 
 
 async def read_page(
@@ -85,22 +82,23 @@ async def fill_page(
         counting.count_only = True
         count -= (await keys.raw._page(counting, timeout))[0].count
     rows = await visible_rows(keys, first.kvs, keys_only=keys_only, has_values=has_values, timeout=timeout)
-    read = first
-    forgotten = _count_forgotten(read, rows)
+    page = first
+    forgotten = _count_forgotten(page, rows)
+    # Rows were hidden, or the page has values that the caller didn't ask for. Both can leave it too short.
     if len(rows) < len(first.kvs) or (keys_only and has_values):
-        while read.more and read.kvs and len(rows) < (limit or 1):
-            request.limit, request.skip_count = min(2 * len(read.kvs), limits.PAGE_PAIRS_MAX), True
-            before = read.kvs
+        while page.more and page.kvs and len(rows) < (limit or 1):
+            request.limit, request.skip_count = min(2 * len(page.kvs), limits.PAGE_PAIRS_MAX), True
+            before = page.kvs
             if first.by_key:
                 request.key = END if START <= before[-1].key < END else before[-1].key + b"\x00"
-            read, _ = await keys.raw._page(request, timeout)
+            page, _ = await keys.raw._page(request, timeout)
             more = await visible_rows(
-                keys, read.kvs, keys_only=keys_only, has_values=has_values, timeout=timeout
+                keys, page.kvs, keys_only=keys_only, has_values=has_values, timeout=timeout
             )
             if first.by_key:
-                rows, forgotten = rows + more, forgotten + _count_forgotten(read, more)
-            elif len(read.kvs) > len(before):  # a sorted range starts over, with a higher limit
-                rows, forgotten = more, _count_forgotten(read, more)
+                rows, forgotten = rows + more, forgotten + _count_forgotten(page, more)
+            elif len(page.kvs) > len(before):  # a sorted range starts over, with a higher limit
+                rows, forgotten = more, _count_forgotten(page, more)
             elif rows:
                 break
             else:
@@ -109,12 +107,12 @@ async def fill_page(
                     " it in the order of its keys, or choose a narrower range"
                 )
     kvs = tuple(rows[: limit or None])
-    return replace(first, kvs=kvs, more=read.more or len(kvs) < len(rows), count=max(0, count - forgotten))
+    return replace(first, kvs=kvs, more=page.more or len(kvs) < len(rows), count=max(0, count - forgotten))
 
 
-def _count_forgotten(read: RangeResult, rows: list[KeyValue]) -> int:
+def _count_forgotten(page: RangeResult, rows: list[KeyValue]) -> int:
     """Return how many rows of forgotten owners were left out."""
-    left_out = len(read.kvs) - len(rows)
+    left_out = len(page.kvs) - len(rows)
     if not left_out:
         return 0
-    return left_out - sum(START <= row.key < END for row in read.kvs)
+    return left_out - sum(START <= row.key < END for row in page.kvs)

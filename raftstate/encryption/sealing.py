@@ -30,7 +30,7 @@ OVERHEAD_BYTES = CIPHERTEXT_START + _TAG_BYTES
 SEALS_PER_SALT = 1 << 24
 
 
-def derived(secret: bytes, purpose: bytes) -> bytes:
+def derive_key(secret: bytes, purpose: bytes) -> bytes:
     """Return a key for one purpose."""
     return hmac.digest(secret, purpose, "sha256")
 
@@ -49,7 +49,7 @@ class OwnerKey:
     """The key of an owner, or of the store.
 
     Args:
-        owner: whose it is.
+        owner: the owner's name and the key's id.
         row: the key of its row in the store.
         secrets: one for each generation. A rotation adds one, and the last one seals.
     """
@@ -67,13 +67,15 @@ class OwnerKey:
         if not self._seals_left:
             generation = (len(self.secrets) - 1).to_bytes(2)
             self._header = MARK + self.owner.key_id + generation + urandom(_SALT_BYTES)
-            self._encrypt = AESGCM(derived(self.secrets[-1], self._header)).encrypt
+            self._encrypt = AESGCM(derive_key(self.secrets[-1], self._header)).encrypt
             self._seals_left = SEALS_PER_SALT
         self._seals_left -= 1
         header, nonce = self._header, urandom(NONCE_BYTES)
         return header + nonce + self._encrypt(nonce, value, header + key)
 
     def cipher(self, header: bytes) -> AESGCM | None:
-        """Return what opens the values with this header; None: this key has no such generation."""
+        """Return the cipher for values with this header; None: this key has no such generation."""
         generation = generation_of(header)
-        return AESGCM(derived(self.secrets[generation], header)) if generation < len(self.secrets) else None
+        if generation >= len(self.secrets):
+            return None
+        return AESGCM(derive_key(self.secrets[generation], header))

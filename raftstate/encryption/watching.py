@@ -57,7 +57,8 @@ class OpeningWatch(AsyncWatch):
             super().take()
             check_rows((event.kv,), *self._interval)
             check_rows((event.prev_kv,), event.kv.key)
-            if (opened := _opened(cache, event)) is not None:
+            opened = _open_event(cache, event)
+            if opened is not None:
                 return opened
 
     async def arrival(
@@ -65,15 +66,15 @@ class OpeningWatch(AsyncWatch):
     ) -> None:
         """See `AsyncWatch.arrival`."""
         await super().arrival(timeout, waited_s, confirms)
-        await self._prepare(is_patient=timeout is None)
+        await self._prepare(waits_for_leader=timeout is None)
 
     async def news(self, cache: int) -> list[WatchEvent]:
         """See `AsyncWatch.news`."""
         while not (events := await super().news(cache)) and self._inbox.events:
-            await self._prepare(is_patient=True)
+            await self._prepare(waits_for_leader=True)
         return events
 
-    async def _prepare(self, *, is_patient: bool) -> None:
+    async def _prepare(self, *, waits_for_leader: bool) -> None:
         """Read the keys of the events that wait."""
         events = list(self._inbox.events.copy())
         if not events:
@@ -85,16 +86,17 @@ class OpeningWatch(AsyncWatch):
             except DataLossError:  # the damage may be in a later event, and those before it must come first
                 self._prepared = await self._keys.for_rows(_sealed_rows(events[0]), None)
         except (DeadlineError, NoLeaderError):
-            if not is_patient:  # a watch without a timeout outlasts a missing leader
+            if not waits_for_leader:  # a watch without a timeout outlasts a missing leader
                 raise
 
 
 def _sealed_rows(event: WatchEvent) -> list[KeyValue]:
-    return [event.kv] * (event.kind == "put") + ([] if event.prev_kv is None else [event.prev_kv])
+    rows = [event.kv] if event.kind == "put" else []
+    return rows if event.prev_kv is None else [*rows, event.prev_kv]
 
 
-def _opened(cache: KeyCache, event: WatchEvent) -> WatchEvent | None:
+def _open_event(cache: KeyCache, event: WatchEvent) -> WatchEvent | None:
     row = cache.open(event.kv) if event.kind == "put" else event.kv
     if row is None or START <= row.key < END:
         return None
-    return WatchEvent(event.kind, row, event.prev_kv and cache.open(event.prev_kv))
+    return WatchEvent(event.kind, row, None if event.prev_kv is None else cache.open(event.prev_kv))

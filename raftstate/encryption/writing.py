@@ -58,8 +58,8 @@ def seal(put: Put, key: OwnerKey) -> Put:
     return put
 
 
-async def sealed(keys: Keys, cache: KeyCache, put: Put, timeout: float | None) -> Put:
-    """Return a put as it is sent. The caller may use its own again."""
+async def prepare_put(keys: Keys, cache: KeyCache, put: Put, timeout: float | None) -> Put:
+    """Return the put to send. A copy is sealed, so the caller may use the original again."""
     if put.owner:
         check_phase(cache, put.owner)
     if cache.root.phase == "announced":
@@ -71,14 +71,14 @@ async def sealed(keys: Keys, cache: KeyCache, put: Put, timeout: float | None) -
 
 async def write(keys: Keys, operation: Put | Delete, timeout: float | None) -> Response:
     """Run a put or a delete."""
-    parts = await _parts(keys, await keys.fresh(timeout), operation, timeout)
+    parts = await _prepare(keys, await keys.fresh(timeout), operation, timeout)
     if len(parts) != 1:
         return (await commit(keys, (), (operation,), (), timeout))[0]
     assert isinstance(parts[0], Put | Delete)
     done = await keys.raw._execute(parts[0], timeout)
     assert isinstance(done, PutResult | DeleteResult)
     with _after_write(done.revision):
-        return await _opened(keys, operation, done, timeout)
+        return await _open_response(keys, operation, done, timeout)
 
 
 async def commit(
@@ -93,12 +93,12 @@ async def commit(
     if not cache.is_swept:
         # Readers don't see the rows of forgotten owners, so compares must not see them either.
         await delete_forgotten(keys, {(each.key, each.range_end) for each in compares}, timeout)
-    then = [await _parts(keys, cache, each, timeout) for each in success]
-    otherwise = [await _parts(keys, cache, each, timeout) for each in failure]
+    then = [await _prepare(keys, cache, each, timeout) for each in success]
+    otherwise = [await _prepare(keys, cache, each, timeout) for each in failure]
     try:
-        done = await keys.raw._execute(TxnCommand(compares, _flat(then), _flat(otherwise)), timeout)
+        done = await keys.raw._execute(TxnCommand(compares, _flatten(then), _flatten(otherwise)), timeout)
     except NeededKeyMissingError:
-        await _explain(keys, (*success, *failure), timeout)
+        await _check_owners(keys, (*success, *failure), timeout)
         raise
     branch, sent = (success, then) if done.succeeded else (failure, otherwise)
     if all(type(each) is Put and not each.prev_kv for each in branch):
@@ -109,10 +109,10 @@ async def commit(
         for operation, parts in zip(branch, sent, strict=True):
             found = list(islice(answers, len(parts)))
             if isinstance(operation, Range):
-                responses.append(await _range(keys, operation, parts[0], found[0], writes, timeout))
+                responses.append(await _open_range(keys, operation, parts[0], found[0], writes, timeout))
             else:
-                whole = _joined(found, done.revision) if isinstance(operation, Delete) else found[0]
-                responses.append(await _opened(keys, operation, whole, timeout))
+                whole = _join_deletes(found, done.revision) if isinstance(operation, Delete) else found[0]
+                responses.append(await _open_response(keys, operation, whole, timeout))
     return replace(done, responses=tuple(responses))
 
 
@@ -121,26 +121,28 @@ async def as_sent(keys: Keys, command: TxnCommand, timeout: float | None) -> Txn
     cache = keys.trusted() or await keys.fresh(timeout)
     if not cache.is_swept:
         await delete_forgotten(keys, {(each.key, each.range_end) for each in command.compares}, timeout)
-    then = [await _parts(keys, cache, each, timeout) for each in command.success]
-    return TxnCommand(command.compares, _flat(then), ())
+    then = [await _prepare(keys, cache, each, timeout) for each in command.success]
+    return TxnCommand(command.compares, _flatten(then), ())
 
 
-def _flat(parts: list[tuple[TxnOperation, ...]]) -> tuple[TxnOperation, ...]:
+def _flatten(parts: list[tuple[TxnOperation, ...]]) -> tuple[TxnOperation, ...]:
     return tuple([operation for each in parts for operation in each])
 
 
-async def _parts(
+async def _prepare(
     keys: Keys, cache: KeyCache, operation: TxnOperation, timeout: float | None
 ) -> tuple[TxnOperation, ...]:
-    """Return what is sent for an operation."""
+    """Return the operations to send for one of the caller's. A range delete is split around the key rows."""
     if isinstance(operation, Put):
-        return (await sealed(keys, cache, operation, timeout),)
+        return (await prepare_put(keys, cache, operation, timeout),)
     if isinstance(operation, Delete):
         start, end = operation.key, operation.range_end
         if not end:
             refuse_key_row(start)
         elif reading.key_rows_within(start, end):
-            spans = [(start, START)] * (start < START) + [(END, end)] * (end > END or end == limits.ALL_KEYS)
+            spans = [(start, START)] if start < START else []
+            if end > END or end == limits.ALL_KEYS:
+                spans.append((END, end))
             return tuple(Delete(first, range_end=last, prev_kv=operation.prev_kv) for first, last in spans)
     elif isinstance(operation, Range):
         reading.refuse_sorting_by_value(operation.query.sort_target)
@@ -152,13 +154,13 @@ async def _parts(
     return (operation,)
 
 
-def _joined(results: Sequence[Response], revision: int) -> DeleteResult:
+def _join_deletes(results: Sequence[Response], revision: int) -> DeleteResult:
     parts = [each for each in results if isinstance(each, DeleteResult)]
     previous = tuple(pair for each in parts for pair in each.prev_kvs)
     return DeleteResult(revision, sum(each.deleted for each in parts), previous)
 
 
-async def _opened(
+async def _open_response(
     keys: Keys, asked: Put | Delete | Get, response: Response, timeout: float | None
 ) -> Response:
     if isinstance(response, KeyValue):
@@ -173,7 +175,7 @@ async def _opened(
     return response
 
 
-async def _range(
+async def _open_range(
     keys: Keys, wanted: Range, sent: TxnOperation, found: Response, writes: bool, timeout: float | None
 ) -> RangeResult:
     assert isinstance(sent, Range)
@@ -192,7 +194,7 @@ async def _range(
 
 @contextmanager
 def _after_write(revision: int) -> Iterator[None]:
-    """Keep errors from saying that nothing was written. `revision` 0: nothing was."""
+    """Turn errors after a write into `IndefiniteError`. `revision` 0: nothing was written."""
     try:
         yield
     except RaftstateError as error:
@@ -203,7 +205,7 @@ def _after_write(revision: int) -> Iterator[None]:
         ) from error
 
 
-async def _explain(keys: Keys, operations: Sequence[TxnOperation], timeout: float | None) -> None:
+async def _check_owners(keys: Keys, operations: Sequence[TxnOperation], timeout: float | None) -> None:
     """Raise an error that names the owner whose key a node has missed, if that can be found out."""
     await keys.refresh(timeout)
     for each in operations:

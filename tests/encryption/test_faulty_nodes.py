@@ -56,7 +56,7 @@ def test_the_phase_goes_back_only_for_a_new_move(url, raw):
         store._run(managing.init(keys))
         for phase in ("moving", "encrypted", "moving", "encrypted"):
             old_roots += [raw.get(ROOT).value] * (keys.cache.root.phase != "encrypted")
-            store._run(migration._enter(keys, phase))
+            store._run(migration._set_phase(keys, phase))
         for root in old_roots:
             plant(raw, ROOT, root)
             with pytest.raises(DataLossError, match="old root row"):

@@ -54,7 +54,7 @@ def test_memories_in_clear_that_are_erased_to_finish_the_move_are_not_learned_ag
     head = plain.get(MemoryRows(plain._async, "ann", None).head_key)
     plain.delete(head.key)  # so that the next memory goes to the hashed place
     store._run(managing.init(store._async.encryption))
-    store._run(migration._enter(store._async.encryption, "moving"))
+    store._run(migration._set_phase(store._async.encryption, "moving"))
     store.memory("ann").add("kept")
     store.put(head.key, head.value)
     with pytest.raises(raftstate.ConflictError, match="erase the memory once"):

@@ -92,7 +92,7 @@ def test_all_models_are_as_before_and_their_owners_can_be_forgotten(plain, store
 def test_lists_are_whole_while_a_store_moves(plain, store, other, raw):
     session_id = fill(plain, "hers", ANN, only_old=True)
     _init(store)
-    store._run(migration._enter(store._async.encryption, "moving"))
+    store._run(migration._set_phase(store._async.encryption, "moving"))
     add_without_owner(other, "hers", session_id, only_old=True)
     fill(other, "newer", ANN, only_old=True)
     during = seen(other, "hers", ANN)
@@ -314,7 +314,7 @@ def test_jobs_that_run_while_a_store_moves_get_their_owner_s_key(plain, store, r
 
     plain.queue("q").add("secret" * 500, id="a", owner=ANN, group="g")
     _init(store)
-    store._run(migration._enter(store._async.encryption, "moving"))
+    store._run(migration._set_phase(store._async.encryption, "moving"))
     queue = store.queue("q")
     queue.work(work, ttl=600, until_empty=True)
     _move(store)
@@ -326,7 +326,7 @@ def test_jobs_that_run_while_a_store_moves_get_their_owner_s_key(plain, store, r
 def test_an_owner_s_jobs_and_groups_are_whole_while_a_store_moves(plain, store):
     plain.queue("q").add(id="a", owner=ANN, group="g")
     _init(store)
-    store._run(migration._enter(store._async.encryption, "moving"))
+    store._run(migration._set_phase(store._async.encryption, "moving"))
     queue = store.queue("q")
     with pytest.raises(raftstate.InvalidArgumentError, match="another owner"):
         queue.add(id="b", owner=BOB, group="g")

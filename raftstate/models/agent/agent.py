@@ -50,8 +50,8 @@ from raftstate.models.agent.rules import (
     refused,
 )
 from raftstate.models.agent.stats import AgentStats, stats_of
-from raftstate.models.agent.triggers import triggered
-from raftstate.models.agent.undo import earlier, state_in
+from raftstate.models.agent.triggers import prepare_triggers
+from raftstate.models.agent.undo import find_undo_target, state_in
 from raftstate.models.base import records
 from raftstate.models.base.arguments import check_whole, duration_s
 from raftstate.models.base.change import Change, commit
@@ -88,7 +88,7 @@ class _Found(NamedTuple):
 
 
 _Decide = Callable[[_Found], Awaitable[tuple[Outcome, Change]]]
-"""Returns what an event makes of an agent, and the writes to other things that go with it."""
+"""Returns the outcome of an event, and the writes to other things that go with it."""
 
 
 class AsyncAgent:
@@ -226,37 +226,39 @@ class AsyncAgent:
             InvalidArgumentError: the data does not fit the other agent's type. The history notes this, too.
             NotFoundError: the conversation has no message yet.
         """
-        other, chat = self._other(to), self._conversation(context)
-        about = {"context": chat and chat.name}
-        giving = self._rules.sending(HAND_OVER, None, id, by, why, other=other.name, **about)
+        other, chat = self._open_other(to), self._open_conversation(context)
+        about = {"context": None if chat is None else chat.name}
+        hand_over = self._rules.sending(HAND_OVER, None, id, by, why, other=other.name, **about)
         taken = TAKE_OVER if event is None else event
-        taking = other._rules.sending(taken, data, None, by, why, other=self.name, **about)
+        take_over = other._rules.sending(taken, data, None, by, why, other=self.name, **about)
 
         async def decide(found: _Found) -> tuple[Outcome, Change]:
             change = Change()
             if chat is not None:
-                change = await self._passing(chat, other.name, timeout)
-            given = self._outcome(found, giving, is_optional=True)
+                change = await self._prepare_assign(chat, other.name, timeout)
+            given = self._outcome(found, hand_over, is_optional=True)
             if chat is not None and given.record.context == chat.name:
                 given = given._replace(record=replace(given.record, context=None))
-            there = await other._find(timeout)
-            got = other._outcome(there, taking, is_optional=event is None)
+            other_found = await other._find(timeout)
+            received = other._outcome(other_found, take_over, is_optional=event is None)
             if chat is not None:
-                got = got._replace(record=replace(got.record, context=chat.name))
-            return given, change + (await other._prepare(there, got, timeout))[0]
+                received = received._replace(record=replace(received.record, context=chat.name))
+            other_change, _ = await other._prepare(other_found, received, timeout)
+            return given, change + other_change
 
-        return await self._write(giving.noted, decide, timeout)
+        return await self._write(hand_over.noted, decide, timeout)
 
-    async def _passing(self, chat: AsyncConversation, to: str, timeout: float | None) -> Change:
+    async def _prepare_assign(self, chat: AsyncConversation, to: str, timeout: float | None) -> Change:
         """Return the change that passes a conversation on. Raises ConflictError if another one has it."""
         change = await chat.prepare_assign(to, timeout=timeout)  # first, so that it compares the next read
-        if (assigned := await chat.assigned(timeout=timeout)) not in (None, self.name):
+        assigned = await chat.assigned(timeout=timeout)
+        if assigned not in (None, self.name):
             raise ConflictError(
                 f"{self._what} can't hand over conversation {chat.name!r}: it is assigned to {assigned!r:.80}"
             )
         return change
 
-    def _other(self, to: Any) -> AsyncAgent:
+    def _open_other(self, to: Any) -> AsyncAgent:
         given = to._async if isinstance(to, SyncWrapper) else to
         # Opened again, because a function of `together` may be given an agent of the client.
         other = AsyncAgent(self._store, given.name if isinstance(given, AsyncAgent) else given)
@@ -268,7 +270,7 @@ class AsyncAgent:
             raise InvalidArgumentError(f"{self._what} can't hand over to itself", field="to")
         return other
 
-    def _conversation(self, context: object) -> AsyncConversation | None:
+    def _open_conversation(self, context: object) -> AsyncConversation | None:
         given = context._async if isinstance(context, SyncWrapper) else context
         if given is None:
             return None
@@ -310,14 +312,14 @@ class AsyncAgent:
             record, head = found.record, found.history.head
             if found.next_position <= record.position:  # the head was read before an event, the record after
                 head = await self._log.head(timeout=timeout)
-            then = await earlier(record, self._log, head, to, timeout)
-            state = state_in(record, then)
+            target_entry = await find_undo_target(record, self._log, head, to, timeout)
+            state = state_in(record, target_entry)
             if state not in record.table:
                 raise ConflictError(f"{self._what} can't go back to {state!r}: its table no longer has that")
-            sending = Sending(replace(noted, sent=then.data))
+            sending = Sending(replace(noted, sent=target_entry.data))
             data = self._rules.data_after(replace(record, data=NO_DATA), sending)
             done = self._rules.accepted(record, noted, state, data, found.next_position, found.now_ms)
-            return done._replace(noted=replace(done.noted, previous=then.previous)), Change()
+            return done._replace(noted=replace(done.noted, previous=target_entry.previous)), Change()
 
         return await self._write(noted, decide, timeout)
 
@@ -333,8 +335,8 @@ class AsyncAgent:
 
         async def prepare() -> Change:
             nonlocal found
-            found = self._with_table(await self._find(timeout))
-            found = found._replace(record=self._rules.kept(found.record, found.now_ms))
+            found = self._require_table(await self._find(timeout))
+            found = found._replace(record=self._rules.with_deadline(found.record, found.now_ms))
             change = Change() if found.record == found.old else self._rows.change(found.old, found.record)
             return await with_owner(self._owned, change, timeout)
 
@@ -364,9 +366,10 @@ class AsyncAgent:
 
         async def prepare() -> Change:
             nonlocal done
-            found = self._with_table(await self._find(timeout))
-            # If the id arrives after this look, the record has moved, and the transaction is refused.
-            if noted.id is not None and (entry := await self._log.find(noted.id, timeout=timeout)):
+            found = self._require_table(await self._find(timeout))
+            # If the id arrives after this check, the record has moved, and the transaction is refused.
+            entry = None if noted.id is None else await self._log.find(noted.id, timeout=timeout)
+            if entry:
                 done = transition_of(entry)
                 return Change()
             try:
@@ -382,8 +385,8 @@ class AsyncAgent:
         if isinstance(done, Transition):
             return done
         outcome, append = done
-        is_taken = outcome.refusal is None
-        log.debug("event", agent=self.name, name=noted.event, state=outcome.record.state, accepted=is_taken)
+        accepted = outcome.refusal is None
+        log.debug("event", agent=self.name, name=noted.event, state=outcome.record.state, accepted=accepted)
         if outcome.refusal is not None:
             raise outcome.refusal
         return transition_of(append.entries[0]._replace(is_new=True))
@@ -396,14 +399,14 @@ class AsyncAgent:
         change = self._rows.change(found.old, outcome.record) + append.change
         change = await with_owner(self._owned, change, timeout)
         if outcome.refusal is None:
-            change += await triggered(self._store, outcome.record, outcome.noted, timeout)
+            change += await prepare_triggers(self._store, outcome.record, outcome.noted, timeout)
         return change, append
 
     async def _find(self, timeout: float | None) -> _Found:
         """Read the agent for a write. A due timeout fires first, so a late event never overtakes it."""
         found = await self._read(timeout)
         while found.old is not None and 0 < found.record.timeout_ms <= found.now_ms:
-            event = found.record.timeouts[found.record.state or ""][1]
+            _, event = found.record.timeouts[found.record.state or ""]
             outcome = self._outcome(found, Sending(Noted(event, by=TIMEOUT)))
             change, _ = await self._prepare(found, outcome, timeout)
             has_fired = (await send(self._store, change, timeout)).succeeded
@@ -429,15 +432,12 @@ class AsyncAgent:
         now_ms = records.now_ms()
         return _Found(old, self._rules.declared(old, now_ms), history, now_ms)
 
-    def _with_table(self, found: _Found) -> _Found:
+    def _require_table(self, found: _Found) -> _Found:
         if found.record.table:
             return found
         if found.old is None:
-            raise self._unknown()
+            raise NotFoundError(f"there is no {self._what}; to begin one, open it with states=")
         raise FailedPreconditionError(f"no program has declared {self._what} yet; open it with states=")
-
-    def _unknown(self) -> NotFoundError:
-        return NotFoundError(f"there is no {self._what}; to begin one, open it with states=")
 
     # ---- reading
 
@@ -458,9 +458,8 @@ class AsyncAgent:
         """
         record = await self._stored(timeout)
         data = None if record is None else codec.decode(record.data)
-        return (
-            instance_of(data, self._rules.kind) if data is not None and is_class(self._rules.kind) else data
-        )
+        kind = self._rules.kind
+        return instance_of(data, kind) if data is not None and is_class(kind) else data
 
     async def allows(self, event: str, *, timeout: float | None = None) -> bool:
         """Return whether the state allows an event now. This sends nothing."""
@@ -532,10 +531,10 @@ def agents(
     """Return agents; see `AsyncClient.agents`. Raises InvalidArgumentError."""
     idle_ms = None if idle is None else round(min(duration_s(idle, "idle"), _IDLE_S_MAX) * 1000)
     found = AgentRows(store).living(owner, state, idle_ms, timeout)
-    return _opened(store, selection.among((each, time_of(each.changed_ms)) async for each in found))
+    return _open_agents(store, selection.among((each, time_of(each.changed_ms)) async for each in found))
 
 
-async def _opened(store: Store, found: AsyncIterator[AgentRecord]) -> AsyncIterator[AsyncAgent]:
+async def _open_agents(store: Store, found: AsyncIterator[AgentRecord]) -> AsyncIterator[AsyncAgent]:
     async for record in found:
         agent = AsyncAgent(store, record.id)
         agent.listed = status_of(record)

@@ -58,8 +58,8 @@ def _invalid(kind: Any, why: object) -> InvalidArgumentError:
     return InvalidArgumentError(f"the data is not a valid {name}: {why}", field="data")
 
 
-def merged(old: object, sent: Any, given: object, kind: Any) -> object:
-    """Return the plain data that an event makes of the old data.
+def merge_data(old: object, sent: Any, given: object, kind: Any) -> object:
+    """Return the agent's plain data after an event.
 
     `given`: the event's data as the sender gave it. `sent`: the same as plain data. `kind`: the argument
     `type`. Raises InvalidArgumentError for an instance that its own class would not restore.
@@ -71,7 +71,7 @@ def merged(old: object, sent: Any, given: object, kind: Any) -> object:
     return sent
 
 
-def checked(data: object, kind: Any, schema: bytes) -> bytes:
+def check_and_encode(data: object, kind: Any, schema: bytes) -> bytes:
     """Return plain data as it is to be stored. A class fills in its defaults.
 
     Args:
@@ -84,13 +84,13 @@ def checked(data: object, kind: Any, schema: bytes) -> bytes:
         FailedPreconditionError: the package jsonschema is missing, or the schema has a bad `$ref`.
     """
     if is_class(kind):
-        return _checked_by_class(data, kind)
+        return _check_by_class(data, kind)
     if schema:
         _check_by_schema(data, schema)
     return encode_data(data, has_class=False)
 
 
-def _checked_by_class(data: object, kind: Any) -> bytes:
+def _check_by_class(data: object, kind: Any) -> bytes:
     instance = instance_of(data, kind)
     try:
         _run_attrs_validators(instance)
@@ -169,8 +169,8 @@ def validator_of(schema: bytes) -> Any:
     except jsonschema.SchemaError as error:
         raise InvalidArgumentError(f"type is no valid JSON Schema: {error.message}", field="type") from None
     formats = jsonschema.FormatChecker(formats=())
-    for name, held in FORMATS.items():
-        formats.checks(name, raises=msgspec.ValidationError)(partial(_has_format, held))
+    for name, python_type in FORMATS.items():
+        formats.checks(name, raises=msgspec.ValidationError)(partial(_has_format, python_type))
     parsed.pop("$schema", None)  # a reference to the root would bring jsonschema's own class back
     # With a registry of its own, it never fetches what a schema refers to.
     return with_patterns(kind)(parsed, registry=referencing.Registry(), format_checker=formats)
@@ -192,7 +192,7 @@ def schema_of(kind: Any) -> bytes | None:
             raise InvalidArgumentError(
                 f"type must be a class, or a JSON Schema as a dict; got {kind!r:.80}", field="type"
             )
-        return _derived(kind)
+        return _derive_schema(kind)
     try:
         schema = json.dumps(dict(kind), sort_keys=True).encode()
     except (TypeError, ValueError) as error:
@@ -202,7 +202,7 @@ def schema_of(kind: Any) -> bytes | None:
 
 
 @lru_cache(maxsize=128)
-def _derived(kind: Any) -> bytes:
+def _derive_schema(kind: Any) -> bytes:
     try:
         return msgspec.json.encode(schema_of_class(kind), order="sorted")
     except TypeError as error:

@@ -42,9 +42,9 @@ def _for_mermaid(text: str) -> str:
 
 
 def svg(states: States, current: str | None = None) -> str:
-    """Return a table as an SVG image, which can also stand in HTML. `current`: a state to highlight.
+    """Return a table as an SVG image, which can also be embedded in HTML. `current`: a state to highlight.
 
-    Events that leave the state as it is stand inside its box. A last state has a double border.
+    Events that leave the state as it is are listed inside its box. A last state has a double border.
 
     Raises InvalidArgumentError if the table is malformed, or too large.
     """
@@ -98,12 +98,14 @@ def _size(state: str, loops: Sequence[str], edges: int) -> Size:
 def _width(lines: Sequence[str], font_px: float) -> float:
     """Estimate the width of text, since the font is the viewer's."""
 
-    def of(letter: str) -> float:
-        if letter in "mwMW@%↻" or unicodedata.east_asian_width(letter) in "WF":
+    def em_width(character: str) -> float:
+        if character in "mwMW@%↻" or unicodedata.east_asian_width(character) in "WF":
             return 1.0
-        return 0.32 if letter in " ijlft.,:;'!|I" else 0.72 if letter.isupper() else 0.58
+        if character in " ijlft.,:;'!|I":
+            return 0.32
+        return 0.72 if character.isupper() else 0.58
 
-    return font_px * max((sum(map(of, line)) for line in lines), default=0)
+    return font_px * max((sum(map(em_width, line)) for line in lines), default=0)
 
 
 def _port(node: Box, side: list[Box], toward: Box) -> float:

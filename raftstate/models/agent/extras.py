@@ -30,7 +30,7 @@ class Extras(NamedTuple):
 
     def fields(self, table: Table | None) -> dict[str, Any]:
         """Return those that are given, as a record has them. Raises InvalidArgumentError."""
-        checks = {"timeouts": _timeout, "starts": _start, "wakes": _wake}
+        checks = {"timeouts": _check_timeout, "starts": _check_start, "wakes": _check_wake}
         fields = {}
         for field, given in self._asdict().items():
             if given is None:
@@ -47,15 +47,16 @@ class Extras(NamedTuple):
 NO_EXTRAS = Extras()
 
 
-def fitting(record: AgentRecord) -> AgentRecord:
+def without_stale_timeouts(record: AgentRecord) -> AgentRecord:
     """Return a record without the timeouts that its table does not allow: another program may have stored
     them.
     """
-    kept = {state: it for state, it in record.timeouts.items() if it[1] in record.table.get(state, ())}
+    timeouts = record.timeouts.items()
+    kept = {state: (ms, event) for state, (ms, event) in timeouts if event in record.table.get(state, ())}
     return record if len(kept) == len(record.timeouts) else replace(record, timeouts=kept)
 
 
-def _timeout(table: Table, state: str, given: object) -> tuple[int, str]:
+def _check_timeout(table: Table, state: str, given: object) -> tuple[int, str]:
     if not isinstance(given, tuple | list) or len(given) != 2 or not isinstance(given[1], str):
         raise _malformed("timeouts", given)
     time, event = given
@@ -64,17 +65,18 @@ def _timeout(table: Table, state: str, given: object) -> tuple[int, str]:
             f"the timeout of state {state!r:.80} sends {event!r:.80}, but the table has no such event there",
             field="timeouts",
         )
-    if (time_ms := round(seconds(time, "timeouts") * 1_000)) < 1:
+    time_ms = round(seconds(time, "timeouts") * 1_000)
+    if time_ms < 1:
         raise InvalidArgumentError(f"a timeout must be at least 1 ms, got {time!r}", field="timeouts")
     return time_ms, str.__str__(event)
 
 
-def _start(table: Table, event: str, queue: object) -> str:
+def _check_start(table: Table, event: str, queue: object) -> str:
     _check_event(table, event, "starts")
     return queue_name(queue)
 
 
-def _wake(table: Table, event: str, given: object) -> tuple[str, str, str]:
+def _check_wake(table: Table, event: str, given: object) -> tuple[str, str, str]:
     _check_event(table, event, "wakes")
     if not isinstance(given, tuple | list) or len(given) != 3:
         raise _malformed("wakes", given)

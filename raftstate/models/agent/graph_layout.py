@@ -1,6 +1,6 @@
 """Lays out a directed graph in layers, from the top down.
 
-Nodes stand in every second layer. An edge has a box of its own in each layer that it crosses, and one of
+Nodes are in every second layer. An edge has a box of its own in each layer that it crosses, and one of
 these holds its label. Boxes never overlap, so no edge runs through a node or a label.
 """
 
@@ -80,10 +80,10 @@ def lay_out(
         for one, other in pairwise(routes[edge].boxes):
             one.below.append(other)
             other.above.append(one)
-    layers = _ordered(layers)
-    _place_across(layers)
+    layers = _order_layers(layers)
+    _set_x(layers)
     _straighten(layers, [route.boxes[1:-1] for route in routes.values()])
-    _place_down(layers)
+    _set_y(layers)
     return nodes, routes
 
 
@@ -98,7 +98,8 @@ def _ranks(names: Sequence[str], edges: Sequence[Edge]) -> dict[str, int]:
         seen.add(root)
         path, finished = [root], []
         while path:
-            if (new := next((each for each in targets[path[-1]] if each not in seen), None)) is None:
+            new = next((each for each in targets[path[-1]] if each not in seen), None)
+            if new is None:
                 finished.append(path.pop())
             else:
                 seen.add(new)
@@ -111,38 +112,37 @@ def _ranks(names: Sequence[str], edges: Sequence[Edge]) -> dict[str, int]:
     return ranks
 
 
-def _ordered(layers: list[list[Box]]) -> list[list[Box]]:
-    """Sort each layer by where its neighbours stand, down and up in turns. Keep the fewest crossings."""
+def _order_layers(layers: list[list[Box]]) -> list[list[Box]]:
+    """Sort each layer by the positions of its neighbours, down and up in turns. Keep the fewest crossings."""
     best, fewest = layers, None
     for sweep in range(_SWEEPS):
         layers = [[*layer] for layer in layers]
         for fixed, layer in pairwise(layers[::-1] if sweep % 2 else layers):
             places = {box: place / len(fixed) for place, box in enumerate(fixed)}
-            wanted = {
-                box: fmean(
-                    [places[each] for each in (box.below if sweep % 2 else box.above)] or [at / len(layer)]
-                )
-                for at, box in enumerate(layer)
-            }
+            wanted = {}
+            for at, box in enumerate(layer):
+                neighbours = box.below if sweep % 2 else box.above
+                wanted[box] = fmean([places[each] for each in neighbours] or [at / len(layer)])
             layer.sort(key=wanted.__getitem__)
-        crossings = sum(_crossings(*pair) for pair in pairwise(layers))
+        crossings = sum(_count_crossings(*pair) for pair in pairwise(layers))
         if fewest is None or crossings < fewest:
             best, fewest = layers, crossings
     return best
 
 
-def _crossings(upper: list[Box], lower: list[Box]) -> int:
+def _count_crossings(upper: list[Box], lower: list[Box]) -> int:
     places = {box: place for place, box in enumerate(lower)}
     ends = [place for box in upper for place in sorted(places[each] for each in box.below)]
     crossings = 0
     earlier: list[int] = []
     for end in ends:
-        earlier.insert(place := bisect_right(earlier, end), end)
+        place = bisect_right(earlier, end)
+        earlier.insert(place, end)
         crossings += len(earlier) - 1 - place
     return crossings
 
 
-def _place_across(layers: list[list[Box]]) -> None:
+def _set_x(layers: list[list[Box]]) -> None:
     for _ in range(min(4 * _SWEEPS, 1 + _MOVES_MAX // sum(map(len, layers)))):
         for layer in (*layers, *reversed(layers)):
             _spread(layer, [fmean([each.x for each in box.above + box.below] or [box.x]) for box in layer])
@@ -155,23 +155,25 @@ def _straighten(layers: list[list[Box]], lines: list[list[Box]]) -> None:
     for line in [line for line in lines if len(line) > 1] * _SWEEPS:  # one may make room for another
         runs: list[tuple[list[Box], float, float]] = []
         for box in line:
-            least = lefts[box].x + _apart(box, lefts[box]) if box in lefts else -inf
-            most = rights[box].x - _apart(box, rights[box]) if box in rights else inf
-            if runs and max(least, runs[-1][1]) <= min(most, runs[-1][2]) + 0.01:
-                runs[-1] = [*runs[-1][0], box], max(least, runs[-1][1]), min(most, runs[-1][2])
-            else:
-                runs.append(([box], least, most))
+            least = lefts[box].x + _min_distance(box, lefts[box]) if box in lefts else -inf
+            most = rights[box].x - _min_distance(box, rights[box]) if box in rights else inf
+            if runs:  # join the last run of boxes if there is an x that suits all of them
+                run, run_least, run_most = runs[-1]
+                if max(least, run_least) <= min(most, run_most) + 0.01:
+                    runs[-1] = [*run, box], max(least, run_least), min(most, run_most)
+                    continue
+            runs.append(([box], least, most))
         for run, least, most in runs:
             x = min(max(fmean([run[0].above[0].x, run[-1].below[0].x]), least), most)
             for box in run:
                 box.x = x
 
 
-def _apart(one: Box, other: Box) -> float:
+def _min_distance(one: Box, other: Box) -> float:
     return (one.width + other.width) / 2 + GAP_X
 
 
-def _place_down(layers: list[list[Box]]) -> None:
+def _set_y(layers: list[list[Box]]) -> None:
     left, top = min(box.x - box.width / 2 for layer in layers for box in layer), 0.0
     for layer in layers:
         room = max(box.height for box in layer)
@@ -185,7 +187,7 @@ def _spread(layer: list[Box], wanted: list[float]) -> None:
     """Put boxes as near to these places as their order and widths allow. Those that touch move as a group."""
     offsets = [0.0]
     for one, other in pairwise(layer):
-        offsets.append(offsets[-1] + _apart(one, other))
+        offsets.append(offsets[-1] + _min_distance(one, other))
     groups: list[list[float]] = []
     for x, offset in zip(wanted, offsets, strict=True):
         groups.append([x - offset])

@@ -1,4 +1,4 @@
-"""The patterns of JSON Schema, as Pydantic reads them.
+"""Makes jsonschema match the patterns in an agent's schema as Pydantic does.
 
 Python's `re` lacks classes such as \\p{L}, and its `$` also matches before a final line feed. Pydantic's
 engine lacks look-arounds and back-references, so `re` gets the patterns that have these.
@@ -38,8 +38,9 @@ def with_patterns(kind: Any) -> Any:
 
 def _by_names(keyword: str, check: Any, validator: Any, _wanted: Any, value: Any, schema: Any) -> Any:
     """Run jsonschema's own check, with the names that match in place of the patterns."""
-    if isinstance(value, dict) and (patterns := schema.get("patternProperties")):
-        found = {name: [each for it, each in patterns.items() if matcher(it)(name)] for name in value}
+    patterns = schema.get("patternProperties")
+    if isinstance(value, dict) and patterns:
+        found = {name: [part for text, part in patterns.items() if matcher(text)(name)] for name in value}
         exact = {rf"^{re.escape(name)}\Z": {"allOf": parts} for name, parts in found.items() if parts}
         schema = {**schema, "patternProperties": exact}
     return check(validator, schema[keyword], value, schema)

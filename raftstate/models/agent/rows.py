@@ -228,7 +228,7 @@ class AgentRows(Records[AgentRecord]):
         super().__init__(store, ("agent",), AgentRecord, partial(_lists, store), what="agent")
 
     def owned(self, name: str, owner: str | None) -> Store:
-        """Return the store that knows whose an agent is; see `base.ownership`."""
+        """Return the store that writes an agent under its owner's key; see `base.ownership`."""
         return owned(self._store, self.key_of(name), owner, what=f"agent {name!r}", named=self.owner_named_in)
 
     def owner_named_in(self, row: Row) -> str | None:
@@ -265,7 +265,7 @@ class AgentRows(Records[AgentRecord]):
     async def listed(
         self, start: bytes, end: bytes, *, timeout: float | None = None
     ) -> AsyncIterator[AgentRecord]:
-        """Yield the agents that stand in [start, end) of a list, expired ones included.
+        """Yield the agents that are in [start, end) of a list, expired ones included.
 
         Each event gives an agent a new row. `Records.listed` would miss the agent if that happens after it
         has read the row.
@@ -277,7 +277,8 @@ class AgentRows(Records[AgentRecord]):
             for record in await asyncio.gather(*(self._read(key, timeout) for key in keys)):
                 if record and any(start <= self.key(*row) < end for row in self._lists(record)):
                     yield record
-            after, more = page.kvs[-1].key + b"\x00" if page.kvs else end, page.more
+            after = page.kvs[-1].key + b"\x00" if page.kvs else end
+            more = page.more
 
     async def remove(self, record: AgentRecord, timeout: float | None) -> bool:
         """Delete an agent with its history. Return False, and leave it, if it was written meanwhile."""
@@ -290,7 +291,8 @@ class AgentRows(Records[AgentRecord]):
         if record.until_ms != _ENDED_MS:
             ended = AgentRecord(record.id, until_ms=_ENDED_MS)
             change = self.change(record, ended) + await log.prepare_delete(timeout=timeout)
-            if not (done := await send(self._store, change, timeout)).succeeded:
+            done = await send(self._store, change, timeout)
+            if not done.succeeded:
                 return False
             record = msgspec.structs.replace(ended, revision=done.revision)
         if not is_outside:

@@ -1,7 +1,7 @@
 """An agent's declared rules, and how an event changes its record. Nothing here talks to a store.
 
 A program follows the table and the schema that it declares, and its writes store them for programs that
-declare none. Nothing tells which of two tables is newer, so the last write wins.
+declare none. Nothing shows which of two tables is newer, so the last write wins.
 """
 
 from __future__ import annotations
@@ -12,10 +12,11 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError, RaftstateError
-from raftstate.models.agent.data import checked, encode_data, is_class, merged, schema_of
-from raftstate.models.agent.extras import NO_EXTRAS, Extras, fitting
+from raftstate.models.agent.data import check_and_encode, encode_data, is_class, merge_data, schema_of
+from raftstate.models.agent.extras import Extras, without_stale_timeouts
 from raftstate.models.agent.rows import NO_DATA, AgentRecord, Noted, Table
-from raftstate.models.base.arguments import name_component, owner_component, plain_owner
+from raftstate.models.base.arguments import name_component, owner_component, plain_name, plain_owner
+from raftstate.models.base.ownership import check_owner
 from raftstate.models.base.ttl import FOR_EVER, Keep, keep_ms_of
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import encode_row
@@ -29,14 +30,14 @@ TABLE_BYTES_MAX = 32_000
 
 
 class Sending(NamedTuple):
-    """An event on its way. `given`: its data as the sender gave it."""
+    """An event that is being sent. `noted`: its entry for the history so far. `given`: its original data."""
 
     noted: Noted
     given: object = None
 
 
 class Outcome(NamedTuple):
-    """What an event makes of an agent, and the entry for its history. `refusal`: raised after the commit."""
+    """The agent after an event, and the entry for its history. `refusal`: raised after the commit."""
 
     record: AgentRecord
     noted: Noted
@@ -71,21 +72,17 @@ def table_of(states: States) -> Table:
                     field="states",
                 )
     table = {
-        plain_text(state): {plain_text(event): plain_text(target) for event, target in events.items()}
+        plain_name(state): {plain_name(event): plain_name(target) for event, target in events.items()}
         for state, events in states.items()
     }
-    if (size := len(encode_row(table))) > TABLE_BYTES_MAX:
+    size = len(encode_row(table))
+    if size > TABLE_BYTES_MAX:
         raise InvalidArgumentError(
             f"the table takes {size:,} bytes; the limit is {TABLE_BYTES_MAX:,}. Keep details in the agent's"
             " data",
             field="states",
         )
     return table
-
-
-def plain_text(text: str) -> str:
-    """Return a str, also for a member of a `StrEnum`."""
-    return str.__str__(text)
 
 
 def first_state(table: Table, event: str = "") -> str:
@@ -95,16 +92,10 @@ def first_state(table: Table, event: str = "") -> str:
 
 
 class Rules:
-    """What a program declares of an agent; see `AsyncClient.agent`. Raises InvalidArgumentError."""
+    """The rules that a program gives an agent; see `AsyncClient.agent`. Raises InvalidArgumentError."""
 
     def __init__(
-        self,
-        name: str,
-        states: States | None,
-        kind: Any,
-        owner: str | None,
-        keep: Keep,
-        extras: Extras = NO_EXTRAS,
+        self, name: str, states: States | None, kind: Any, owner: str | None, keep: Keep, extras: Extras
     ) -> None:
         self.table = None if states is None else table_of(states)
         self._extras = extras.fields(self.table)
@@ -126,18 +117,13 @@ class Rules:
             if text is not None:
                 check_text(text, field, TEXT_CHARACTERS_MAX)
         sent = encode_data(data, has_class=is_class(self.kind))
-        noted = Noted(plain_text(event), sent=sent, id=id, by=by, why=why, **others)
+        noted = Noted(plain_name(event), sent=sent, id=id, by=by, why=why, **others)
         return Sending(noted, data)
 
     def check_owner(self, record: AgentRecord) -> None:
         """Raise InvalidArgumentError if the agent belongs to somebody else."""
-        if self.owner not in (None, record.owner) and (record.table or record.owner is not None):
-            whose = "nobody" if record.owner is None else f"{record.owner!r:.80}"
-            raise InvalidArgumentError(
-                f"{self._what} belongs to {whose}, not to {self.owner!r:.80}; choose another name, or open"
-                " it without an owner",
-                field="owner",
-            )
+        if record.table or record.owner is not None:
+            check_owner(self._what, record.owner, self.owner)
 
     def declared(self, old: AgentRecord | None, now_ms: int) -> AgentRecord:
         """Return the record with what this program declares.
@@ -153,12 +139,11 @@ class Rules:
                 " the table, with an event that leads out of it"
             )
         owner = record.owner if self.owner is None else self.owner
-        record = fitting(
-            replace(record, table=table, schema=schema, state=state, owner=owner, **self._extras)
-        )
-        return record if old is not None else self.kept(record, now_ms)
+        record = replace(record, table=table, schema=schema, state=state, owner=owner, **self._extras)
+        record = without_stale_timeouts(record)
+        return record if old is not None else self.with_deadline(record, now_ms)
 
-    def kept(self, record: AgentRecord, now_ms: int) -> AgentRecord:
+    def with_deadline(self, record: AgentRecord, now_ms: int) -> AgentRecord:
         """Return the record with a deadline that counts from now."""
         keep_ms = record.keep_ms if self.keep_ms is None else self.keep_ms
         return replace(record, keep_ms=keep_ms, until_ms=0 if keep_ms == FOR_EVER else now_ms + keep_ms)
@@ -180,34 +165,34 @@ class Rules:
         """Return the agent's data after an event. Raises InvalidArgumentError if it does not fit the type."""
         if sending.noted.sent == NO_DATA:
             return record.data
-        data = merged(codec.decode(record.data), codec.decode(sending.noted.sent), sending.given, self.kind)
-        return checked(data, self.kind, record.schema)
+        old, sent = codec.decode(record.data), codec.decode(sending.noted.sent)
+        return check_and_encode(merge_data(old, sent, sending.given, self.kind), self.kind, record.schema)
 
     def accepted(
         self, record: AgentRecord, noted: Noted, target: str | None, data: bytes, position: int, now_ms: int
     ) -> Outcome:
         """Return the outcome of an event that the agent takes, at this position of its history."""
-        noted = replace(_timed(record, noted, now_ms), target=target, data=data, previous=record.position)
+        noted = replace(noted, target=target, data=data, previous=record.position)
+        noted = _with_times(record, noted, now_ms)
         counts, spent = dict(record.counts), dict(record.spent_ms)
         if record.state is not None and target is not None:
-            way = record.state, noted.event, target
-            counts[way] = counts.get(way, 0) + 1
+            transition = record.state, noted.event, target
+            counts[transition] = counts.get(transition, 0) + 1
             spent[record.state] = spent.get(record.state, 0) + noted.spent_ms
         record = replace(record, state=target, data=data, event=noted.event, position=position)
         record = replace(record, changed_ms=now_ms, counts=counts, spent_ms=spent)
-        return Outcome(self.kept(record, now_ms), noted)
+        return Outcome(self.with_deadline(record, now_ms), noted)
 
 
 def refused(record: AgentRecord, noted: Noted, error: RaftstateError, now_ms: int) -> Outcome:
     """Return the outcome of an event that the agent does not take. It stays as idle as it was."""
-    noted = replace(
-        _timed(record, noted, now_ms), target=record.state, error=str(error)[:TEXT_CHARACTERS_MAX]
-    )
+    noted = replace(noted, target=record.state, error=str(error)[:TEXT_CHARACTERS_MAX])
+    noted = _with_times(record, noted, now_ms)
     if isinstance(error, InvalidArgumentError):
         return Outcome(replace(record, invalid=record.invalid + 1), noted, error)
     return Outcome(replace(record, refused=record.refused + 1), noted, error)
 
 
-def _timed(record: AgentRecord, noted: Noted, now_ms: int) -> Noted:
+def _with_times(record: AgentRecord, noted: Noted, now_ms: int) -> Noted:
     # Another sender's clock may be ahead of ours.
     return replace(noted, at_ms=now_ms, source=record.state, spent_ms=max(0, now_ms - record.changed_ms))

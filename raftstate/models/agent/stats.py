@@ -1,4 +1,4 @@
-"""The figures of agents. Each record counts its own, so that no two agents write one row."""
+"""Adds up the statistics of agents. Each record counts its own, so that no two agents write one row."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ async def fire_timeouts(store: Store, timeout: float | None) -> None:
             record = None if stored is None else rows.decode(stored.value, stored.mod_revision)
             if record is not None and record.timeout_ms == due_ms:
                 await AsyncAgent(store, record.id)._find(timeout)
-            else:  # an earlier release has moved the agent on, and doesn't know this list
+            else:  # an earlier release has changed the agent, and doesn't know this list
                 await send(store, Change((unmoved(key, stored),), (Delete(row.key),)), timeout)
         except (ConflictError, DataLossError, FailedPreconditionError, InvalidArgumentError) as error:
             log.warning("the timeout of agent %r can't fire: %s", id, error)

@@ -1,4 +1,4 @@
-"""What an agent's transitions do to jobs, in the transition's own commit."""
+"""Starts and wakes jobs when an agent accepts an event, in the same commit; see `starts` and `wakes`."""
 
 from __future__ import annotations
 
@@ -13,27 +13,28 @@ from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.waits import inbox
 
 
-async def triggered(store: Store, record: AgentRecord, noted: Noted, timeout: float | None) -> Change:
+async def prepare_triggers(store: Store, record: AgentRecord, noted: Noted, timeout: float | None) -> Change:
     """Return the change to jobs that goes with an accepted event. `record`: the agent after it."""
     change = Change()
     queue, waking = record.starts.get(noted.event), record.wakes.get(noted.event)
     if queue is None and waking is None:
         return change
-    told = {
+    payload = {
         "agent": record.id,
         "event": noted.event,
         "state": record.state,
         "data": codec.decode(record.data),
     }
     if queue is not None:
-        change += await _adding(JobRows(store, queue), told, record.owner, timeout)
+        change += await _prepare_add(JobRows(store, queue), payload, record.owner, timeout)
     if waking is not None:
-        change += await _sending(JobRows(store, waking[0]), *waking[1:], told, timeout)
+        job_queue, job_id, topic = waking
+        change += await _prepare_send(JobRows(store, job_queue), job_id, topic, payload, timeout)
     return change
 
 
-async def _adding(rows: JobRows, told: object, owner: str | None, timeout: float | None) -> Change:
-    data = adding.encoded_data(told)
+async def _prepare_add(rows: JobRows, payload: object, owner: str | None, timeout: float | None) -> Change:
+    data = adding.encoded_data(payload)
     job = adding.traced(adding.new_job(data, None, 0, 0, None, None))
     await rows.read_limits(timeout)
     if owner is not None:
@@ -43,9 +44,9 @@ async def _adding(rows: JobRows, told: object, owner: str | None, timeout: float
     return rows.same_limits + rows.put_data(job, data) + await rows.prepare(None, job, timeout)
 
 
-async def _sending(rows: JobRows, id: str, topic: str, told: object, timeout: float | None) -> Change:
+async def _prepare_send(rows: JobRows, id: str, topic: str, payload: object, timeout: float | None) -> Change:
     job = await rows.get(id, timeout=timeout)
     if job is None or not job.is_under_way:
         return Change()  # a job that is over must not keep the agent in its state
     count = await rows.store.get(rows.keys_of(job).message_count, timeout=timeout)
-    return inbox.delivery(rows, job, count, topic, adding.encoded_data(told)).owned_by(job.sealed_for)
+    return inbox.delivery(rows, job, count, topic, adding.encoded_data(payload)).owned_by(job.sealed_for)

@@ -13,7 +13,7 @@ from raftstate.models.base.log.rows import LogHead
 _BEGINNING = Noted("", previous=-1)
 
 
-async def earlier(
+async def find_undo_target(
     record: AgentRecord, log: Log, head: LogHead | None, to: int | str | None, timeout: float | None
 ) -> Noted:
     """Return the entry whose state and data the agent is to have again; see `AsyncAgent.back`.
@@ -22,21 +22,22 @@ async def earlier(
     """
     what = f"agent {record.id!r}"
 
-    async def at(position: int) -> Noted:
+    async def entry_at(position: int) -> Noted:
         if position == 0:
             return _BEGINNING
         if head is None or position > head.length:
             raise NotFoundError(f"the history of {what} has no position {position}", field="to")
         [entry] = await log.read(head, position, position, timeout)
-        if (noted := noted_in(entry)).error is not None:
+        noted = noted_in(entry)
+        if noted.error is not None:
             raise OutOfRangeError(f"{what} refused the event at position {position}", field="to")
         return noted
 
     if not isinstance(to, str):
-        position = (await at(record.position)).previous if to is None else to
+        position = (await entry_at(record.position)).previous if to is None else to
         if position < 0:
             raise OutOfRangeError(f"{what} is at its beginning, so there is nothing to undo", field="to")
-        return await at(position)
+        return await entry_at(position)
     async with aclosing(log.backwards(head, timeout=timeout)) as entries:
         async for entry in entries:
             noted = noted_in(entry)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -12,6 +12,8 @@ from raftstate.errors import ConflictError
 from raftstate.models.base.store import Row, Store
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Put
+
+T = TypeVar("T")
 
 log = get_logger("raftstate.models")
 
@@ -106,3 +108,26 @@ def unmoved(key: bytes, row: Row | None) -> Compare:
 def claim_ended() -> ConflictError:
     """Return the error for a transaction that only a lost claim can explain."""
     return ConflictError("nothing was written: the claim of this worker has ended")
+
+
+def batches(
+    items: Iterable[T], count_max: int, bytes_max: int, size_of: Callable[[T], int]
+) -> Iterator[list[T]]:
+    """Split items into batches that fit a transaction. No batch is empty; a larger item is one by itself."""
+    return (batch for batch, _ in batches_with_last(items, count_max, bytes_max, size_of) if batch)
+
+
+def batches_with_last(
+    items: Iterable[T], count_max: int, bytes_max: int, size_of: Callable[[T], int]
+) -> Iterator[tuple[list[T], bool]]:
+    """Yield each batch, and whether it is the last. Without items, there is one empty batch."""
+    batch: list[T] = []
+    size_bytes = 0
+    for item in items:
+        item_bytes = size_of(item)
+        if batch and (len(batch) == count_max or size_bytes + item_bytes > bytes_max):
+            yield batch, False
+            batch, size_bytes = [], 0
+        batch.append(item)
+        size_bytes += item_bytes
+    yield batch, True

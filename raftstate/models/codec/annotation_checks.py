@@ -1,6 +1,7 @@
-"""Finds the parts of an annotation whose values could not come back, before there is any value.
+"""Checks a type annotation, such as a job's argument: whether its values can be stored and restored.
 
-It refuses only what is certain to go wrong for some values. `round_trip` checks each value, too.
+This runs before there is any value. It refuses only types that are certain to go wrong for some values.
+`round_trip` checks each value, too. A `Form` is one way in which a type is stored; see `forms`.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ _NUMBERS = (int, float)
 
 
 class _Overlap(enum.IntEnum):
-    """Says what happens to stored data that two types both take."""
+    """Whether two members of a union can have the same stored data, and whether that matters."""
 
     NONE = 0
     HARMLESS = 1
-    """Both make the same value of it."""
+    """They can, and both restore the same value."""
     AMBIGUOUS = 2
 
 
@@ -51,7 +52,8 @@ def _check(hint: Any, in_model: bool, where: str, seen: list[tuple[Any, bool]]) 
         if form.only or (form.hint, form.in_model) in seen:
             continue
         seen.append((form.hint, form.in_model))
-        if form.stored == "unknown" and (advice := _advice(form)):
+        advice = _advice(form) if form.stored == "unknown" else None
+        if advice:
             raise UnsupportedError(f"`{name_of(form.hint)}`{where} {advice}")
         if form.fields is not None:
             for key, part in form.fields.items():
@@ -79,11 +81,8 @@ def _advice(form: Form) -> str | None:
         return "is only a name. Use the class itself"
     if not isinstance(kind, type):
         return "is not a type that can be stored. Use a dataclass, a Pydantic model or plain data"
-    if (
-        kind is abc.Iterable
-        or kind is abc.AsyncIterable
-        or issubclass(kind, abc.Iterator | abc.AsyncIterator)
-    ):
+    is_iterable = kind is abc.Iterable or kind is abc.AsyncIterable
+    if is_iterable or issubclass(kind, abc.Iterator | abc.AsyncIterator):
         return "may be an iterator, which can be read only once. Use a list"
     if kind is abc.Callable or kind is type:  # type: ignore[comparison-overlap]
         return "is code, and only data are stored. Use a name or an enum that stands for it"
@@ -123,7 +122,8 @@ def _check_union(forms: list[Form], where: str) -> None:
 
 def _overlap(one: Form, other: Form, hints: tuple[Any, Any], seen: list[Any]) -> _Overlap:
     """Compare a part of one form with a part of another. `hints`: the types of these parts."""
-    firsts, seconds = forms_of(hints[0], one.in_model), forms_of(hints[1], other.in_model)
+    one_hint, other_hint = hints
+    firsts, seconds = forms_of(one_hint, one.in_model), forms_of(other_hint, other.in_model)
     return max(_overlap_of_forms(first, second, seen) for first in firsts for second in seconds)
 
 

@@ -8,6 +8,7 @@ has made.
 from __future__ import annotations
 
 from datetime import date, datetime
+from operator import attrgetter
 from typing import Any, TypeGuard
 
 import msgspec
@@ -16,6 +17,8 @@ _EPOCH: datetime = msgspec.msgpack.decode(b"\xd6\xff\x00\x00\x00\x00")
 DATETIMES: tuple[type[datetime]] = (type(_EPOCH),)
 """The real class, as `isinstance` and msgspec need it."""
 DATES: tuple[type[date]] = (type(_EPOCH.date()),)
+_ARGUMENTS = attrgetter("year", "month", "day", "hour", "minute", "second", "microsecond", "tzinfo")
+"""Returns the positional arguments that make a copy of a datetime."""
 
 
 def is_datetime(value: object) -> TypeGuard[datetime]:
@@ -37,17 +40,7 @@ def real_datetime(value: datetime) -> datetime:
     if type(value) is type(_EPOCH):
         return value
     try:
-        real = _EPOCH.replace(
-            year=value.year,
-            month=value.month,
-            day=value.day,
-            hour=value.hour,
-            minute=value.minute,
-            second=value.second,
-            microsecond=value.microsecond,
-            tzinfo=value.tzinfo,
-            fold=value.fold,
-        )
+        real = type(_EPOCH)(*_ARGUMENTS(value), fold=value.fold)
     except TypeError:
         raise ValueError("it has no date; save None") from None
     if value == real:
@@ -60,7 +53,7 @@ def real_date(value: date) -> date:
     return _EPOCH.date().replace(value.year, value.month, value.day)
 
 
-def like(kind: Any, value: object) -> object:
+def to_date_subclass(kind: Any, value: object) -> object:
     """Convert a saved value to `kind` if that is a subclass of date or datetime. Otherwise return it
     unchanged.
 
@@ -70,17 +63,7 @@ def like(kind: Any, value: object) -> object:
         return value
     if is_datetime(value):
         make: Any = kind
-        return make(
-            value.year,
-            value.month,
-            value.day,
-            value.hour,
-            value.minute,
-            value.second,
-            value.microsecond,
-            value.tzinfo,
-            fold=value.fold,
-        )
+        return make(*_ARGUMENTS(value), fold=value.fold)
     if isinstance(value, str):
         day = type(_EPOCH.date()).fromisoformat(value)
         return kind(day.year, day.month, day.day)

@@ -1,4 +1,4 @@
-"""Compares and merges states, which are plain data."""
+"""Compares and merges states of workflows, which are plain data: dicts, lists and simple values."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Difference(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         sides = {"added": (self.new,), "removed": (self.old,), "changed": (self.old, self.new)}[self.kind]
         sign = {"added": "+", "removed": "-", "changed": "~"}[self.kind]
-        return f"{sign} {path_text(self.path)}: {' -> '.join(map(_short, sides))}"
+        return f"{sign} {path_text(self.path)}: {' -> '.join(map(_short_repr, sides))}"
 
 
 class Undecided(msgspec.Struct, frozen=True):
@@ -48,8 +48,8 @@ class Undecided(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         return (
-            f"{path_text(self.path)}: {_short(self.base)} became {_short(self.ours)} here and"
-            f" {_short(self.theirs)} there"
+            f"{path_text(self.path)}: {_short_repr(self.base)} became {_short_repr(self.ours)} here and"
+            f" {_short_repr(self.theirs)} there"
         )
 
 
@@ -82,8 +82,8 @@ def differences(old: object, new: object, path: Path = ()) -> list[Difference]:
         ]
         return list(itertools.chain(*found))
     if isinstance(old, list) and isinstance(new, list):
-        begin = _alike(old, new)
-        end = min(_alike(old[::-1], new[::-1]), min(len(old), len(new)) - begin)
+        begin = _common_prefix_length(old, new)
+        end = min(_common_prefix_length(old[::-1], new[::-1]), min(len(old), len(new)) - begin)
         middles = old[begin : len(old) - end], new[begin : len(new) - end]
         pairs = itertools.zip_longest(*middles, fillvalue=_MISSING)
         found = [differences(*pair, (*path, position)) for position, pair in enumerate(pairs, begin)]
@@ -108,17 +108,10 @@ def _merge(
         return theirs
     if isinstance(ours, dict) and isinstance(theirs, dict) and isinstance(base, dict | _Missing):
         before = base if isinstance(base, dict) else {}
-        merged = {
-            key: _merge(
-                before.get(key, _MISSING),
-                ours.get(key, _MISSING),
-                theirs.get(key, _MISSING),
-                (*path, key),
-                undecided,
-                combine,
-            )
-            for key in {**ours, **theirs}
-        }
+        merged = {}
+        for key in {**ours, **theirs}:
+            old, our_part, their_part = (side.get(key, _MISSING) for side in (before, ours, theirs))
+            merged[key] = _merge(old, our_part, their_part, (*path, key), undecided, combine)
         return {key: value for key, value in merged.items() if not isinstance(value, _Missing)}
     if (
         isinstance(base, list)
@@ -128,7 +121,7 @@ def _merge(
     ):
         triples = enumerate(zip(base, ours, theirs, strict=True))
         return [_merge(*triple, (*path, position), undecided, combine) for position, triple in triples]
-    combined = _combined(base, ours, theirs) if combine else None
+    combined = _combine(base, ours, theirs) if combine else None
     if combined is not None:
         return combined
     sides = (None if isinstance(side, _Missing) else side for side in (base, ours, theirs))
@@ -136,7 +129,7 @@ def _merge(
     return ours
 
 
-def _combined(base: Any, ours: Any, theirs: Any) -> object:
+def _combine(base: Any, ours: Any, theirs: Any) -> object:
     """Return a number or a list with the different changes of both sides; None: they can't be combined."""
     if all(map(is_number, (base, ours, theirs))):
         return ours + (theirs - base)
@@ -145,7 +138,7 @@ def _combined(base: Any, ours: Any, theirs: Any) -> object:
         return None
     if additions(base, ours) is None or additions(base, theirs) is None:
         return None
-    return ours + theirs[_alike(ours, theirs) :]  # equal changes count once, as everywhere
+    return ours + theirs[_common_prefix_length(ours, theirs) :]  # equal changes count once, as everywhere
 
 
 def is_number(value: Any) -> bool:
@@ -169,11 +162,11 @@ def same(one: object, other: object) -> bool:
     return one == other or (one != one and other != other)
 
 
-def _alike(one: list[Any], other: list[Any]) -> int:
+def _common_prefix_length(one: list[Any], other: list[Any]) -> int:
     """Return how many items at the beginning are equal."""
     return sum(1 for _ in itertools.takewhile(lambda pair: same(*pair), zip(one, other, strict=False)))
 
 
-def _short(value: object) -> str:
+def _short_repr(value: object) -> str:
     text = repr(value)
     return text if len(text) <= _SHOWN_MAX else f"{text[: _SHOWN_MAX - 3]}..."

@@ -1,4 +1,4 @@
-"""The common interface to msgspec Structs, dataclasses and attrs classes: named fields."""
+"""Reads and sets the fields of "records": instances of msgspec Structs, dataclasses and attrs classes."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import msgspec
 
 from raftstate.models.codec.hints import annotations_of
 
-_BEFORE = ("__attrs_pre_init__",)
-_AFTER = ("__post_init__", "__attrs_post_init__")
+_PRE_INIT_HOOKS = ("__attrs_pre_init__",)
+_POST_INIT_HOOKS = ("__post_init__", "__attrs_post_init__")
 
 
 class Field(NamedTuple):
@@ -31,7 +31,7 @@ class Field(NamedTuple):
 
 @lru_cache(maxsize=1_024)
 def is_record_class(kind: Any) -> bool:
-    """Return whether this is such a class."""
+    """Return whether this is a Struct, a dataclass or an attrs class."""
     return isinstance(kind, type) and (
         issubclass(kind, msgspec.Struct)
         or hasattr(kind, "__dataclass_fields__")
@@ -40,7 +40,7 @@ def is_record_class(kind: Any) -> bool:
 
 
 def is_record(value: object) -> bool:
-    """Return whether the value is an instance of such a class."""
+    """Return whether the value is an instance of a record class."""
     kind: Any = type(value)
     return is_record_class(kind)
 
@@ -62,7 +62,8 @@ def fields_of(kind: Any) -> tuple[Field, ...]:
         default = _default_of_dataclass(each) if is_dataclass else _default_of_attrs(each)
         hint = hints.get(each.name, Any)
         # `error: str = None` is common, and Python does not mind.
-        hint = hint if each.default is not None else Optional[hint]  # noqa: UP045 - a hint may have no |
+        if each.default is None:
+            hint = Optional[hint]  # noqa: UP045 - a hint may have no |
         found.append(Field(each.name, each.name, hint, default, each.init and default is None))
     return tuple(found)
 
@@ -177,18 +178,18 @@ def new_record(kind: Any, values: dict[str, object]) -> Any:
     """Make an instance with these fields, and defaults for others, and run its `__post_init__`."""
     if issubclass(kind, msgspec.Struct):
         return kind(**values)
-    made = object.__new__(kind)
-    _call(made, _BEFORE)
+    record = object.__new__(kind)
+    _call_hooks(record, _PRE_INIT_HOOKS)
     for field in fields_of(kind):
         if field.name in values:
-            set_field(made, field.name, values[field.name])
+            set_field(record, field.name, values[field.name])
         elif field.default is not None:
-            set_field(made, field.name, field.default(made))
-    _call(made, _AFTER)
-    return made
+            set_field(record, field.name, field.default(record))
+    _call_hooks(record, _POST_INIT_HOOKS)
+    return record
 
 
-def _call(record: object, names: tuple[str, ...]) -> None:
+def _call_hooks(record: object, names: tuple[str, ...]) -> None:
     for name in names:
         if hasattr(record, name):
             getattr(record, name)()
@@ -196,7 +197,7 @@ def _call(record: object, names: tuple[str, ...]) -> None:
 
 def makes_fields(kind: type) -> bool:
     """Return whether the class runs code on construction that may change the fields."""
-    return any(hasattr(kind, name) for name in _AFTER)
+    return any(hasattr(kind, name) for name in _POST_INIT_HOOKS)
 
 
 def set_field(record: object, name: str, value: object) -> None:

@@ -135,15 +135,15 @@ def _form_of_record(form: Form) -> Form:
 def _forms_of_model(kind: Any) -> list[Form]:
     if kind.__module__ == "pydantic.main" and kind.__name__ == "BaseModel":
         return [Form(kind, kind, "unknown", in_model=False)]
-    own = kind.__pydantic_decorators__
-    is_custom = own.model_serializers or any(
-        each.info.mode != "after" for each in own.model_validators.values()
+    decorators = kind.__pydantic_decorators__
+    is_custom = decorators.model_serializers or any(
+        each.info.mode != "after" for each in decorators.model_validators.values()
     )
     if is_custom or is_sdk_class(kind):
         return [Form(kind, kind, "custom", in_model=True)]
     kind.model_rebuild()  # a model that names a later class is not complete before its first use
-    hooks = [each.info for each in own.field_validators.values() if each.info.mode != "after"]
-    hooks += [each.info for each in own.field_serializers.values()]
+    hooks = [each.info for each in decorators.field_validators.values() if each.info.mode != "after"]
+    hooks += [each.info for each in decorators.field_serializers.values()]
     hooked = {name for each in hooks for name in each.fields}
     known = fields_of_model(kind)
     fields = {

@@ -18,7 +18,7 @@ _QUALIFIERS = ("Required", "NotRequired", "ReadOnly", "Final", "ClassVar")
 """By name, since `typing_extensions` has its own."""
 
 
-def resolved(annotation: Any, names: dict[str, Any], local_names: Mapping[str, Any]) -> Any:
+def resolve(annotation: Any, names: dict[str, Any], local_names: Mapping[str, Any]) -> Any:
     """Return an annotation with types in place of texts. Raises NameError, or what else the text raises."""
     holder = types.SimpleNamespace(__annotations__={"hint": annotation})
     return typing.get_type_hints(holder, names, dict(local_names), include_extras=True)["hint"]
@@ -52,8 +52,10 @@ def required_keys(kind: Any) -> frozenset[str]:
     """Return the keys that a TypedDict needs. The class itself is wrong if its annotations are texts."""
     required = set(kind.__required_keys__)
     for key, hint in annotations_of(kind).items():
-        while (origin := get_origin(hint)) is Annotated or getattr(origin, "_name", None) == "ReadOnly":
+        origin = get_origin(hint)
+        while origin is Annotated or getattr(origin, "_name", None) == "ReadOnly":
             hint = get_args(hint)[0]
+            origin = get_origin(hint)
         if origin is typing.Required:
             required.add(key)
         elif origin is typing.NotRequired:
@@ -61,18 +63,19 @@ def required_keys(kind: Any) -> frozenset[str]:
     return frozenset(required)
 
 
-def bare(hint: Any) -> Any:
-    """Return the type that a hint stands for. `Annotated` stays only if msgspec or Pydantic acts on it."""
+def unwrap_hint(hint: Any) -> Any:
+    """Return the plain type behind a hint. `Annotated` stays only if msgspec or Pydantic acts on it."""
     origin = get_origin(hint)
     if origin is Annotated:
-        return hint if any(map(_is_rule, hint.__metadata__)) else bare(hint.__origin__)
+        return hint if any(map(_is_rule, hint.__metadata__)) else unwrap_hint(hint.__origin__)
     if getattr(origin, "_name", None) in _QUALIFIERS:
-        return bare(get_args(hint)[0])
+        return unwrap_hint(get_args(hint)[0])
     if isinstance(hint, NewType):
-        return bare(hint.__supertype__)
+        return unwrap_hint(hint.__supertype__)
     if is_alias(hint):
         alias = origin or hint
-        return bare(bind(_value_of(alias), dict(zip(alias.__type_params__, get_args(hint), strict=False))))
+        arguments = dict(zip(alias.__type_params__, get_args(hint), strict=False))
+        return unwrap_hint(bind(_value_of(alias), arguments))
     if hint is object or hint is typing.Final or isinstance(hint, TypeVar):
         return Any
     if hint is typing.LiteralString:
@@ -90,12 +93,12 @@ def _value_of(alias: Any) -> Any:
         return Any  # it needs no conversion, and a look at each part of a large value takes long
     names = getattr(sys.modules.get(alias.__module__), "__dict__", {})
     variables = {each.__name__: each for each in alias.__type_params__}
-    return resolved(alias.__value__, names, {alias.__name__: alias, **variables})
+    return resolve(alias.__value__, names, {alias.__name__: alias, **variables})
 
 
 def members_of(hint: Any) -> list[Any]:
-    """Return the bare members of a union and of the unions in it. Any other type is its only member."""
-    hint = bare(hint)
+    """Return the unwrapped members of a union and of the unions in it. Any other type is its only member."""
+    hint = unwrap_hint(hint)
     if get_origin(hint) not in UNIONS:
         return [hint]
     return [member for each in get_args(hint) for member in members_of(each)]

@@ -1,4 +1,4 @@
-"""The JSON Schema of what a person may type for a type.
+"""Makes the JSON Schema of a type, for input that a person types, such as the answer to a job's question.
 
 It errs towards accepting, since the worker checks the data again. `schemas` differs: its schemas are stored
 with agents and compared, so they must stay as they are, and they know a model's fields by their names only.
@@ -38,24 +38,24 @@ class _Writer:
         self.reused: set[str] = set()
         self._classes: dict[str, tuple[Any, bool]] = {}
 
-    def schema(self, hint: Any, in_model: bool, around: list[Any]) -> Schema:
-        """Return the schema of a type. `around`: the containers that hold it, up to the nearest class."""
+    def schema(self, hint: Any, in_model: bool, containers: list[Any]) -> Schema:
+        """Return the schema of a type. `containers`: the containers that hold it, up to the nearest class."""
         forms = forms_of(hint, in_model)
         values = [form.only[0] for form in forms if _is_choice(form)]
         options = [{"enum": values}] if values else []
-        options += [self._option(form, around) for form in forms if not _is_choice(form)]
+        options += [self._option(form, containers) for form in forms if not _is_choice(form)]
         if not all(options):
             return {}
         return options[0] if len(options) == 1 else {"anyOf": options}
 
-    def _option(self, form: Form, around: list[Any]) -> Schema:
-        if form.stored in ("any", "custom", "unknown") or form.only or form.hint in around:
+    def _option(self, form: Form, containers: list[Any]) -> Schema:
+        if form.stored in ("any", "custom", "unknown") or form.only or form.hint in containers:
             return {}
         if form.stored not in ("array", "object"):
             return _scalar(form)
         if form.fields is not None and form.kind is not tuple:
             return self._reference(form)
-        return self._container(form, [*around, form.hint])
+        return self._container(form, [*containers, form.hint])
 
     def _reference(self, form: Form) -> Schema:
         known = (form.hint, form.in_model)
@@ -69,11 +69,11 @@ class _Writer:
             self.defs[name] = self._container(form, [])
         return {"$ref": f"#/$defs/{name}"}
 
-    def _container(self, form: Form, around: list[Any]) -> Schema:
+    def _container(self, form: Form, containers: list[Any]) -> Schema:
         if form.fields is None:
             keyword = "items" if form.stored == "array" else "additionalProperties"
-            return {"type": form.stored, keyword: self.schema(form.item, form.in_model, around)}
-        parts = {key: self.schema(each, form.in_model, around) for key, each in form.fields.items()}
+            return {"type": form.stored, keyword: self.schema(form.item, form.in_model, containers)}
+        parts = {key: self.schema(each, form.in_model, containers) for key, each in form.fields.items()}
         if form.stored == "array":
             items = {"prefixItems": [*parts.values()]} if parts else {}
             return {"type": "array", **items, "minItems": len(form.required), "maxItems": len(parts)}

@@ -15,7 +15,7 @@ import msgspec
 
 from raftstate.models.codec.datetimes import is_date, is_datetime, real_date, real_datetime
 from raftstate.models.codec.fields import fields, is_record, saved_form
-from raftstate.models.codec.pydantic_models import dumped, is_model
+from raftstate.models.codec.pydantic_models import dump_model, is_model
 from raftstate.models.codec.tracked_numbers import Tracked, untracked
 
 EXT_NAIVE_DATETIME = 1
@@ -56,7 +56,7 @@ def encode_plain(value: object, path: str, records: list[SavedInstance] | None) 
         RecursionError: the state is nested too deeply, or contains itself.
     """
     try:
-        return _ENCODER.encode(value if is_plain(value) else _plain(value, path, records))
+        return _ENCODER.encode(value if is_plain(value) else _to_plain(value, path, records))
     except OverflowError as error:
         fault = f"{error}; convert it to a str"
     except UnicodeEncodeError as error:
@@ -67,8 +67,8 @@ def encode_plain(value: object, path: str, records: list[SavedInstance] | None) 
 def is_plain(value: object) -> bool:
     """Return whether MessagePack can hold a state as it is.
 
-    This looks at all parts of one depth together, which takes a fraction of the time that `_plain` takes. A
-    large state must not stop the event loop for long.
+    This looks at all parts of one depth together, which takes a fraction of the time that `_to_plain` takes.
+    A large state must not stop the event loop for long.
     """
     if type(value) is list and DIRECT.issuperset(map(type, value)):
         return True
@@ -98,7 +98,7 @@ def _path_of_fault(value: object, path: str, records: list[SavedInstance] | None
     records = None if is_record(value) or is_model(value) else records
     for inner_path, part in _parts(value, path):
         try:
-            _ENCODER.encode(_plain(part, inner_path, records))
+            _ENCODER.encode(_to_plain(part, inner_path, records))
         except (OverflowError, UnicodeEncodeError):
             return _path_of_fault(part, inner_path, records)
     return path
@@ -115,7 +115,7 @@ def _parts(value: object, path: str) -> Iterator[tuple[str, object]]:
         yield from ((f"{path}.{name}", part) for name, part in vars(value).items() if type(part) in _PLAIN)
 
 
-def _plain(value: object, path: str, records: list[SavedInstance] | None) -> object:
+def _to_plain(value: object, path: str, records: list[SavedInstance] | None) -> object:
     """Convert a value to types that MessagePack holds. A value that needs no change is returned as it is."""
     kind = type(value)
     if kind in DIRECT:
@@ -143,7 +143,7 @@ def _plain(value: object, path: str, records: list[SavedInstance] | None) -> obj
 
 def _plain_other(value: object, path: str, records: list[SavedInstance] | None) -> object:
     if isinstance(value, enum.Enum):
-        return _plain(value.value, path, records)
+        return _to_plain(value.value, path, records)
     # Without its defaults, a defaultdict or a Counter would fail only after a restore.
     if isinstance(value, dict) and (records is None or not hasattr(value, "__missing__")):
         return _plain_dict(dict(value.items()), path, records)
@@ -171,18 +171,18 @@ def _plain_list(
     if DIRECT.issuperset(map(type, value)):
         return value
     return [
-        item if type(item) in DIRECT else _plain(item, f"{path}[{position}]", records)
+        item if type(item) in DIRECT else _to_plain(item, f"{path}[{position}]", records)
         for position, item in enumerate(value)
     ]
 
 
 def _plain_dict(value: dict[object, object], path: str, records: list[SavedInstance] | None) -> object:
-    strangers = set(map(type, value)) - _KEYS
-    if strangers and (records is None or all(issubclass(kind, str | int | enum.Enum) for kind in strangers)):
+    bad_types = set(map(type, value)) - _KEYS
+    if bad_types and (records is None or all(issubclass(kind, str | int | enum.Enum) for kind in bad_types)):
         value = _with_plain_keys(value, path)
-        strangers = set(map(type, value)) - _KEYS
-    if strangers:
-        names = ", ".join(sorted(kind.__name__ for kind in strangers))
+        bad_types = set(map(type, value)) - _KEYS
+    if bad_types:
+        names = ", ".join(sorted(kind.__name__ for kind in bad_types))
         raise UnsupportedError(
             f"can't save {path}: it has keys of type {names}; str, int and bytes are allowed, so convert"
             " them to str"
@@ -190,7 +190,7 @@ def _plain_dict(value: dict[object, object], path: str, records: list[SavedInsta
     if DIRECT.issuperset(map(type, value.values())):
         return value
     return {
-        key: item if type(item) in DIRECT else _plain(item, f"{path}[{key!r}]", records)
+        key: item if type(item) in DIRECT else _to_plain(item, f"{path}[{key!r}]", records)
         for key, item in value.items()
     }
 
@@ -198,7 +198,7 @@ def _plain_dict(value: dict[object, object], path: str, records: list[SavedInsta
 def _with_plain_keys(value: dict[object, object], path: str) -> dict[object, object]:
     keys: dict[object, object] = {}
     for key in value:
-        plain = str(key) if isinstance(key, UUID) else _plain(key, f"{path}[{key!r}]", None)
+        plain = str(key) if isinstance(key, UUID) else _to_plain(key, f"{path}[{key!r}]", None)
         if type(plain) not in _KEYS:
             return value
         if plain in keys:
@@ -225,7 +225,7 @@ def _plain_record(value: object, path: str) -> object:
     if isinstance(value, dict | list | tuple | set | frozenset | str | bytes | int | float):
         raise _unsupported(value, path, "it has both fields and a content of its own; convert it to a dict")
     values = {
-        name: item if type(item) in DIRECT else _plain(item, f"{path}.{name}", None)
+        name: item if type(item) in DIRECT else _to_plain(item, f"{path}.{name}", None)
         for name, item in fields(value)
     }
     if isinstance(value, msgspec.Struct) and value.__struct_config__.array_like:
@@ -239,10 +239,10 @@ def _plain_record(value: object, path: str) -> object:
 
 def _plain_model(value: object, path: str) -> object:
     try:
-        dump = dumped(value)
+        dump = dump_model(value)
     except ValueError as error:
         raise _unsupported(value, path, str(error)) from None
-    return dump if is_plain(dump) else _plain(dump, path, None)
+    return dump if is_plain(dump) else _to_plain(dump, path, None)
 
 
 def _plain_in_record(value: object, path: str) -> object:
@@ -266,7 +266,7 @@ def _plain_set(value: set[object] | frozenset[object], path: str) -> list[object
     kinds = set(map(type, value))
     if len(kinds) == 1 and kinds <= _ORDERED:
         return sorted(value)  # type: ignore[type-var]
-    elements = [_plain(item, path, None) for item in value]
+    elements = [_to_plain(item, path, None) for item in value]
     encoded = {_ENCODER.encode(element): element for element in elements}
     if len(encoded) < len(elements):
         raise UnsupportedError(

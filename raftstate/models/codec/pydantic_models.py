@@ -33,7 +33,7 @@ def is_model(value: object) -> bool:
     return is_model_class(kind)
 
 
-def dumped(model: Any) -> object:
+def dump_model(model: Any) -> object:
     """Return a model as Python's own types, with its fields by their names.
 
     Raises:
@@ -45,20 +45,20 @@ def dumped(model: Any) -> object:
         raise ValueError(
             f"Pydantic can't dump it ({error}); put models in lists, not in sets or keys"
         ) from None
-    return _whole(model, dump)
+    return _fix_dump(model, dump)
 
 
-def _whole(value: Any, dump: Any) -> object:
-    """Mend the dump of a value."""
-    if _is_cut(value, dump):
-        return dumped(value) if is_model(value) else value
+def _fix_dump(value: Any, dump: Any) -> object:
+    """Return a dump with the fields that Pydantic has cut off, and with URLs, paths and the like as text."""
+    if _is_dumped_as_base(value, dump):
+        return dump_model(value) if is_model(value) else value
     if isinstance(dump, dict):
-        return {key: _whole(_part(value, key), part) for key, part in dump.items()}
+        return {key: _fix_dump(_part(value, key), part) for key, part in dump.items()}
     if isinstance(dump, list | tuple | deque):
         parts = _items(value, len(dump))
-        return [_whole(part, each) for part, each in zip(parts, dump, strict=True)]
+        return [_fix_dump(part, each) for part, each in zip(parts, dump, strict=True)]
     if isinstance(dump, set | frozenset):
-        return {each if isinstance(each, tuple) else _whole(None, each) for each in dump}
+        return {each if isinstance(each, tuple) else _fix_dump(None, each) for each in dump}
     if hasattr(dump, "get_secret_value"):
         raise ValueError(
             f"it has a {type(dump).__name__}, which would be stored readable. Exclude that field, or give it"
@@ -77,7 +77,7 @@ def _adapter(kind: Any) -> Any:
     return sys.modules["pydantic"].TypeAdapter(kind)
 
 
-def _is_cut(value: Any, dump: Any) -> bool:
+def _is_dumped_as_base(value: Any, dump: Any) -> bool:
     """Return whether a model or a dataclass was dumped as one of its bases. Pydantic does that if a field
     names the base.
     """
@@ -91,17 +91,19 @@ def _is_cut(value: Any, dump: Any) -> bool:
     if not is_model(value):
         return False
     bases: Iterator[Any] = (base for base in kind.__mro__[1:] if is_model_class(base))
-    is_own = kind.__pydantic_decorators__.model_serializers or _written(kind) - _optional(kind) <= dump.keys()
-    return not is_own and any(_written(base) == dump.keys() for base in bases)
+    is_complete = _dumped_names(kind) - _conditional_names(kind) <= dump.keys()
+    if is_complete or kind.__pydantic_decorators__.model_serializers:
+        return False
+    return any(_dumped_names(base) == dump.keys() for base in bases)
 
 
 @lru_cache(maxsize=1_024)
-def _written(kind: Any) -> frozenset[str]:
+def _dumped_names(kind: Any) -> frozenset[str]:
     return frozenset(name for name, field in fields_of_model(kind).items() if not field.exclude)
 
 
 @lru_cache(maxsize=1_024)
-def _optional(kind: Any) -> frozenset[str]:
+def _conditional_names(kind: Any) -> frozenset[str]:
     return frozenset(
         name for name, each in fields_of_model(kind).items() if getattr(each, "exclude_if", None)
     )
@@ -116,8 +118,8 @@ def fields_of_model(kind: Any) -> dict[str, Any]:
 def values_of(model: Any) -> dict[str, Any]:
     """Return the saved values of a model, by their names. `getattr` would warn of deprecated ones."""
     kind: Any = type(model)
-    own = {name: value for name, value in vars(model).items() if name in _written(kind)}
-    return own | (model.__pydantic_extra__ or {})
+    values = {name: value for name, value in vars(model).items() if name in _dumped_names(kind)}
+    return values | (model.__pydantic_extra__ or {})
 
 
 def by_names(kind: Any, data: dict[Any, Any]) -> dict[Any, Any]:
@@ -132,13 +134,13 @@ def by_names(kind: Any, data: dict[Any, Any]) -> dict[Any, Any]:
     return {names.get(key, key): value for key, value in data.items()}
 
 
-def _rooted(value: Any) -> Any:
+def _unwrap_root(value: Any) -> Any:
     return value.root if is_model(value) and value.__pydantic_root_model__ else value
 
 
 def _part(value: Any, key: Any) -> Any:
-    """Return the part of a value that a key of its plain form stands for; None: unknown."""
-    value = _rooted(value)
+    """Return the part of a value that belongs to a key of its plain form; None: unknown."""
+    value = _unwrap_root(value)
     if isinstance(value, dict):
         return value.get(key)
     if is_model(value):
@@ -147,12 +149,12 @@ def _part(value: Any, key: Any) -> Any:
 
 
 def _items(value: Any, count: int) -> Any:
-    """Return the parts of a value that the items of its plain form stand for; None: unknown."""
-    value = _rooted(value)
+    """Return the parts of a value that belong to the items of its plain form; None: unknown."""
+    value = _unwrap_root(value)
     return value if isinstance(value, list | tuple | deque) and len(value) == count else [None] * count
 
 
-def validated(kind: Any, saved: Any) -> object:
+def restore_model(kind: Any, saved: Any) -> object:
     """Return saved data as an instance of a class.
 
     Raises:
@@ -169,7 +171,7 @@ def validated(kind: Any, saved: Any) -> object:
         more = f" (and {len(others)} more)" if others else ""
         at = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])
         raise msgspec.ValidationError(f"{first['msg']}{more}" + (f" - at `${at}`" if at else "")) from None
-    for name, key in _dropped(model, saved):
+    for name, key in _dropped_keys(model, saved):
         raise msgspec.ValidationError(f"`{name}` has no field {key!r:.80}, and would lose it")
     return model
 
@@ -183,19 +185,19 @@ def _validate(kind: Any, saved: Any) -> object:
     except sys.modules["pydantic_core"].ValidationError as error:
         places = {each["loc"] for each in error.errors() if each["input"] is None}
         with suppress(type(error)):
-            model = kind.model_validate(_without(saved, places), **options) if places else None
+            model = kind.model_validate(_without_keys(saved, places), **options) if places else None
             if model is not None and all(_is_none(model, place) for place in places):
                 return model
         raise
 
 
-def _without(saved: Any, places: set[tuple[Any, ...]], here: tuple[Any, ...] = ()) -> Any:
+def _without_keys(saved: Any, places: set[tuple[Any, ...]], here: tuple[Any, ...] = ()) -> Any:
     """Return a copy of saved data without the keys at these places."""
     if isinstance(saved, list):
-        return [_without(part, places, (*here, place)) for place, part in enumerate(saved)]
+        return [_without_keys(part, places, (*here, place)) for place, part in enumerate(saved)]
     if isinstance(saved, dict):
         keys = [key for key in saved if (*here, key) not in places]
-        return {key: _without(saved[key], places, (*here, key)) for key in keys}
+        return {key: _without_keys(saved[key], places, (*here, key)) for key in keys}
     return saved
 
 
@@ -247,28 +249,28 @@ def is_known_to_pydantic(kind: Any) -> bool:
     return True
 
 
-def _dropped(value: Any, saved: Any) -> Iterator[tuple[str, object]]:
+def _dropped_keys(value: Any, saved: Any) -> Iterator[tuple[str, object]]:
     """Yield the saved keys that models have dropped, each with the name of its class."""
     if isinstance(saved, list):
         for part, each in zip(_items(value, len(saved)), saved, strict=True):
-            yield from _dropped(part, each)
+            yield from _dropped_keys(part, each)
     elif isinstance(saved, dict):
         kind: Any = type(value)
         known = known_keys(kind) if is_model_class(kind) else None
         for key, each in saved.items():
             if known is not None and key not in known:
                 yield kind.__name__, key
-            yield from _dropped(_part(value, key), each)
+            yield from _dropped_keys(_part(value, key), each)
 
 
 @lru_cache(maxsize=1_024)
 def known_keys(kind: Any) -> frozenset[str] | None:
     """Return the keys that a class reads. None: the class decides what becomes of unknown keys."""
-    own, known = kind.__pydantic_decorators__, fields_of_model(kind)
+    decorators, known = kind.__pydantic_decorators__, fields_of_model(kind)
     aliases = [field.validation_alias for field in known.values() if field.validation_alias is not None]
-    reads_others = any(each.info.mode != "after" for each in own.model_validators.values())
+    reads_others = any(each.info.mode != "after" for each in decorators.model_validators.values())
     if "extra" in kind.model_config or kind.__pydantic_root_model__ or reads_others:
         return None
     if not all(isinstance(alias, str) for alias in aliases):
         return None
-    return frozenset({*known, *aliases, *own.computed_fields})
+    return frozenset({*known, *aliases, *decorators.computed_fields})

@@ -1,4 +1,4 @@
-"""Checks a state that is being saved: whether its own classes could restore it.
+"""Checks a state that is being saved: whether its own classes could restore it. `typed` explains sketches.
 
 So a state that would not come back equal is refused while the program still has it. Classes that `restore`
 does not support pass: their programs read plain data.
@@ -27,7 +27,7 @@ def check(record: SavedInstance, decode: Callable[[bytes], object]) -> None:
     """Check that an instance can be restored by its own class. Raises UnsupportedError."""
     kind = type(record.value)
     try:
-        if _is_sure(record.value, kind):
+        if _certainly_comes_back(record.value, kind):
             return
         sketch = sketch_of(native_type(kind), decode(msgspec.msgpack.encode(record.saved)))
     except TypeError:
@@ -39,33 +39,34 @@ def check(record: SavedInstance, decode: Callable[[bytes], object]) -> None:
     _compare(record.value, sketch, record.path)
 
 
-def _is_sure(value: Any, hint: Any) -> bool:
+def _certainly_comes_back(value: Any, hint: Any) -> bool:
     """Return whether a value certainly comes back equal. This is quick, and False for uncommon types."""
     kind = type(value)
     if kind is hint:
         if is_record_class(kind):
-            return all(
-                type(part := getattr(value, name, None)) in each.direct or _is_sure(part, each.hint)
-                for name, each in hints_of(kind).items()
-            )
+            for name, each in hints_of(kind).items():
+                part = getattr(value, name, None)
+                if type(part) not in each.direct and not _certainly_comes_back(part, each.hint):
+                    return False
+            return True
         return is_plain(value)
     if hint is Any:
         return is_plain(value)
     origin, args = get_origin(hint), get_args(hint)
     if origin in UNIONS:
         members = [each for each in args if each is not type(None)]
-        return (value is None and len(members) < len(args)) or (
-            len(members) == 1 and _is_sure(value, members[0])
-        )
+        if value is None and len(members) < len(args):
+            return True
+        return len(members) == 1 and _certainly_comes_back(value, members[0])
     if kind is not origin or kind not in (list, dict):
         return False
     if args[-1] in (Any, dict, list):
         return is_plain(value)
     direct = direct_types(args[-1])
+    if kind is dict and not {*map(type, value)} <= direct_types(args[0]):
+        return False
     parts = value.values() if kind is dict else value
-    return (kind is list or {*map(type, value)} <= direct_types(args[0])) and all(
-        type(part) in direct or _is_sure(part, args[-1]) for part in parts
-    )
+    return all(type(part) in direct or _certainly_comes_back(part, args[-1]) for part in parts)
 
 
 def _compare(value: Any, sketch: Any, path: str) -> None:
@@ -93,8 +94,10 @@ def _compare(value: Any, sketch: Any, path: str) -> None:
     elif are_equal(value, sketch):
         return
     if parts is None:
-        kind = sketch.kind if isinstance(sketch, Sketch) else type(sketch) if is_model(sketch) else None
-        shown = f"{sketch!r:.80}" if kind is None else f"a {kind.__name__}"
+        if isinstance(sketch, Sketch):
+            shown = f"a {sketch.kind.__name__}"
+        else:
+            shown = f"a {type(sketch).__name__}" if is_model(sketch) else f"{sketch!r:.80}"
         raise UnsupportedError(
             f"can't save {path}: it is a {type(value).__name__}, and would come back as {shown}. {_ADVICE}"
         )
@@ -110,7 +113,7 @@ def are_equal(one: Any, other: Any) -> bool:
             # Where clocks were set back, `==` is false for all times of another zone (PEP 495).
             return not one - other
         return bool(one == other or (one != one and other != other))
-    except Exception:  # noqa: BLE001 - some NaNs can't be compared, nor some classes with what stands for them
+    except Exception:  # noqa: BLE001 - some NaNs can't be compared, nor some instances with their sketches
         return repr(one) == repr(other)
 
 

@@ -1,7 +1,7 @@
 """Compares a value with the one that came back from its stored form.
 
-A refusal may come after the work is done. So harmless differences pass: a tuple for a list, an int for a
-float, the same instant in UTC, and plain data in place of the class that they describe.
+A job's result is refused only after its work is done. So harmless differences pass: a tuple for a list, an
+int for a float, the same instant in UTC, and plain data in place of the class that they describe.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def _flat_types(kind: Any) -> list[tuple[str, frozenset[Any], frozenset[Any]]] |
 
 def compare(value: Any, back: Any, path: str) -> None:
     """Raise UnsupportedError if a part of a value did not come back."""
-    parts = _parts(value, back)
+    parts = _parts_to_compare(value, back)
     if parts is None:
         raise UnsupportedError(f"can't save {path}: {_difference(value, back)}")
     for part, other, place in parts:
@@ -65,7 +65,7 @@ def compare(value: Any, back: Any, path: str) -> None:
             compare(part, other, path + place)
 
 
-def _parts(value: Any, back: Any) -> _Parts | None:
+def _parts_to_compare(value: Any, back: Any) -> _Parts | None:
     """Return the parts that are still to be compared. None: the two differ."""
     if type(value) in (dict, list) and type(back) is type(value) and is_plain(value) and value == back:
         return ()
@@ -84,7 +84,9 @@ def _parts(value: Any, back: Any) -> _Parts | None:
             return ((part, back[key], f"[{key!r}]") for key, part in value.items())
         return ((a, b, f"[{one[0]!r}]") for one, other in pairs for a, b in zip(one, other, strict=True))
     if isinstance(value, set | frozenset) and isinstance(back, set | frozenset):
-        value, back = (sorted(each, key=_order) for each in (value, back)) if value != back else ((), ())
+        if value == back:
+            return ()
+        value, back = sorted(value, key=_sort_key), sorted(back, key=_sort_key)
     if isinstance(value, list | tuple) and isinstance(back, list | tuple) and len(value) == len(back):
         if is_named_tuple(type(value)) and not isinstance(back, tuple):
             return None
@@ -106,7 +108,7 @@ def _class_of(value: object) -> object:
     return getattr(type(value), "__pydantic_generic_metadata__", {}).get("origin") or type(value)
 
 
-def _order(element: object) -> bytes:
+def _sort_key(element: object) -> bytes:
     return encode_plain(element, "", None)
 
 

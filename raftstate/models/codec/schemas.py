@@ -19,7 +19,7 @@ from uuid import UUID
 import msgspec
 
 from raftstate.models.codec.fields import fields_of, is_record_class
-from raftstate.models.codec.hints import UNIONS, bare, is_named_tuple, is_typed_dict, members_of
+from raftstate.models.codec.hints import UNIONS, is_named_tuple, is_typed_dict, members_of, unwrap_hint
 from raftstate.models.codec.pydantic_models import is_model_class
 from raftstate.models.codec.typed import hints_of, native_type, sketch_of
 
@@ -96,15 +96,16 @@ def _schema_of_fields(hint: Any, defs: dict[str, Schema]) -> Schema:
     kind, hints = get_origin(hint) or hint, hints_of(hint)
     properties = {field.key: _schema(hints[field.name].hint, defs) for field in fields_of(kind)}
     required = [field.key for field in fields_of(kind) if field.is_required]
-    if issubclass(kind, msgspec.Struct) and (config := kind.__struct_config__).tag is not None:
+    config = kind.__struct_config__ if issubclass(kind, msgspec.Struct) else None
+    if config is not None and config.tag is not None:
         properties[str(config.tag_field)] = {"const": config.tag}
         required.append(str(config.tag_field))
     return {"type": "object", "properties": properties, "required": required, "additionalProperties": False}
 
 
 def from_json(data: Any, hint: Any) -> Any:
-    """Return data with datetimes, UUIDs, bytes and int keys where its type wants these, and it has text."""
-    hint = bare(hint)
+    """Convert the texts in JSON data to datetimes, UUIDs, bytes and int keys, where the type wants these."""
+    hint = unwrap_hint(hint)
     origin, args = get_origin(hint), get_args(hint)
     kind = origin or hint
     if origin is Annotated:
@@ -112,7 +113,7 @@ def from_json(data: Any, hint: Any) -> Any:
     if origin in UNIONS:
         return _from_json_to_one_of(data, hint)
     if isinstance(data, str) and hint in _NEVER_TEXT:
-        return _converted(data, hint)
+        return _try_from_text(data, hint)
     if isinstance(data, str) and hint in (time, timedelta):
         with suppress(msgspec.ValidationError):
             return msgspec.to_builtins(from_text(data, hint))
@@ -128,12 +129,12 @@ def from_json(data: Any, hint: Any) -> Any:
     elif isinstance(data, dict) and is_record_class(kind):
         hints = {field.key: hints_of(hint)[field.name].hint for field in fields_of(kind)}
     elif isinstance(data, dict) and len(args) == 2 and isinstance(kind, type) and issubclass(kind, Mapping):
-        keys = bare(args[0])
+        keys = unwrap_hint(args[0])
         if isinstance(keys, enum.EnumType) and issubclass(keys, int):
             keys = int
         has_text = keys is int or keys in _NEVER_TEXT
         return {
-            _converted(key, keys) if has_text and isinstance(key, str) else key: from_json(each, args[1])
+            _try_from_text(key, keys) if has_text and isinstance(key, str) else key: from_json(each, args[1])
             for key, each in data.items()
         }
     else:
@@ -147,7 +148,8 @@ def _from_json_to_one_of(data: Any, union: Any) -> Any:
         return data
     for member in (Any, *members_of(union)):
         with suppress(msgspec.ValidationError):
-            sketch_of(native_type(union), converted := from_json(data, member))
+            converted = from_json(data, member)
+            sketch_of(native_type(union), converted)
             return converted
     return data
 
@@ -169,7 +171,7 @@ def from_text(text: str, kind: Any) -> Any:
         raise
 
 
-def _converted(text: str, kind: Any) -> Any:
+def _try_from_text(text: str, kind: Any) -> Any:
     try:
         return from_text(text, kind)
     except msgspec.ValidationError:  # `as_type` refuses the text, and says where it is

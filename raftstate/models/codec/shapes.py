@@ -1,4 +1,4 @@
-"""Stores values as plain data, and brings them back as their annotations say.
+"""Stores the values of typed jobs and steps as plain data, and restores them by their annotations.
 
 Nothing that is stored names a class. Three checks make sure that a value comes back: `annotation_checks`
 looks at the type before there is a value, `round_trip` at each value that is stored, and `typed` at the data
@@ -16,7 +16,7 @@ import msgspec
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.codec import codec
 from raftstate.models.codec.annotation_checks import check_annotation
-from raftstate.models.codec.hints import bare, name_of
+from raftstate.models.codec.hints import name_of, unwrap_hint
 from raftstate.models.codec.input_schemas import input_schema
 from raftstate.models.codec.plain import SavedInstance, UnsupportedError, encode_plain
 from raftstate.models.codec.round_trip import compare, is_flat
@@ -153,7 +153,7 @@ def shape_of(hint: Any, what: str) -> Shape:
 
 @lru_cache(maxsize=1_024)
 def _shape(key: _Key) -> Shape:
-    if bare(key.hint) is Any:
+    if unwrap_hint(key.hint) is Any:
         return _UNANNOTATED
     check_annotation(key.hint)
     return _Annotated(key.hint)

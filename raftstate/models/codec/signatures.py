@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, TypeVar, get_args, get_origin
 
-from raftstate.models.codec.hints import UNIONS, bare, bind, resolved
+from raftstate.models.codec.hints import UNIONS, bind, resolve, unwrap_hint
 from raftstate.models.codec.plain import UnsupportedError
 
 RESULT = "return"
@@ -55,7 +55,7 @@ def annotation_of(function: Any, name: str, args: tuple[object, ...], named: Map
     is_local = "<locals>" in function.__code__.co_qualname
     code = function.__code__
     given = *zip(code.co_varnames[: code.co_argcount], args, strict=False), *named.items()
-    classes = tuple(each for each in given if issubclass(type(each[1]), type))
+    classes = tuple((parameter, value) for parameter, value in given if issubclass(type(value), type))
     return (_annotation.__wrapped__ if is_local else _annotation)(function, name, owner, classes)
 
 
@@ -92,8 +92,8 @@ def _annotation(
         if not isinstance(written, type):
             names = _local_names(function, get_origin(owner) or owner)
             bound = _bound_by_owner(owner, function.__name__) | _bound_by_call(function, classes, names)
-            hint = bind(resolved(written, function.__globals__, names), {typing.Self: owner or Any, **bound})
-        return _awaited(hint) if name == RESULT else hint
+            hint = bind(resolve(written, function.__globals__, names), {typing.Self: owner or Any, **bound})
+        return _awaited_type(hint) if name == RESULT else hint
     except Exception as error:  # noqa: BLE001 - the text of an annotation is code
         raise UnsupportedError(
             f"the annotation `{written}` of {function.__qualname__} can't be resolved ({error}). Define or"
@@ -122,9 +122,9 @@ def _bound_by_call(
     bound = {}
     for parameter, kind in classes:
         with suppress(Exception):  # it has no annotation, or one that only a type checker can resolve
-            hint = resolved(_annotations(function)[parameter], function.__globals__, names)
-            if get_origin(hint) is type and isinstance(variable := get_args(hint)[0], TypeVar):
-                bound[variable] = kind
+            hint = resolve(_annotations(function)[parameter], function.__globals__, names)
+            if get_origin(hint) is type and isinstance(get_args(hint)[0], TypeVar):
+                bound[get_args(hint)[0]] = kind
     return bound
 
 
@@ -142,14 +142,14 @@ def _local_names(function: types.FunctionType, owner: type | None) -> dict[str, 
     return names | {each.__name__: each for each in getattr(function, "__type_params__", ())}
 
 
-def _awaited(hint: Any) -> Any:
-    inner = bare(hint)
+def _awaited_type(hint: Any) -> Any:
+    inner = unwrap_hint(hint)
     origin, args = get_origin(inner), get_args(inner)
     if inner is typing.NoReturn or inner is typing.Never:
         return Any
     if (origin or inner) in _AWAITED:
-        return _awaited(args[-1]) if args else Any
+        return _awaited_type(args[-1]) if args else Any
     if origin in UNIONS and any(get_origin(each) in _AWAITED for each in args):
         union: Any = typing.Union
-        return union[tuple(map(_awaited, args))]
+        return union[tuple(map(_awaited_type, args))]
     return hint

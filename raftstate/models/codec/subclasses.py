@@ -1,4 +1,4 @@
-"""Takes values as JSON does, for the web frameworks, whose own stores use JSON."""
+"""Converts subclasses of plain types as JSON does. Web frameworks expect that: their own stores use JSON."""
 
 from __future__ import annotations
 
@@ -46,4 +46,6 @@ def _plain(value: Any) -> Any:
 
 def _key(key: Any) -> Any:
     plain = key if isinstance(key, tuple) else _plain(key)
-    return plain if type(plain) is int else key_as_text(plain) if type(plain) in DIRECT else key
+    if type(plain) is int:
+        return plain
+    return key_as_text(plain) if type(plain) in DIRECT else key

@@ -2,7 +2,7 @@
 
 A web session must add up `session["n"] += 1` from two requests, but never `session["user_id"] = 7`. Whether
 the key was read before doesn't tell them apart: `if session.get("user_id") != 7:` reads it, too. Only the
-number itself can tell that it was computed from the old one.
+number itself can know that it was computed from the old one.
 """
 
 from __future__ import annotations

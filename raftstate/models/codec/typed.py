@@ -1,12 +1,12 @@
 """Converts plain data back to the instances that it was saved from.
 
 msgspec converts values and containers. It would drop fields that a class does not have, and it refuses unions
-of dataclasses. So classes with fields are read here: in the types of their containers, a stand-in takes their
-place, and msgspec hands over what it finds there.
+of dataclasses. So classes with fields are read here. In the type that msgspec gets (the "native" type), each
+such class is replaced by a "stand-in". msgspec doesn't know that class, and calls our hook with its data.
 
-This gives sketches first: which class, with which fields. `as_type` makes instances of them. `restorable`
-only compares them, and runs no code of the program's classes. Pydantic's models are the exception: they
-validate themselves, so their sketches are instances already.
+The hook returns a "sketch": a class and the values of its fields, but no instance yet. `as_type` builds the
+instances. `restorable` only compares sketches, and so runs no code of the program's classes. Pydantic's
+models are the exception: they validate themselves, so their sketches are instances already.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from uuid import UUID
 
 import msgspec
 
-from raftstate.models.codec.datetimes import DATETIMES, like
+from raftstate.models.codec.datetimes import DATETIMES, to_date_subclass
 from raftstate.models.codec.fields import (
     fields_of,
     is_record_class,
@@ -36,19 +36,19 @@ from raftstate.models.codec.fields import (
 from raftstate.models.codec.hints import (
     UNIONS,
     annotations_of,
-    bare,
     bind,
     is_alias,
     is_named_tuple,
     is_typed_dict,
     members_of,
     required_keys,
+    unwrap_hint,
 )
 from raftstate.models.codec.plain import DIRECT, UnsupportedError, encode_plain
-from raftstate.models.codec.pydantic_models import fields_of_model, is_model_class, validated
+from raftstate.models.codec.pydantic_models import fields_of_model, is_model_class, restore_model
 
 AS_THEY_ARE = (bytes, UUID, *DATETIMES)
-_READ = DIRECT.union(AS_THEY_ARE)
+_DECODED_TYPES = DIRECT.union(AS_THEY_ARE)
 """The types that the codec gives back."""
 _JSON = (bool, int, float, str)
 """msgspec supports unions of these, but for instance not of str and datetime."""
@@ -63,21 +63,21 @@ class _StandIn(type):
     sketch: Callable[[_StandIn, Any], object]
     """Converts saved data."""
     members: list[Hint]
-    """Of a union; empty: not looked at yet, since classes may name themselves."""
+    """The members of a union; empty until the first use, since classes may name themselves."""
 
     def __instancecheck__(cls, _: object) -> bool:
         return True
 
 
 class Sketch:
-    """An instance that is still to be made. `unmade`: the fields that may have sketches in them."""
+    """An instance that is still to be made. `nested`: the fields that may have sketches in them."""
 
-    __slots__ = ("kind", "unmade", "values")
+    __slots__ = ("kind", "nested", "values")
 
-    def __init__(self, kind: Any, values: dict[str, Any], unmade: list[str]) -> None:
+    def __init__(self, kind: Any, values: dict[str, Any], nested: list[str]) -> None:
         self.kind = kind
         self.values = values
-        self.unmade = unmade
+        self.nested = nested
 
 
 class Hint(NamedTuple):
@@ -99,34 +99,34 @@ def as_type(saved: object, hint: Any) -> Any:
         msgspec.ValidationError: the data does not fit the type, or has fields that it lacks.
         TypeError: the type is not supported.
     """
-    return _made(sketch_of(native_type(hint), saved))
+    return _build(sketch_of(native_type(hint), saved))
 
 
 def as_hint(saved: object, hint: Hint) -> Any:
     """Convert saved data as the field of a class would be. Raises as `as_type` does."""
-    return saved if type(saved) in hint.direct else _made(sketch_of(hint.native, saved))
+    return saved if type(saved) in hint.direct else _build(sketch_of(hint.native, saved))
 
 
 # ---- sketches and instances
 
 
-def _made(sketch: Any) -> Any:
+def _build(sketch: Any) -> Any:
     """Return a value with instances in place of sketches."""
     if isinstance(sketch, Sketch):
-        values = {**sketch.values, **{name: _made(sketch.values[name]) for name in sketch.unmade}}
-        return _instance(sketch.kind, values)
+        values = {**sketch.values, **{name: _build(sketch.values[name]) for name in sketch.nested}}
+        return _build_instance(sketch.kind, values)
     if isinstance(sketch, dict):
         for key, value in sketch.items():
             if type(value) not in DIRECT:
-                sketch[key] = _made(value)
+                sketch[key] = _build(value)
     elif isinstance(sketch, list):
-        sketch[:] = map(_made, sketch)
+        sketch[:] = map(_build, sketch)
     elif type(sketch) in (tuple, set, frozenset):
-        return type(sketch)(map(_made, sketch))
+        return type(sketch)(map(_build, sketch))
     return sketch
 
 
-def _instance(kind: Any, values: dict[str, object]) -> object:
+def _build_instance(kind: Any, values: dict[str, object]) -> object:
     """Make an instance. Fields that its `__post_init__` has changed get their saved values again."""
     if issubclass(kind, tuple):
         return kind(**values)
@@ -155,7 +155,7 @@ def _is_saved_alike(one: object, other: object) -> bool:
 
 
 def sketch_of(native: Any, saved: object) -> Any:
-    """Convert saved data to a type from `_native`, with sketches in place of instances."""
+    """Convert saved data to a type from `native_type`, with sketches in place of instances."""
     if type(saved) is native:
         return saved
     try:
@@ -176,7 +176,7 @@ def _hook(kind: Any, saved: Any) -> object:
     origin = get_origin(kind) or kind
     if isinstance(origin, type) and issubclass(origin, dict) and isinstance(saved, dict):
         return _sketch_dict(origin, get_args(kind), saved)
-    return like(kind, saved)
+    return to_date_subclass(kind, saved)
 
 
 def _sketch_dict(origin: Any, args: tuple[Any, ...], saved: dict[Any, Any]) -> object:
@@ -199,11 +199,11 @@ def _with_keys(native: Any, saved: object) -> object:
     return {sketch_of(native, key): part for key, part in saved.items()}
 
 
-def _sketch_own(hint: Any, saved: Any) -> object:
-    """Convert to what a stand-in stands for: a TypedDict, or a class with fields."""
+def _sketch_class(hint: Any, saved: Any) -> object:
+    """Convert to a TypedDict, a named tuple, a model or a class with fields."""
     kind = get_origin(hint) or hint
     if is_model_class(kind):
-        return validated(kind, saved)
+        return restore_model(kind, saved)
     hints = hints_of(hint)
     if is_named_tuple(kind):
         if not isinstance(saved, list) or not 0 <= len(hints) - len(saved) <= len(kind._field_defaults):
@@ -226,7 +226,7 @@ def _sketch_own(hint: Any, saved: Any) -> object:
             values[name] = _part(hints[name], part, name)
         else:
             later.append(name)
-    # Plain values came first, since they often tell that a class does not fit. That saves the rest.
+    # Plain values came first, since they often show that a class does not fit. That saves the rest.
     for name in later:
         values[name] = _part(hints[name], found[name], name)
     return Sketch(kind, values, later)
@@ -288,7 +288,7 @@ def native_type(hint: Any) -> Any:
     """
     if is_alias(hint):
         return _stand_in(hint, _sketch_one_of)
-    hint = bare(hint)
+    hint = unwrap_hint(hint)
     origin, args = get_origin(hint), get_args(hint)
     kind = origin or hint
     if origin is Literal or (isinstance(kind, enum.EnumType) and not issubclass(kind, enum.Flag)):
@@ -296,7 +296,7 @@ def native_type(hint: Any) -> Any:
         is_known = values <= {int, str, type(None)} if origin else values in ({int}, {str})
         return hint if is_known else _stand_in(hint, lambda _, saved: _sketch_choice(hint, saved))
     if is_record_class(kind) or is_model_class(kind) or is_typed_dict(kind) or is_named_tuple(kind):
-        return _stand_in(hint, lambda _, saved: _sketch_own(hint, saved))
+        return _stand_in(hint, lambda _, saved: _sketch_class(hint, saved))
     if not args or origin is Callable:
         return hint
     if origin is Annotated:
@@ -308,9 +308,9 @@ def native_type(hint: Any) -> Any:
             len(members) == 1 and native_type(members[0]) is members[0]
         )
         return hint if is_known else _stand_in(hint, _sketch_one_of)
-    parts = [_ANY_NUMBER if bare(each) is int else native_type(each) for each in args]
+    parts = [_ANY_NUMBER if unwrap_hint(each) is int else native_type(each) for each in args]
     if isinstance(origin, type) and issubclass(origin, Mapping):
-        parts[0] = native_type(bare(args[0]))
+        parts[0] = native_type(unwrap_hint(args[0]))
         if parts[0] is UUID or isinstance(parts[0], _StandIn):
             others = types.GenericAlias(origin, (Any, *parts[1:]))
             return _stand_in(hint, lambda _, saved: sketch_of(others, _with_keys(parts[0], saved)))
@@ -377,7 +377,7 @@ def _annotations(kind: Any) -> dict[str, Any]:
 
 def direct_types(hint: Any) -> frozenset[Any]:
     """Return the types of saved values that need no conversion to this type."""
-    hint = bare(hint)
+    hint = unwrap_hint(hint)
     if get_origin(hint) in UNIONS:
         members = [*map(direct_types, members_of(hint))]
         if all(members):
@@ -388,4 +388,4 @@ def direct_types(hint: Any) -> frozenset[Any]:
         return DIRECT
     if hint in (int, float):
         return frozenset(get_args(_ANY_NUMBER))
-    return frozenset({hint}) & _READ if isinstance(hint, type) else frozenset()
+    return frozenset({hint}) & _DECODED_TYPES if isinstance(hint, type) else frozenset()

@@ -1,4 +1,8 @@
-"""Answers that grow; see `AsyncConversation.answer`. `notes` has their rows."""
+"""Streams an answer into a conversation; see `AsyncConversation.answer`. `notes` has its rows.
+
+The writer claims a pending message, the "question", with a lease. It stores the text in parts while it grows,
+and as a message at the end.
+"""
 
 from __future__ import annotations
 
@@ -52,10 +56,10 @@ def check_free(what: str, question: str, begun: Unfinished | None, attempt: int 
             writer = begun.claim.value.decode(errors="replace")
             raise ConflictError(f"{writer} is answering message {question!r:.80} of {what}")
     elif attempt:
-        raise _lost(what, question)
+        raise _lost_error(what, question)
 
 
-def _lost(what: str, question: str) -> ConflictError:
+def _lost_error(what: str, question: str) -> ConflictError:
     return ConflictError(
         f"this writer has lost message {question!r:.80} of {what}: the message no longer waits, or the"
         " writer was out of touch for too long"
@@ -82,7 +86,7 @@ class AsyncAnswer:
         """The number of stored characters."""
         self._has_more = asyncio.Event()
         self._flushing: asyncio.Task[None] | None = None
-        self._leaving = AsyncExitStack()
+        self._exit_stack = AsyncExitStack()
         self._is_open = False
         self.message: Message | None = None
         """The stored message, once the answer is finished."""
@@ -96,13 +100,13 @@ class AsyncAnswer:
         if self._flushing is not None:
             raise FailedPreconditionError("this answer was used before; call answer() again")
         # Workers that race for each question should not each grant and revoke a lease.
-        await self._free(await self._chat._head(self._timeout))
+        await self._check_claimable(await self._chat._head(self._timeout))
         lease = await self._chat._store.lease(self._ttl_s).__aenter__()
-        self._leaving.push_async_callback(_release, lease)
+        self._exit_stack.push_async_callback(_release, lease)
         try:
-            await commit(self._chat._store, lambda: self._begin(lease), timeout=self._timeout)
+            await commit(self._chat._store, lambda: self._prepare_claim(lease), timeout=self._timeout)
         except BaseException:
-            await self._leaving.aclose()
+            await self._exit_stack.aclose()
             raise
         self._flushing, self._is_open = asyncio.create_task(self._keep_flushing()), True
         return self
@@ -110,7 +114,7 @@ class AsyncAnswer:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        async with self._leaving:
+        async with self._exit_stack:
             try:
                 if error is None and self._is_open:
                     await self.finish()
@@ -179,9 +183,9 @@ class AsyncAnswer:
         """
         self._check_open()
         await self._stop()
-        whole = self._streamed.content(self.text) if content is None else content
+        message = self._streamed.content(self.text) if content is None else content
         self.message = await self._chat._append(
-            whole, answers=[self._question], by=self._by, attempt=self._attempt, timeout=self._timeout
+            message, answers=[self._question], by=self._by, attempt=self._attempt, timeout=self._timeout
         )
         return self.message
 
@@ -189,8 +193,8 @@ class AsyncAnswer:
         if not self._is_open:
             raise FailedPreconditionError("an answer takes text only within its `with` block, until `finish`")
 
-    async def _free(self, head: LogHead | None) -> Change:
-        """Return the compare that holds while the question waits. Raises ConflictError unless it is free."""
+    async def _check_claimable(self, head: LogHead | None) -> Change:
+        """Return the compare that holds while the question waits. Raises ConflictError if claimed."""
         waits = await self._chat._require_pending(self._question, self._timeout)
         if head is None:
             raise ConflictError(f"{self._chat._what} has no messages")
@@ -198,16 +202,16 @@ class AsyncAnswer:
         check_free(self._chat._what, self._question, begun.get(self._question))
         return waits
 
-    async def _head_moved(self) -> tuple[Seen, Change]:
+    async def _prepare_head_write(self) -> tuple[Seen, Change]:
         """Return the head, and the change that goes with each write of the answer."""
         try:
             seen, renewal = await self._chat._begin_write(self._timeout)
         except OutOfRangeError:  # the conversation was erased
-            raise _lost(self._chat._what, self._question) from None
+            raise _lost_error(self._chat._what, self._question) from None
         return seen, renewal + self._chat._relabel(seen)
 
-    async def _begin(self, lease: Lease) -> Change:
-        seen, change = await self._head_moved()
+    async def _prepare_claim(self, lease: Lease) -> Change:
+        seen, change = await self._prepare_head_write()
         notes, question = self._chat._notes(seen.head), self._question
         writer = self._by or f"process {os.getpid()} on {socket.gethostname()}"
         rows = (
@@ -215,7 +219,7 @@ class AsyncAnswer:
             Put(notes.key("claim", question), writer.encode(), lease=lease.id),
             notes.drop_text(question),
         )
-        return change + await self._free(seen.head) + Change((), rows)
+        return change + await self._check_claimable(seen.head) + Change((), rows)
 
     async def _keep_flushing(self) -> None:
         while True:
@@ -233,7 +237,7 @@ class AsyncAnswer:
         text = self._waiting[0]
 
         async def prepare() -> Change:
-            seen, change = await self._head_moved()
+            seen, change = await self._prepare_head_write()
             found = await self._chat._unfinished(seen.head, None, self._timeout)
             check_free(self._chat._what, question, found.get(question), self._attempt)
             notes = self._chat._notes(seen.head)

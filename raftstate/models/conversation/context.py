@@ -26,7 +26,7 @@ SUMMARY_BEGINS = "A summary of our conversation so far:\n\n"
 
 
 class Context(NamedTuple):
-    """What to choose from; see `AsyncConversation.context`.
+    """The arguments of one choice; see `AsyncConversation.context`.
 
     Attributes:
         log: the conversation's messages.
@@ -52,58 +52,67 @@ class Context(NamedTuple):
 
     async def choose(self, summary: Summary | None) -> list[Any]:
         """Return the contents for a model. Raises ConflictError if the conversation was erased meanwhile."""
-        begin = await self._instructions()
+        prefix = await self._instructions()
         if summary is not None:
-            told = user_message(SUMMARY_BEGINS + summary.text, like=await self._last())
-            context = await self._after([*begin, told], max(len(begin), summary.upto))
+            summary_message = user_message(SUMMARY_BEGINS + summary.text, like=await self._last_content())
+            context = await self._fit_after([*prefix, summary_message], max(len(prefix), summary.upto))
             # The last message counts for more than a summary that leaves no room for it.
-            if context and (context[-1] != told or summary.upto == self.head.length):
+            if context and (context[-1] != summary_message or summary.upto == self.head.length):
                 return context
-        return await self._after(begin, len(begin))
+        return await self._fit_after(prefix, len(prefix))
 
-    async def _after(self, begin: list[Any], position: int) -> list[Any]:
-        """Return `begin`, and the last messages behind a position that fit."""
-        count = self.count
-        left_tokens = self.max_tokens - sum(map(count, begin))
+    async def _fit_after(self, prefix: list[Any], position: int) -> list[Any]:
+        """Return `prefix`, and the last messages after a position that fit."""
+        left_tokens = self.max_tokens - sum(map(self.count, prefix))
         left_out = set() if self.asked is None else self.waiting - self.asked
         chosen: list[Message] = []
-        before: Any = None
+        cut_off: Any = None
         """The newest message that is cut off."""
         async with aclosing(self._backwards(position)) as messages:
             async for message in messages:
                 if message.id not in left_out:
-                    left_tokens -= count(message.content)
+                    left_tokens -= self.count(message.content)
                     if left_tokens < 0:
-                        before = message.content
+                        cut_off = message.content
                         break
                     chosen.append(message)
         chosen.reverse()
         if chosen and is_answer(chosen[-1].content) and not waits_for_program(chosen[-1].content):
             # A question that arrived while another was being answered comes before that answer.
             chosen.sort(key=lambda message: message.id in self.waiting)
-        contents = [message.content for message in chosen]
-        is_whole = left_tokens >= 0
-        is_summarized = not all(map(is_instruction, begin))
-        as_items = self.as_items or are_items([*begin, before, *contents])
+        return self._repair(prefix, [message.content for message in chosen], cut_off, left_tokens >= 0)
+
+    def _repair(self, prefix: list[Any], contents: list[Any], cut_off: Any, is_whole: bool) -> list[Any]:
+        """Return `prefix` and `contents` as a list that providers accept.
+
+        A repair may add messages. If the list no longer fits then, the oldest contents are dropped.
+        `cut_off`: the content just before `contents`. `is_whole`: whether all messages have fitted so far.
+        """
+        is_summarized = not all(map(is_instruction, prefix))
+        as_items = self.as_items or are_items([*prefix, cut_off, *contents])
         if not as_items:
             contents = [*map(without_items, contents)]
-        repaired = as_input if as_items else repair
+        make_valid = as_input if as_items else repair
         while is_whole or contents:
             if not as_items and (not is_whole or is_summarized):
                 contents = [*dropwhile(has_results, contents)]  # their calls are cut off
             # The Responses API refuses an item without the reasoning that came before it.
-            if not (as_items and field_of(before, "type") and is_from_model(before) and _has_id(contents[0])):
-                rest = repaired(contents)
+            follows_model_item = as_items and field_of(cut_off, "type") and is_from_model(cut_off)
+            if not (follows_model_item and _has_id(contents[0])):
+                rest = make_valid(contents)
                 if not rest and not is_whole:
                     break
-                context = repaired(begin + contents) if is_whole else repaired(begin) + rest
-                if context == begin + contents or sum(map(count, context)) <= self.max_tokens:
+                context = make_valid(prefix + contents) if is_whole else make_valid(prefix) + rest
+                if context == prefix + contents or sum(map(self.count, context)) <= self.max_tokens:
                     return context
-            is_whole, before, contents = False, contents[0] if contents else None, contents[1:]
+            # Try again without the oldest message.
+            is_whole = False
+            cut_off = contents[0] if contents else None
+            contents = contents[1:]
         return []
 
     async def _backwards(self, position: int) -> AsyncGenerator[Message]:
-        """Yield the messages behind a position, the last first, and then the earlier ones that still wait."""
+        """Yield the messages after a position, the last first, and then the earlier ones that still wait."""
         waiting = set(self.waiting)
         async with aclosing(self.log.backwards(self.head, timeout=self.timeout)) as entries:
             async for entry in entries:
@@ -111,12 +120,13 @@ class Context(NamedTuple):
                     break
                 waiting.discard(entry.id)
                 yield message_of(entry, self.migrations)
-        found = [each for id in waiting if (each := await self.log.find(id, timeout=self.timeout))]
-        for entry in sorted(found, key=lambda each: -each.position):
-            if not is_instruction((message := message_of(entry, self.migrations)).content):
+        found = [await self.log.find(id, timeout=self.timeout) for id in waiting]
+        for entry in sorted(filter(None, found), key=lambda each: -each.position):
+            message = message_of(entry, self.migrations)
+            if not is_instruction(message.content):
                 yield message
 
-    async def _last(self) -> Any:
+    async def _last_content(self) -> Any:
         """Return the content of the last message; None: its owner was forgotten."""
         entries = await self.log.read(self.head, self.head.length, self.head.length, self.timeout)
         return message_of(entries[0], self.migrations).content if entries else None

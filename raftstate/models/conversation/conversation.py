@@ -115,10 +115,10 @@ class AsyncConversation(ConversationQuestions):
             await self._index.clear(timeout)
 
         async def extra(append: Append) -> Change:
-            if append.begins and self._tidies:
-                self._tidies = False
+            if append.begins and self._must_clear_expired:
+                self._must_clear_expired = False
                 await self._index.clear_others(timeout)
-            change = Change((), self._begin() if append.begins else ())
+            change = Change((), self._list_puts() if append.begins else ())
             if pending:
                 change += self._mark_pending(append.head, append.entries[0].id)
             if answers is not None:
@@ -223,7 +223,8 @@ class AsyncConversation(ConversationQuestions):
             data = encode_row([*versions, version])
             change = self._log.prepare_rewrite(entry, data)
             change += Change((), (self._notes(seen.head).put_edit(entry.position),))
-            if (attempts := attempts + 1) <= _EDITS_WITH_HEAD_MAX:
+            attempts += 1
+            if attempts <= _EDITS_WITH_HEAD_MAX:
                 change += renewal + self._relabel(seen)
             entry = entry._replace(data=data)
             return change
@@ -375,7 +376,8 @@ class AsyncConversation(ConversationQuestions):
             OutOfRangeError: with `strict`, not even the last message fits.
         """
         check_whole(max_tokens, "max_tokens", 0)
-        asked = None if answers is None else {answers} if isinstance(answers, str) else {*answers}
+        questions = [answers] if isinstance(answers, str) else answers
+        asked = None if questions is None else set(questions)
         if await self._index.has_expired(timeout):
             return []
         while True:
@@ -446,13 +448,13 @@ class AsyncConversation(ConversationQuestions):
             head = await self._log.head(timeout=timeout)
             summaries = () if head is None else await self._notes(head).summary_rows(position, timeout)
             await fork._index.clear(timeout)
-            change = await self._log.prepare_fork(fork._log, position, extra=listed, timeout=timeout)
+            change = await self._log.prepare_fork(fork._log, position, extra=extra, timeout=timeout)
             return await with_owner(fork._store, change, timeout)
 
-        def listed(head: LogHead) -> Change:
+        def extra(head: LogHead) -> Change:
             copies = map(fork._notes(head).put_copy, summaries)
             index_row = fork._index.copy(self._index.keep_ms).written(head, self._now())
-            return Change((), (*fork._begin(), *copies)) + index_row
+            return Change((), (*fork._list_puts(), *copies)) + index_row
 
         await commit(self._store, prepare, timeout=timeout)
         return fork
@@ -490,7 +492,7 @@ class AsyncConversation(ConversationQuestions):
         await self._index.copy().end(None, timeout)
         return _names(await self._log.clean(timeout=timeout))
 
-    def _begin(self) -> tuple[Any, ...]:
+    def _list_puts(self) -> tuple[Any, ...]:
         """Return the operations that add a new conversation to the lists."""
         if self._owner is None:
             return ()

@@ -83,13 +83,14 @@ class ConversationDetails:
         self._now = now
         self._migrations = migrations
         self._index = ConversationIndex(store, name, keep_ms_of(keep))
-        self._tidies = keep is not None
-        """Whether a first message is still to delete some conversations that have expired."""
+        self._must_clear_expired = keep is not None
+        """Whether the next new conversation of this object should also delete a few expired ones."""
         self._key = self._index.component
         if owner is not None:
             owner_component(owner, "conversation")
         self._what = f"conversation {name!r}"
-        label = Titled(name, owner, _short(title, "title"), _encoded({} if metadata is None else metadata))
+        _check_text(title, "title")
+        label = Titled(name, owner, title, _encode_metadata({} if metadata is None else metadata))
         self._log = Log(
             store,
             ("conversation", self._key),
@@ -117,7 +118,7 @@ class ConversationDetails:
 
         Raises `NotFoundError` if the conversation has no message yet.
         """
-        _short(title, "title")
+        _check_text(title, "title")
         await self._commit(lambda seen: self._relabel(seen, title=title), timeout)
 
     async def metadata(self, *, timeout: float | None = None) -> dict[Any, Any]:
@@ -131,12 +132,12 @@ class ConversationDetails:
             NotFoundError: the conversation has no message yet.
             InvalidArgumentError: the metadata would take more than 4 KiB, or can't be saved.
         """
-        _encoded(changes)
+        _encode_metadata(changes)
 
         def relabel(seen: Seen) -> Change:
             merged = {**details_of(seen.head).metadata, **changes}
             kept = {key: value for key, value in merged.items() if value is not None or key not in changes}
-            return self._relabel(seen, metadata=_encoded(kept))
+            return self._relabel(seen, metadata=_encode_metadata(kept))
 
         await self._commit(relabel, timeout)
 
@@ -155,7 +156,7 @@ class ConversationDetails:
         """Return the change of `assign`, to be combined with others in one transaction. It is refused if
         anything in the conversation changes after this call began.
         """
-        _short(to, "assigned")
+        _check_text(to, "assigned")
         seen, change = await self._begin_write(timeout)
         return await with_owner(self._store, change + self._relabel(seen, assigned=to), timeout)
 
@@ -205,8 +206,8 @@ class ConversationDetails:
         check_owner(self._what, decode_row(head.label, Label, self._what).owner, self._owner)
 
 
-def _short(text: str | None, field: str) -> str | None:
-    """Return a title or a name. Raises InvalidArgumentError."""
+def _check_text(text: str | None, field: str) -> None:
+    """Raise InvalidArgumentError if a title or a name is empty or too long."""
     if text is not None:
         component(text, "conversation", field)
         if len(text) > TITLE_CHARACTERS_MAX:
@@ -214,10 +215,9 @@ def _short(text: str | None, field: str) -> str | None:
                 f"the {field} has {len(text):,} letters; the limit is {TITLE_CHARACTERS_MAX:,}. Cut it",
                 field=field,
             )
-    return text
 
 
-def _encoded(metadata: Mapping[Any, Any]) -> bytes:
+def _encode_metadata(metadata: Mapping[Any, Any]) -> bytes:
     """Encode metadata. Raises InvalidArgumentError."""
     if not isinstance(metadata, Mapping):
         raise InvalidArgumentError(f"metadata must be a dict, got {metadata!r:.80}", field="metadata")

@@ -1,4 +1,4 @@
-"""Follows a conversation; see `AsyncConversation.follow` and `base.follow`."""
+"""Finds the updates of a conversation for a reader; see `AsyncConversation.follow` and `base.follow`."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ if TYPE_CHECKING:
     from raftstate.models.conversation.conversation import AsyncConversation
 
 _CLAIMS_EVERY_S = 0.5
-"""How often to look whether the writers of answers are alive. The end of a lease does not move the head."""
+"""How often to check whether the writers of answers are alive. The end of a lease does not move the head."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
 class _Position(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unknown_fields=True):
-    """What a reader has seen.
+    """A reader's position: the updates that it has seen.
 
     Attributes:
         messages: how many messages.
-        mark: of which log; 0: unknown.
+        mark: identifies the log, so that a new conversation of the same name is noticed; 0: unknown.
         edits: the edits up to this revision of the store.
         details: the checksum of the details; 0: none.
         answers: for each unfinished answer its attempt, how many characters, and whether it was cut off.
@@ -62,66 +62,68 @@ def _encode(position: _Position) -> str:
 
 
 class _Poll:
-    """Collects the updates behind a position, and moves the position with each."""
+    """Collects the updates after a position, and moves the position with each."""
 
     def __init__(self, chat: AsyncConversation, head: LogHead, position: _Position, revision: int) -> None:
         self._chat = chat
         self._head = head
         self._notes: Notes = chat._notes(head)
-        self._at = replace(position, mark=mark_of(head.branch))
+        self._position = replace(position, mark=mark_of(head.branch))
         self._revision = revision
         self._found: list[FoundUpdate] = []
 
     def _emit(self, kind: str, load: Callable[[], Any]) -> None:
-        self._found.append(FoundUpdate(_encode(self._at), kind, load))
+        self._found.append(FoundUpdate(_encode(self._position), kind, load))
 
     async def news(self) -> News:
         """Return the updates."""
-        self._details()
-        if await self._edits() or await self._messages():
+        self._emit_details()
+        if await self._emit_edits() or await self._emit_messages():
             return News(self._found, more=True)
-        return News(self._found, again_s=_CLAIMS_EVERY_S if await self._answers() else None)
+        return News(self._found, again_s=_CLAIMS_EVERY_S if await self._emit_answers() else None)
 
-    def _details(self) -> None:
+    def _emit_details(self) -> None:
         details = details_of(self._head)
         checksum = 0 if details == details_of(None) else zlib.crc32(self._head.label) + 1
-        if checksum != self._at.details:
-            self._at.details = checksum
+        if checksum != self._position.details:
+            self._position.details = checksum
             self._emit("details", partial(details_of, self._head))
 
-    async def _edits(self) -> bool:
-        """Tell the edits of messages that the reader has. Return whether there are more."""
+    async def _emit_edits(self) -> bool:
+        """Emit the edits of messages that the reader has. Return whether there are more."""
         edits = await self._notes.edits(self._revision)
         new = sorted(
             (revision, position)
             for position, revision in edits.items()
-            if revision > self._at.edits and position <= self._at.messages
+            if revision > self._position.edits and position <= self._position.messages
         )
         for index, (revision, position) in enumerate(new):
             entries = await self._chat._log.read(self._head, position, position, None)
             # One commit of `together` can have several edits. The position passes them all at once.
             is_last = index + 1 == len(new) or new[index + 1][0] > revision
-            self._at.edits = revision if is_last else self._at.edits
+            if is_last:
+                self._position.edits = revision
             for entry in entries:  # none, if its owner was forgotten
                 self._emit("edit", partial(message_of, entry, self._chat._migrations))
             if is_last and index >= PAGE:
                 return True
-        self._at.edits = max(edits.values(), default=0)  # later messages come with their edits
+        self._position.edits = max(edits.values(), default=0)  # later messages come with their edits
         return False
 
-    async def _messages(self) -> bool:
-        """Tell the next messages. Return whether there are more."""
-        entries, more = await entries_after(self._chat._log, self._head, self._at.messages)
+    async def _emit_messages(self) -> bool:
+        """Emit the next messages. Return whether there are more."""
+        entries, more = await entries_after(self._chat._log, self._head, self._position.messages)
         for entry in entries:
-            self._at.messages = entry.position
-            for question in versions_of(entry)[0].answers if self._at.answers else ():
-                self._at.answers.pop(question, None)
+            self._position.messages = entry.position
+            for question in versions_of(entry)[0].answers if self._position.answers else ():
+                self._position.answers.pop(question, None)
             self._emit("message", partial(message_of, entry, self._chat._migrations))
         return more
 
-    async def _answers(self) -> bool:
-        """Tell how unfinished answers have changed. Return whether one of them has a writer."""
-        unfinished, seen = await self._chat._unfinished(self._head, self._revision, None), self._at.answers
+    async def _emit_answers(self) -> bool:
+        """Emit the changes of unfinished answers. Return whether one of them has a writer."""
+        unfinished = await self._chat._unfinished(self._head, self._revision, None)
+        seen = self._position.answers
         for question in [each for each in seen if each not in unfinished]:
             del seen[question]
             self._emit("dropped", partial(Part, question, ""))
@@ -144,7 +146,7 @@ class _Poll:
 def follow(chat: AsyncConversation, after: str | int | None) -> AsyncFollower:
     """Return a follower of a conversation."""
 
-    async def look(at: str, revision: int) -> News:
+    async def poll(at: str, revision: int) -> News:
         position = _decode(at)
         has_expired = await chat._index.copy().has_expired(None)
         head = None if has_expired else await chat._log.head(revision=revision)
@@ -153,4 +155,4 @@ def follow(chat: AsyncConversation, after: str | int | None) -> AsyncFollower:
         return News() if head is None else await _Poll(chat, head, position, revision).news()
 
     kind = chat._owner, None if chat._migrations is None else tuple(map(id, chat._migrations))
-    return AsyncFollower(chat._store, [chat._log.head_key], look, position_of(after, _decode), kind)
+    return AsyncFollower(chat._store, [chat._log.head_key], poll, position_of(after, _decode), kind)

@@ -29,7 +29,7 @@ def field_of(message: Any, field: str) -> Any:
 def role_of(message: Any) -> Any:
     """Return a message's role as OpenAI names it; None: it has none."""
     role = field_of(message, "role")
-    if role is None and _is_langchain(_unwrapped(message)):
+    if role is None and _is_langchain(_unwrap(message)):
         return _LANGCHAIN_ROLES.get(str(message.get("type")))
     return "assistant" if role == "model" and "parts" in message else role
 
@@ -41,7 +41,7 @@ def is_repairable(message: Any) -> bool:
 
 def has_calls(message: Any) -> bool:
     """Return whether a message calls tools."""
-    return any(_is_kind(each, _CALLS) for each in (_unwrapped(message), *_parts(message)))
+    return any(_is_kind(each, _CALLS) for each in (_unwrap(message), *_parts(message)))
 
 
 def has_results(message: Any) -> bool:
@@ -89,7 +89,7 @@ def _is_langchain(message: Any) -> bool:
     return False
 
 
-def _unwrapped(message: Any) -> Any:
+def _unwrap(message: Any) -> Any:
     """Undo LangChain's `message_to_dict`."""
     data = field_of(message, "data")
     return data if _is_langchain(data) else message

@@ -82,12 +82,12 @@ class IndexRow(Stamp, array_like=True, frozen=True, tag=1):
 
 
 class ConversationIndex:
-    """The rows that stand beside the log of one conversation.
+    """Reads and writes the index row of one conversation, and deletes the conversation when it expires.
 
     Args:
         store: the store that holds them.
         name: the conversation's name.
-        keep_ms: what writes set; None: they leave it as it is.
+        keep_ms: the `keep` that writes set; None: they leave it as it is.
     """
 
     def __init__(self, store: Store, name: str, keep_ms: int | None = None) -> None:
@@ -136,14 +136,16 @@ class ConversationIndex:
         `moves`: whether the conversation becomes its owner's newest.
         """
         index_row, owner = self.row_of(head), decode_row(head.label, Label, self._what).owner
-        keep_ms = (index_row.keep_ms if index_row else FOR_EVER) if self._keep_ms is None else self._keep_ms
+        keep_ms = self._keep_ms
+        if keep_ms is None:
+            keep_ms = index_row.keep_ms if index_row else FOR_EVER
         if owner is None and keep_ms == FOR_EVER:
             return self.replace(None)
         at_us = index_row.at_us if index_row and not moves else microseconds(at)
         return self.replace(IndexRow(self._name, keep_ms, records.now_ms(), owner, head.branch, at_us))
 
     def replace(self, new: IndexRow | None) -> Change:
-        """Return the change that makes `seen` into another index row; None: into none."""
+        """Return the change that replaces the index row `seen` with a new one; None: delete it."""
         old, self.seen = self.seen, new
         if old is None and new is None:
             return Change()
@@ -161,14 +163,8 @@ class ConversationIndex:
         """Return the key that lists an index row among its owner's newest; None: it has no owner."""
         if index_row is None or index_row.owner is None:
             return None
-        return pack(
-            (
-                RECENT,
-                owner_component(index_row.owner, "conversation", self._store),
-                -index_row.at_us,
-                self.component,
-            )
-        )
+        owner = owner_component(index_row.owner, "conversation", self._store)
+        return pack((RECENT, owner, -index_row.at_us, self.component))
 
     def owned_key(self, owner: str) -> bytes:
         """Return the key that lists the conversation by its name."""
@@ -183,11 +179,9 @@ class ConversationIndex:
             attempts += 1
             change = await self._prepare_end(of, timeout)
             await self.refresh(timeout)
-            return (
-                change + self.replace(None)
-                if change.operations and attempts <= _ENDS_WITH_ROW_MAX
-                else change
-            )
+            if change.operations and attempts <= _ENDS_WITH_ROW_MAX:
+                change += self.replace(None)
+            return change
 
         await commit(self._store, prepare, timeout=timeout)
         if self.seen is not None:
@@ -206,11 +200,12 @@ class ConversationIndex:
 
     async def has_expired(self, timeout: float | None) -> bool:
         """Return whether readers must take the conversation for deleted."""
-        return await self._expired(await self.refresh(timeout), timeout) is not None
+        return await self._expiry_guard(await self.refresh(timeout), timeout) is not None
 
-    async def _expired(self, row: Row | None, timeout: float | None) -> Change | None:
-        """Return compares that hold while the conversation of the index row just read has expired; None: it
-        has not.
+    async def _expiry_guard(self, row: Row | None, timeout: float | None) -> Change | None:
+        """Return compares that hold while the conversation stays expired; None: it has not expired.
+
+        `row`: the result of the last `refresh`.
         """
         index_row = self.seen
         if row is None or index_row is None or not index_row.is_due:
@@ -233,9 +228,9 @@ class ConversationIndex:
         row = await self.refresh(timeout)
         if self.seen is None or not self.seen.is_due:
             return False
-        guard = await self._expired(row, timeout)
+        guard = await self._expiry_guard(row, timeout)
         change = Change() if guard is None else await self._prepare_end(None, timeout)
-        # The index row stays for now. If this is interrupted, it tells the next one to go on.
+        # The index row stays for now. If this is interrupted, it makes the next call continue.
         is_ended = False
         if guard is not None and change.operations:
             is_ended = (await send(self._store, guard + change, timeout)).succeeded
@@ -252,29 +247,27 @@ class ConversationIndex:
 
     async def repair(self, timeout: float | None) -> None:
         """Make the index row fit the log, after an older release or an interrupted delete. This tries once:
-        if somebody writes meanwhile, the index row is theirs to write.
+        if somebody writes meanwhile, that write updates the index row.
         """
-        own, log = ConversationIndex(self._store, self._name), self.log()
-        row, seen = await own.refresh(timeout), await log.stored(timeout)
-        index_row = own.row_of(seen.head)
-        is_longer = row is not None and seen.revision > row.mod_revision
-        if (
-            index_row
-            and not is_longer
-            and (not index_row.is_due or await own._expired(row, timeout) is not None)
-        ):
-            return
+        index, log = ConversationIndex(self._store, self._name), self.log()
+        row, seen = await index.refresh(timeout), await log.stored(timeout)
+        index_row = index.row_of(seen.head)
+        has_new_writes = row is not None and seen.revision > row.mod_revision
+        if index_row and not has_new_writes:
+            is_accurate = not index_row.is_due or await index._expiry_guard(row, timeout) is not None
+            if is_accurate:
+                return
         if row is not None and index_row is None:
             await log.clean(timeout=timeout)
         if seen.head is None:
-            change = own.replace(None)
+            change = index.replace(None)
         else:
             try:
                 last = await last_entry(log, seen.head, timeout)
             except ConflictError:
                 return  # it was erased just now
             at = datetime.now(UTC) if last is None else versions_of(last)[0].at
-            change = own.written(seen.head, at, moves=is_longer)
+            change = index.written(seen.head, at, moves=has_new_writes)
         if change.operations:
             await send(self._store, Change((log.unmoved(seen),)) + change, timeout)
 

@@ -7,7 +7,7 @@ item that it led to.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftstate.models.base.streams.responses import ITEMS
 from raftstate.models.conversation.formats import field_of
@@ -20,7 +20,7 @@ from raftstate.models.conversation.tool_calls import (
 )
 
 _PARTS = ("input_text", "input_image", "input_file", "output_text")
-_OTHERS_PARTS = ("image_url", "file", "image", "document", "tool_use", "tool_result", "thinking")
+_OTHER_API_PARTS = ("image_url", "file", "image", "document", "tool_use", "tool_result", "thinking")
 _NEVER_NULL = ("id", "status", "content", "encrypted_content")
 """The SDK's objects have None for these, and the API refuses that."""
 _INTERRUPTED: dict[str, dict[str, Any] | None] = {
@@ -36,11 +36,11 @@ _INTERRUPTED: dict[str, dict[str, Any] | None] = {
 
 
 def are_items(messages: list[Any]) -> bool:
-    """Return whether these messages are meant for the Responses API. What the program has written decides."""
+    """Return whether these messages are meant for the Responses API. The program's messages decide."""
     if any(_is_item(each) or any(blocks_in(each, kind) for kind in _PARTS) for each in messages):
         return True
     return any(field_of(each, ITEMS) for each in messages) and not any(
-        field_of(each, "role") == "tool" or any(blocks_in(each, kind) for kind in _OTHERS_PARTS)
+        field_of(each, "role") == "tool" or any(blocks_in(each, kind) for kind in _OTHER_API_PARTS)
         for each in messages
     )
 
@@ -62,46 +62,57 @@ def is_from_model(item: Any) -> bool:
 def waits_for_program(message: Any) -> bool:
     """Return whether a streamed answer ends with a call, or with a request for an approval."""
     items = field_of(message, ITEMS)
-    return isinstance(items, list) and field_of(items[-1] if items else None, "type") in (
-        *_INTERRUPTED,
-        "mcp_approval_request",
-    )
+    last = items[-1] if isinstance(items, list) and items else None
+    return field_of(last, "type") in (*_INTERRUPTED, "mcp_approval_request")
+
+
+class _Turn(NamedTuple):
+    """Items that belong together, and the outputs that must follow them."""
+
+    items: list[Any]
+    outputs: list[Any]
 
 
 def as_input(messages: list[Any]) -> list[Any]:
     """Return messages as items, with exactly one output for each call, and no other outputs."""
-    turns: list[tuple[list[Any], list[Any]]] = []
-    """Items that belong together, and the outputs that must follow them."""
-    open_calls: dict[str, tuple[Any, int]] = {}
-    unanswered: list[tuple[Any, int]] = []
+    turns: list[_Turn] = []
+    open_calls: dict[str, tuple[Any, _Turn]] = {}
+    unanswered: list[tuple[Any, _Turn]] = []
     is_same_turn = False
     for message in messages:
         items = _items_of(message)
         for item in items:
-            if (id := _answered_by(item)) is not None:
-                if (call := open_calls.pop(id, None)) is not None:
-                    is_own = bool(field_of(message, ITEMS))  # the provider has run the tool
-                    (turns[-1][0] if is_own and turns else turns[call[1]][1]).append(item)
-                    is_same_turn = is_same_turn and is_own
+            id = _answered_by(item)
+            if id is not None:
+                if id in open_calls:
+                    _, turn = open_calls.pop(id)
+                    if field_of(message, ITEMS):  # the provider has run the tool
+                        turns[-1].items.append(item)
+                    else:
+                        turn.outputs.append(item)
+                        is_same_turn = False
                 continue
             if not (is_same_turn and is_from_model(item)):
-                turns.append(([], []))
-            turns[-1][0].append(item)
+                turns.append(_Turn([], []))
+            turns[-1].items.append(item)
             is_same_turn = is_from_model(item)
-            if (id := _call_id(item)) is not None and not _has_run(item, items):
+            id = _call_id(item)
+            if id is not None and not _has_run(item, items):
                 # Any other item with this id may be a result in an unknown format.
                 if id in open_calls and item["type"] in tuple(_INTERRUPTED):
                     unanswered.append(open_calls[id])
-                open_calls[id] = item, len(turns) - 1
+                open_calls[id] = item, turns[-1]
     for item, turn in [*unanswered, *open_calls.values()]:
-        if (output := _INTERRUPTED.get(kind := item["type"])) is not None:
-            turns[turn][1].append({"type": f"{kind}_output", "call_id": item["call_id"], **output})
+        kind = item["type"]
+        output = _INTERRUPTED.get(kind)
+        if output is not None:
+            turn.outputs.append({"type": f"{kind}_output", "call_id": item["call_id"], **output})
         elif kind in _INTERRUPTED:
-            turns[turn][0].remove(item)
-    for written, _ in turns:
-        while written and field_of(written[-1], "type") == "reasoning":
-            written.pop()
-    items = [item for written, outputs in turns for item in written + outputs]
+            turn.items.remove(item)
+    for turn in turns:
+        while turn.items and field_of(turn.items[-1], "type") == "reasoning":
+            turn.items.pop()
+    items = [item for turn in turns for item in turn.items + turn.outputs]
     return [{"role": "user", "content": LEFT_OUT}, *items] if items and is_from_model(items[0]) else items
 
 
@@ -143,38 +154,39 @@ def _items_of(message: Any) -> list[Any]:
     if message.get(ITEMS):
         items = message[ITEMS]
     elif message.get("role") == "tool":
-        output = _content(message.get("content") or "")
+        output = _convert_content(message.get("content") or "")
         items = [{"type": "function_call_output", "call_id": message.get("tool_call_id"), "output": output}]
     elif "role" in message and "type" not in message:
         calls = message.get("tool_calls")
-        said = {"role": message["role"], "content": _content(message.get("content") or "")}
-        if message["role"] == "assistant" and isinstance(said["content"], list):
-            said["content"] = "".join(field_of(part, "text") or "" for part in said["content"])
-        said |= {"phase": message["phase"]} if "phase" in message else {}
-        items = [said, *map(_call, calls if isinstance(calls, list) else ())]
+        item = {"role": message["role"], "content": _convert_content(message.get("content") or "")}
+        if message["role"] == "assistant" and isinstance(item["content"], list):
+            item["content"] = "".join(field_of(part, "text") or "" for part in item["content"])
+        if "phase" in message:
+            item["phase"] = message["phase"]
+        items = [item, *map(_call_item, calls if isinstance(calls, list) else ())]
     else:
         items = [message]
-    return [_accepted(kept) for item in items for kept in without_empty(item)]
+    return [_make_valid(kept) for item in items for kept in without_empty(item)]
 
 
-def _accepted(item: dict[str, Any]) -> dict[str, Any]:
+def _make_valid(item: dict[str, Any]) -> dict[str, Any]:
     item = {field: value for field, value in item.items() if value is not None or field not in _NEVER_NULL}
     if item.get("type") == "function_call":
         item["arguments"] = valid_arguments(item.get("arguments"))
     return item
 
 
-def _call(call: Any) -> dict[str, Any]:
+def _call_item(call: Any) -> dict[str, Any]:
     if custom := field_of(call, "custom"):
         return {"type": "custom_tool_call", "call_id": call.get("id"), **custom}
     return {"type": "function_call", "call_id": field_of(call, "id"), **(field_of(call, "function") or {})}
 
 
-def _content(content: Any) -> Any:
-    return [*map(_part, content)] if isinstance(content, list) else content
+def _convert_content(content: Any) -> Any:
+    return [*map(_convert_part, content)] if isinstance(content, list) else content
 
 
-def _part(part: Any) -> Any:
+def _convert_part(part: Any) -> Any:
     match part:
         case {"type": "text", "text": text}:
             return {"type": "input_text", "text": text}

@@ -59,12 +59,12 @@ async def conversations(store: Store, owner: str | None, pending: bool) -> Async
     """Yield the names of conversations: those of `owner`, or all if it is None. `pending`: only those with
     unanswered messages.
     """
-    place: tuple[Element, ...] = ("conversation",)
+    prefix: tuple[Element, ...] = ("conversation",)
     if pending:
-        place = (PENDING,)
+        prefix = (PENDING,)
     elif owner is not None and not await is_moving(store, None):
-        place = (OWNED, owner_component(owner, "conversation", store))
-    stored = _names(store, place, owner, None)
+        prefix = (OWNED, owner_component(owner, "conversation", store))
+    stored = _names(store, prefix, owner, None)
     async for name, has_expired in map_in_batches(
         stored, lambda name: ConversationIndex(store, name).has_expired(None)
     ):
@@ -83,15 +83,12 @@ def selected(store: Store, named: AsyncIterator[str], selection: Selection) -> A
 
 
 async def _names(
-    store: Store, place: tuple[Element, ...], owner: str | None, timeout: float | None
+    store: Store, prefix: tuple[Element, ...], owner: str | None, timeout: float | None
 ) -> AsyncIterator[str]:
     last = None
-    async for row in scan(store, *prefix_range(place), timeout=timeout):
-        raw = (
-            decode_row(row.value, LogHead, "a conversation").label
-            if place == ("conversation",)
-            else row.value
-        )
+    async for row in scan(store, *prefix_range(prefix), timeout=timeout):
+        is_head = prefix == ("conversation",)
+        raw = decode_row(row.value, LogHead, "a conversation").label if is_head else row.value
         label = decode_row(raw, Label, "the name of a conversation")
         if label.name != last and owner in (None, label.owner):
             last = label.name
@@ -105,25 +102,27 @@ async def recent(
 ) -> list[ConversationSummary]:
     """Return the newest conversations of an owner; see `AsyncClient.recent_conversations`."""
     check_whole(limit, "limit", 1)
-    places = [(RECENT, owner_component(owner, "conversation"))] if await is_moving(store, timeout) else []
-    places.append((RECENT, owner_component(owner, "conversation", store)))
-    found = [each for place in places for each in await _recent(store, place, owner, limit, period, timeout)]
+    prefixes = [(RECENT, owner_component(owner, "conversation"))] if await is_moving(store, timeout) else []
+    prefixes.append((RECENT, owner_component(owner, "conversation", store)))
+    found: list[ConversationSummary] = []
+    for prefix in prefixes:
+        found += await _recent(store, prefix, owner, limit, period, timeout)
     if not found:
         await refuse_missing_keys(store, timeout)
-    if len(places) > 1:
+    if len(prefixes) > 1:
         newest = {each.name: each for each in sorted(found, key=lambda each: each.updated_at)}
         return sorted(newest.values(), key=lambda each: each.updated_at, reverse=True)[:limit]
     return found
 
 
 async def _recent(
-    store: Store, place: tuple[Element, ...], owner: str, limit: int, period: Period, timeout: float | None
+    store: Store, prefix: tuple[Element, ...], owner: str, limit: int, period: Period, timeout: float | None
 ) -> list[ConversationSummary]:
-    (start, end), (since, until) = prefix_range(place), period.checked()
+    (start, end), (since, until) = prefix_range(prefix), period.checked()
     if until is not None:
-        start = pack((*place, 1 - microseconds(until)))
+        start = pack((*prefix, 1 - microseconds(until)))
     if since is not None:
-        end = pack((*place, 1 - microseconds(since)))
+        end = pack((*prefix, 1 - microseconds(since)))
     found: dict[str, ConversationSummary] = {}
     more = start < end
     while more and len(found) < limit:
@@ -163,19 +162,19 @@ async def clear_conversations(store: Store, timeout: float | None) -> int:
     with what older releases have written and erased.
     """
 
-    async def tend(name: str) -> bool:
+    async def clear_or_repair(name: str) -> bool:
         index_rows = ConversationIndex(store, name)
         is_cleared = await index_rows.clear(timeout)
         if index_rows.seen is not None:
             await index_rows.repair(timeout)
         return is_cleared
 
-    async def add(name: str) -> bool:
+    async def add_missing_row(name: str) -> bool:
         index_rows = ConversationIndex(store, name)
         if await index_rows.refresh(timeout) is None:
             await index_rows.repair(timeout)
         return False
 
     await clear_notes(store, timeout)
-    await clear_all(_names(store, (OWNED,), None, timeout), add)
-    return await clear_all(names(store, INDEX_ROWS, timeout=timeout), tend)
+    await clear_all(_names(store, (OWNED,), None, timeout), add_missing_row)
+    return await clear_all(names(store, INDEX_ROWS, timeout=timeout), clear_or_repair)

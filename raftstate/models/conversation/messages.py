@@ -49,7 +49,7 @@ class Message(AppendResult, frozen=True):
 
 
 class Version(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
-    """What a message says since a moment. Older releases read the first two fields.
+    """One version of a message's content. Older releases read the first two fields.
 
     `at`: a datetime, see `checkpoints.CheckpointRecord`. `schema`: how many migrations the content has been
     through. `by`, `answers`: see `Message`.

@@ -85,15 +85,15 @@ class Notes:
 
     def __init__(self, store: Store, name: Element, head: LogHead) -> None:
         self._store = store
-        self._place = (NOTES, name, head.branch)
+        self._prefix = (NOTES, name, head.branch)
 
     def key(self, kind: str, question: str, *rest: Element) -> bytes:
         """Return the key of a note about a question."""
-        return pack((*self._place, kind, name_component(question, "message", _ID_BYTES_MAX), *rest))
+        return pack((*self._prefix, kind, name_component(question, "message", _ID_BYTES_MAX), *rest))
 
     async def unfinished(self, revision: int | None, timeout: float | None) -> dict[str, Unfinished]:
         """Return the unfinished answers by their questions, at a revision of the store; None: now."""
-        span = pack((*self._place, "answer")), pack((*self._place, "edit"))
+        span = pack((*self._prefix, "answer")), pack((*self._prefix, "edit"))
         rows = {row.key: row async for row in scan(self._store, *span, revision=revision, timeout=timeout)}
         begun = [
             decode_row(row.value, Begun, "an unfinished answer")
@@ -131,20 +131,20 @@ class Notes:
 
     def put_edit(self, position: int) -> Put:
         """Return the operation that notes an edit."""
-        return Put(pack((*self._place, "edit", position)), b"")
+        return Put(pack((*self._prefix, "edit", position)), b"")
 
     async def edits(self, revision: int) -> Mapping[int, int]:
         """Return the revision of the last edit of each edited message, by its position."""
-        rows = scan(self._store, *prefix_range((*self._place, "edit")), keys_only=True, revision=revision)
+        rows = scan(self._store, *prefix_range((*self._prefix, "edit")), keys_only=True, revision=revision)
         return {cast(int, unpack(row.key)[-1]): row.mod_revision async for row in rows}
 
     def put_summary(self, summary: Summary) -> Put:
         """Return the operation that stores a summary."""
         row = encode_row(_Summary(summary.text, summary.created_at))
-        return Put(pack((*self._place, "summary", -summary.upto)), row)
+        return Put(pack((*self._prefix, "summary", -summary.upto)), row)
 
     async def summary(self, position: int, timeout: float | None) -> Summary | None:
-        """Return the summary that covers the most messages, but none behind a position."""
+        """Return the summary that covers the most messages, but none after a position."""
         for row in await self.summary_rows(position, timeout):
             stored = decode_row(row.value, _Summary, "a summary")
             return Summary(stored.text, -cast(int, unpack(row.key)[-1]), stored.at)
@@ -152,12 +152,12 @@ class Notes:
 
     async def summary_rows(self, position: int, timeout: float | None) -> tuple[Row, ...]:
         """Return the row of `summary`, if there is one."""
-        span = pack((*self._place, "summary", -position)), prefix_range((*self._place, "summary"))[1]
+        span = pack((*self._prefix, "summary", -position)), prefix_range((*self._prefix, "summary"))[1]
         return (await self._store.range(*span, limit=1, skip_count=True, timeout=timeout)).kvs
 
     def put_copy(self, summary: Row) -> Put:
         """Return the operation that stores another conversation's summary. It stays its owner's."""
-        return Put(pack((*self._place, *unpack(summary.key)[-2:])), summary.value, owner=summary.owner)
+        return Put(pack((*self._prefix, *unpack(summary.key)[-2:])), summary.value, owner=summary.owner)
 
 
 def with_text(answer: Part, key: bytes, value: bytes) -> Part | None:

@@ -42,11 +42,11 @@ def estimate_tokens(content: object) -> int:
     """
     content = field_of(content, ITEMS) or content
     attachments = list(_attachments(content))
-    characters = _characters(content) - sum(_characters(part) for part, _ in attachments)
+    characters = _count_characters(content) - sum(_count_characters(part) for part, _ in attachments)
     return characters // _CHARACTERS_PER_TOKEN + 1 + sum(tokens for _, tokens in attachments)
 
 
-def _characters(content: object) -> int:
+def _count_characters(content: object) -> int:
     return len(msgspec.json.encode(content, enc_hook=str))
 
 
@@ -60,12 +60,12 @@ def _attachments(part: Any, field: object = None) -> Iterator[tuple[object, int]
                 yield from _attachments(each)
     elif isinstance(part, dict):
         if (media := _media_type(part, field)) is not None:
-            yield part, _tokens(media, _data_in(part))
+            yield part, _count_tokens(media, _data_in(part))
         else:
             for name, each in part.items():
                 yield from _attachments(each, name)
     elif isinstance(part, str) and (url := _DATA_URL.match(part)):
-        yield part, _tokens(url[1], part)
+        yield part, _count_tokens(url[1], part)
 
 
 def _media_type(block: dict[Any, Any], field: object) -> str | None:
@@ -89,7 +89,7 @@ def _data_in(block: Any) -> str | bytes:
     return ""
 
 
-def _tokens(media: str, data: str | bytes) -> int:
+def _count_tokens(media: str, data: str | bytes) -> int:
     if isinstance(data, str) and (url := _DATA_URL.match(data)):
         media, data = url[1] or media, data[url.end() :]
     if media.startswith("image"):

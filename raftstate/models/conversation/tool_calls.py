@@ -1,6 +1,6 @@
 """Repairs lists of messages with incomplete tool calls, so that every model provider accepts them.
 
-A provider refuses the whole list if a tool call has no result, if something stands between the two, or if a
+A provider refuses the whole list if a tool call has no result, if something comes between the two, or if a
 result has no call. All of these happen: a worker dies while a tool runs, a user writes meanwhile, or the call
 is too old for the context. Many also refuse an empty answer, which remains if a stream breaks at its start.
 Three formats are repaired:
@@ -33,7 +33,7 @@ NO_RESULT = "There is no result: the call was interrupted."
 LEFT_OUT = "Earlier messages, if there were any, are left out."
 _THOUGHTS = ("reasoning", "reasoning_content", "reasoning_details", "thinking", "redacted_thinking")
 """Fields and blocks that are no answer by themselves."""
-_OF_LITELLM = ("thinking_blocks", "provider_specific_fields")
+_LITELLM_FIELDS = ("thinking_blocks", "provider_specific_fields")
 _SERVER_CALLS = ("server_tool_use", "mcp_tool_use")
 _LANGCHAIN_FAILURE = {"type": "tool", "status": "error"}
 
@@ -53,7 +53,7 @@ class _Calls:
             calls = []
         elif self.are_blocks:
             calls = blocks_in(message, "tool_use")
-        self.ids = [id for call in calls if isinstance(id := field_of(call, "id"), str)]
+        self.ids = [call["id"] for call in calls if isinstance(field_of(call, "id"), str)]
         self.open = [*self.ids]
         self.results: list[Any] = []
 
@@ -86,7 +86,8 @@ class _Pairing:
         id = field_of(message, "tool_call_id")
         if role_of(message) == "tool" and self._take_result(id, message, is_block=False):
             return
-        if field_of(message, "role") == "user" and (results := blocks_in(message, "tool_result")):
+        results = blocks_in(message, "tool_result") if field_of(message, "role") == "user" else []
+        if results:
             others = [
                 block
                 for block in message["content"]
@@ -138,7 +139,7 @@ def repair(messages: list[Any]) -> list[Any]:
     for message in _with_whole_server_calls(messages):
         for kept in without_empty(message):
             pairing.add(_with_valid_calls(kept))
-    repaired = _put_together(pairing.kept)
+    repaired = _join_results(pairing.kept)
     if repaired and role_of(repaired[0]) == "assistant":
         repaired.insert(0, user_message(LEFT_OUT, like=repaired[0]))
     return repaired
@@ -155,23 +156,29 @@ def _with_whole_server_calls(messages: list[Any]) -> list[Any]:
         if role_of(message) == "user" and not blocks_in(message, "tool_result"):
             last_turn = set()
         for block in _as_blocks(field_of(message, "content")):
-            if (id := _server_call_of(block)) is not None:
+            id = _server_call_of(block)
+            if id is not None:
                 (calls if block["type"] in _SERVER_CALLS else results).add(id)
                 last_turn.add(id)
     halves = (calls - results - last_turn) | (results - calls)
-    return [
-        {**each, "content": [block for block in blocks if _server_call_of(block) not in halves]}
-        if halves and isinstance(blocks := field_of(each, "content"), list)
-        else each
-        for each in messages
-    ]
+
+    def without_halves(message: Any) -> Any:
+        blocks = field_of(message, "content")
+        if not halves or not isinstance(blocks, list):
+            return message
+        return {**message, "content": [block for block in blocks if _server_call_of(block) not in halves]}
+
+    return [*map(without_halves, messages)]
 
 
 def _server_call_of(block: Any) -> str | None:
     """Return the id of the provider's own call that a block makes or answers; None: it does neither."""
     kind = field_of(block, "type")
-    is_result = isinstance(kind, str) and kind.endswith("_tool_result")
-    id = block.get("id") if kind in _SERVER_CALLS else block.get("tool_use_id") if is_result else None
+    id = None
+    if kind in _SERVER_CALLS:
+        id = block.get("id")
+    elif isinstance(kind, str) and kind.endswith("_tool_result"):
+        id = block.get("tool_use_id")
     return id if isinstance(id, str) else None
 
 
@@ -200,11 +207,14 @@ def without_empty(message: Any) -> list[Any]:
     has_more = any(
         value
         for field, value in message.items()
-        if field not in ("role", "content", "type", "id", "status", "name", "phase", *_THOUGHTS, *_OF_LITELLM)
+        if field
+        not in ("role", "content", "type", "id", "status", "name", "phase", *_THOUGHTS, *_LITELLM_FIELDS)
     )
     if not is_blank and any(field_of(block, "type") not in _THOUGHTS for block in _as_blocks(content)):
         return [message]
-    return [{**message, "content": None} if content == [] else message] if has_more else []
+    if not has_more:
+        return []
+    return [{**message, "content": None} if content == [] else message]
 
 
 def _without_empty_blocks(holder: dict[str, Any]) -> dict[str, Any]:
@@ -255,7 +265,7 @@ def _valid_call(call: Any) -> Any:
     return {**call, "function": {**function, "arguments": valid_arguments(function["arguments"])}}
 
 
-def _put_together(kept: list[_Calls]) -> list[Any]:
+def _join_results(kept: list[_Calls]) -> list[Any]:
     messages: list[Any] = []
     blocks: list[Any] = []
     """Results for the last message's calls. The next user message begins with them."""
@@ -274,10 +284,11 @@ def _put_together(kept: list[_Calls]) -> list[Any]:
 def blocks_in(message: Any, kind: str) -> list[Any]:
     """Return a message's blocks of one type."""
     content = field_of(message, "content")
-    return (
-        [block for block in content if field_of(block, "type") == kind] if isinstance(content, list) else []
-    )
+    blocks = content if isinstance(content, list) else []
+    return [block for block in blocks if field_of(block, "type") == kind]
 
 
 def _as_blocks(content: Any) -> list[Any]:
-    return content if isinstance(content, list) else [{"type": "text", "text": content}] if content else []
+    if isinstance(content, list):
+        return content
+    return [{"type": "text", "text": content}] if content else []

@@ -1,4 +1,4 @@
-"""The rows of files, and what changes them.
+"""Reads and writes the rows of files. `objects` has the open files that programs use.
 
     ("file", "record", name)            the head: which content the file has, and its size
     ("file", "name", start, name)       lists files by the start of their names
@@ -36,8 +36,8 @@ _LISTED_BYTES = 150
 """How much of a name orders the list. Even as zeros, it fits into a key beside the name's own component."""
 _TAIL_CHUNKS_MAX = 32
 """This many small chunks are joined. That fits into a commit of `together` on an etcd."""
-_EXPIRED_BY_THE_WAY = 4
-"""How many expired files go with each new one: more than one, so that they can't pile up."""
+_EXPIRED_PER_WRITE = 4
+"""How many expired files are deleted with each new one: more than one, so that they can't pile up."""
 _EXPIRED_AT_ONCE = 100
 
 
@@ -79,9 +79,9 @@ def _lists(head: FileRecord) -> list[ListRow]:
     return [by_name, ("until", head.until_ms)] if head.until_ms else [by_name]
 
 
-def _stamped(head: FileRecord) -> FileRecord:
+def _with_times(head: FileRecord) -> FileRecord:
     now_ms = records.now_ms()
-    return replace(head, changed_ms=now_ms, until_ms=head.keep_ms and now_ms + head.keep_ms)
+    return replace(head, changed_ms=now_ms, until_ms=now_ms + head.keep_ms if head.keep_ms else 0)
 
 
 def info_of(head: FileRecord) -> FileInfo:
@@ -97,7 +97,7 @@ def exists_already(name: str) -> FileExistsError:
 
 class _Heads(Records[FileRecord]):
     def of_row(self, row: Row) -> FileRecord:
-        """Return the head in a row. Older releases have told the owner only by the key that seals it."""
+        """Return the head in a row. For older releases, only its encryption key names the owner."""
         head = self.decode(row.value, row.mod_revision)
         return replace(head, owner=str(row.owner)) if row.owner else head
 
@@ -169,7 +169,7 @@ class Files:
         start = self.heads.key("name", prefix.encode(errors="surrogatepass")[:_LISTED_BYTES])[:-1]
         return start, start + b"\xff"
 
-    def _replacing(self, old: FileRecord | None, new: FileRecord | None) -> Change:
+    def _replace_change(self, old: FileRecord | None, new: FileRecord | None) -> Change:
         change = self.heads.change(old, new)
         if old is not None and new is not None and old.has_expired:
             # The new file may have another owner, so it takes over no row as it is.
@@ -199,10 +199,11 @@ class Files:
             old = await self.heads.stored(name, timeout=self.timeout)
             if must_be_new and old is not None and not old.has_expired:
                 raise exists_already(name)
-            new = _stamped(replace(head, owner=self.owner_of(old)))
+            new = _with_times(replace(head, owner=self.owner_of(old)))
             if times is not None:
-                new = replace(new, changed_ms=times[0], until_ms=times[1])
-            change = self._replacing(old, new)
+                changed_ms, until_ms = times
+                new = replace(new, changed_ms=changed_ms, until_ms=until_ms)
+            change = self._replace_change(old, new)
             change += self.chunks.put(draft.id, draft.size, rest)
             # Without its note, the content is not looked at by each `clear`.
             return change + await draft.intact() + Change((), (Delete(draft.note),) if draft.count else ())
@@ -218,13 +219,14 @@ class Files:
 
         async def prepare() -> Change:
             nonlocal known, new
-            old, known = known or await self.heads.stored(name, timeout=self.timeout), None
+            old = known or await self.heads.stored(name, timeout=self.timeout)
+            known = None  # a retry must read the head
             owner = self.owner_of(old)
             if old is None or old.has_expired:
                 empty = FileRecord(name, content=secrets.token_bytes(ID_BYTES), keep_ms=keep_ms, owner=owner)
-                new, change = await self._grown(empty, data)
-                return change + self._replacing(old, new)
-            new, change = await self._grown(replace(old, keep_ms=keep_ms or old.keep_ms), data)
+                new, change = await self._prepare_append(empty, data)
+                return change + self._replace_change(old, new)
+            new, change = await self._prepare_append(replace(old, keep_ms=keep_ms or old.keep_ms), data)
             return change + self.heads.change(old, new)
 
         revision = await commit(self._store, prepare, timeout=self.timeout)
@@ -233,9 +235,9 @@ class Files:
             await self.clean_up()
         return replace(new, revision=revision)
 
-    async def _grown(self, head: FileRecord, data: bytes) -> tuple[FileRecord, Change]:
+    async def _prepare_append(self, head: FileRecord, data: bytes) -> tuple[FileRecord, Change]:
         """Return a head with more data, and the change of its chunks."""
-        grown = _stamped(replace(head, size=head.size + len(data), count=head.count + bool(data)))
+        grown = _with_times(replace(head, size=head.size + len(data), count=head.count + bool(data)))
         put = self.chunks.put(head.content, head.size, data)
         if not data:
             return grown, put
@@ -260,7 +262,7 @@ class Files:
             old = await self.heads.stored(name, timeout=self.timeout)
             self.owner_of(old)
             was_there = old is not None and not old.has_expired
-            return Change() if old is None else self._replacing(old, None)
+            return Change() if old is None else self._replace_change(old, None)
 
         if await commit(self._store, prepare, timeout=self.timeout):
             await self.clean_up()
@@ -271,7 +273,7 @@ class Files:
         others = Files(unowned(self._store), self.timeout)
 
         async def clear() -> None:
-            await others._expire(_EXPIRED_BY_THE_WAY)
+            await others._expire(_EXPIRED_PER_WRITE)
             await others.chunks.clear(self.timeout)
 
         if not self._store.is_one_commit:  # the commit should not depend on other files
@@ -290,9 +292,8 @@ class Files:
         """Delete some expired files. Return their number, and whether there are more."""
         span = self.heads.key("until"), self.heads.key("until", records.now_ms() + 1)
         page = await self._store.range(*span, limit=limit, skip_count=True, timeout=self.timeout)
-        changes = [
-            self._replacing(head, None) for head in await self.heads.of(page.kvs, timeout=self.timeout)
-        ]
+        heads = await self.heads.of(page.kvs, timeout=self.timeout)
+        changes = [self._replace_change(head, None) for head in heads]
         done = await asyncio.gather(
             *(commit_all(self._store, [each], timeout=self.timeout) for each in changes)
         )

@@ -18,7 +18,7 @@ def follow(store: Store, name: str, after: str | int | None, owner: str | None =
     files = Files(store, None, owner)
     key = files.key(name)
 
-    async def look(at: str, revision: int) -> News:
+    async def poll(at: str, revision: int) -> News:
         offset, mark = numbers_in(at, 2)
         row = await store.get(key, revision=revision)
         head = None if row is None else files.heads.of_row(row)
@@ -37,4 +37,4 @@ def follow(store: Store, name: str, after: str | int | None, owner: str | None =
             [FoundUpdate(f"{end}-{mark_of(head.content)}", "data", lambda: data)], more=end < head.size
         )
 
-    return AsyncFollower(store, [key], look, position_of(after, partial(numbers_in, count=2)))
+    return AsyncFollower(store, [key], poll, position_of(after, partial(numbers_in, count=2)))

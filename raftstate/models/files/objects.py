@@ -101,7 +101,7 @@ def _keep_ms(keep: float | timedelta | None) -> int:
     return max(1, round(seconds * 1_000))
 
 
-class _Open:
+class _OpenFile:
     def __init__(self, files: Files, name: str, mode: str, text: Text | None) -> None:
         self.name = name
         self.mode = mode
@@ -116,7 +116,7 @@ class _Open:
             raise InvalidArgumentError(f"file {self.name!r} is closed; open it again")
 
 
-class AsyncFileReader(_Open):
+class AsyncFileReader(_OpenFile):
     """Reads a file as it was when it was opened. `async for` yields its lines. `AsyncClient.file` makes it.
 
     Reads return bytes, or str in a text mode. They raise `FileNotFoundError` if there is no such file, and
@@ -128,7 +128,7 @@ class AsyncFileReader(_Open):
         self._head: FileRecord | None = None
         self._revision: int | None = None
         self._fetched = 0
-        """The offset in the file behind the buffer."""
+        """The offset in the file at which the buffer ends."""
         self._buffer: Any = b"" if text is None else ""
         self._at = 0
         """How much of the buffer was returned."""
@@ -141,7 +141,7 @@ class AsyncFileReader(_Open):
 
     async def __aenter__(self) -> Self:
         async with self._lock:
-            await self._opened()
+            await self._load_head()
         return self
 
     async def __aexit__(
@@ -161,20 +161,20 @@ class AsyncFileReader(_Open):
         """Return the next `size` bytes or characters, fewer at the end. Without `size`: all the rest."""
         size = -1 if size is None else size
         async with self._lock:
-            await self._opened()
+            await self._load_head()
             parts, count = [], len(self._buffer) - self._at
             try:
                 while (size < 0 or count < size) and (part := await self._next_part()) is not None:
                     parts.append(part)
                     count += len(part)
             finally:
-                self._keep(parts)
+                self._extend_buffer(parts)
             return self._take(count if size < 0 else min(size, count))
 
     async def readline(self) -> Any:
         """Return the next line with its end. It is empty at the end of the file."""
         async with self._lock:
-            await self._opened()
+            await self._load_head()
             parts: list[Any] = []
             found = self._line_end.search(self._buffer, self._at)
             try:
@@ -182,14 +182,14 @@ class AsyncFileReader(_Open):
                     parts.append(part)
                     found = self._line_end.search(part)
             finally:
-                self._keep(parts)
+                self._extend_buffer(parts)
             found = self._line_end.search(self._buffer, self._at) if parts else found
             return self._take((len(self._buffer) if found is None else found.end()) - self._at)
 
     async def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         """Go to a position, as Python's files do, and return it. Only for bytes."""
         async with self._lock:
-            size = (await self._opened()).size
+            size = (await self._load_head()).size
             origins = {io.SEEK_SET: 0, io.SEEK_CUR: self.tell(), io.SEEK_END: size}
             if whence not in origins or not isinstance(offset, int) or origins[whence] + offset < 0:
                 raise InvalidArgumentError(f"seek({offset!r}, {whence!r}) is no position in a file")
@@ -213,13 +213,13 @@ class AsyncFileReader(_Open):
         """Return a new reader of the same file, for bytes."""
         return AsyncFileReader(self._files, self.name, "rb", None)
 
-    async def _opened(self) -> FileRecord:
+    async def _load_head(self) -> FileRecord:
         self._check_open()
         if self._head is None:
             self._head, self._revision = await self._files.find(self.name)
         return self._head
 
-    def _keep(self, parts: list[Any]) -> None:
+    def _extend_buffer(self, parts: list[Any]) -> None:
         if parts:
             self._buffer, self._at = self._buffer[:0].join([self._buffer[self._at :], *parts]), 0
 
@@ -229,7 +229,7 @@ class AsyncFileReader(_Open):
 
     async def _next_part(self) -> Any:
         """Return what follows the buffer; None: nothing."""
-        head = await self._opened()
+        head = await self._load_head()
         if self._fetched >= head.size:
             return None
         data = await self._fetch(head)
@@ -256,7 +256,7 @@ class AsyncFileReader(_Open):
         raise DataLossError(f"file {self.name!r} is damaged: the piece at byte {self._fetched:,} is missing")
 
 
-class AsyncFileWriter(_Open):
+class AsyncFileWriter(_OpenFile):
     """Writes a file, or appends to it. `AsyncClient.file` makes it. It holds about two chunks in memory.
 
     With "w" and "x", the file changes at `close`, in one step. If a call or the `async with` block raises an
@@ -291,7 +291,7 @@ class AsyncFileWriter(_Open):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        # The last lines of a log are those that tell about the error.
+        # The last lines of a log are those that explain the error.
         await (self.close() if error is None or self.appends else self.discard())
 
     def __del__(self) -> None:
@@ -359,7 +359,7 @@ class AsyncFileWriter(_Open):
                     await self._files.append(self.name, b"", self._keep_ms, None)
                 return
             try:
-                self._check_whole()
+                self._check_no_failure()
                 await self._send(CHUNK_BYTES)
                 rest, must_be_new = bytes(self._buffer), self.mode[0] == "x"
                 await self._files.put(self.name, self._draft, rest, self._keep_ms, must_be_new=must_be_new)
@@ -380,9 +380,9 @@ class AsyncFileWriter(_Open):
 
     def _check_usable(self) -> None:
         self._check_open()
-        self._check_whole()
+        self._check_no_failure()
 
-    def _check_whole(self) -> None:
+    def _check_no_failure(self) -> None:
         if self._failure is not None:
             raise FailedPreconditionError(
                 f"file {self.name!r} stays as it was, because a part of it was not stored; write it again"
@@ -390,7 +390,7 @@ class AsyncFileWriter(_Open):
 
     async def _send(self, left_max: int) -> None:
         """Send chunks until at most this many bytes are left in the buffer."""
-        self._check_whole()
+        self._check_no_failure()
         try:
             while len(self._buffer) > left_max:
                 chunk = bytes(self._buffer[:CHUNK_BYTES])

@@ -139,9 +139,10 @@ class WordIndex:
         returns whether the text with an id may be among them.
         """
         scores: dict[str, float] = {}
-        lengths, least = self._lengths, _SATURATION * (1 - _LENGTH_WEIGHT)
-        per_word = _SATURATION * _LENGTH_WEIGHT * len(lengths) / (self._length or 1)
-        words = sorted(map(self._weighted, dict.fromkeys(words_of(query))), key=lambda each: -each[1])
+        lengths = self._lengths
+        min_norm = _SATURATION * (1 - _LENGTH_WEIGHT)
+        word_norm = _SATURATION * _LENGTH_WEIGHT * len(lengths) / (self._length or 1)
+        words = sorted(map(self._weigh_word, dict.fromkeys(words_of(query))), key=lambda each: -each[1])
         weights_left = [*accumulate(weight for _, weight in reversed(words))][::-1]
         for (counts, weight), left in zip(words, weights_left, strict=True):
             ids: Iterable[str] = counts if admits is None else filter(admits, counts)
@@ -151,10 +152,10 @@ class WordIndex:
                 ids = scores.keys() & counts.keys()
             for id in ids:
                 count = counts[id]
-                scores[id] = scores.get(id, 0) + weight * count / (count + least + per_word * lengths[id])
+                scores[id] = scores.get(id, 0) + weight * count / (count + min_norm + word_norm * lengths[id])
         return scores
 
-    def _weighted(self, word: str) -> tuple[Mapping[str, float], float]:
+    def _weigh_word(self, word: str) -> tuple[Mapping[str, float], float]:
         """Return how often each text has a word of a query, and the most that the word can add to a score."""
         counts = self._counts_of_forms(word)
         rarity = log(1 + (len(self._lengths) - len(counts) + 0.5) / (len(counts) + 0.5))

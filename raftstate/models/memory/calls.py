@@ -47,8 +47,8 @@ class Caller:
         """Return the packed embeddings of texts. Raises InvalidArgumentError, and whatever `embed` raises."""
         vectors: list[bytes] = []
         for first in range(0, len(texts), EMBED_BATCH_SIZE):
-            some = [text[:CHARACTERS_MAX] for text in texts[first : first + EMBED_BATCH_SIZE]]
-            vectors += _checked(await self.call("embed", embed, some.copy()), len(some))
+            batch = [text[:CHARACTERS_MAX] for text in texts[first : first + EMBED_BATCH_SIZE]]
+            vectors += _pack_embeddings(await self.call("embed", embed, batch.copy()), len(batch))
         return vectors
 
 
@@ -82,7 +82,7 @@ def finish(coroutine: Coroutine[Any, Any, T], /) -> T:
     raise InvariantError("a method of a memory has awaited something other than its caller")
 
 
-def _checked(result: Any, count: int) -> list[bytes]:
+def _pack_embeddings(result: Any, count: int) -> list[bytes]:
     if isinstance(result, Iterator):  # its own errors must reach the program
         result = list(result)
     try:

@@ -16,7 +16,7 @@ import msgspec
 from raftstate.errors import InvalidArgumentError
 
 EXAMPLE = [{"text": "has a dog"}, {"text": "prefers calls", "kind": "preference", "replaces": 2}]
-"""What the prompt shows."""
+"""The example answer in the prompt."""
 
 _TAGS = "think|thinking|thought|thoughts|reasoning|reflection|analysis|scratchpad"
 _MARKS = {
@@ -27,7 +27,7 @@ _MARKS = {
     "<|begin_of_thought|>": "<|end_of_thought|>",
     "<|START_THINKING|>": "<|END_THINKING|>",
 }
-"""What else begins and ends the thoughts of a model."""
+"""Other marks that begin and end the thoughts of a model."""
 _THOUGHT_BEGINS = re.compile("|".join([rf"<(?:\w+:)?(?:{_TAGS})>", *map(re.escape, _MARKS)]), re.I)
 _THOUGHT_ENDS = re.compile("|".join([rf"</(?:\w+:)?(?:{_TAGS})>", *map(re.escape, _MARKS.values())]), re.I)
 _OPENS = re.compile(r"""\[\s*[{"'\]]|\[\s*\Z|\{\s*["']""")
@@ -47,7 +47,7 @@ def facts_in(answer: Any) -> list[ExtractedFact]:
     """Return the facts in a model's answer. Raises InvalidArgumentError."""
     try:
         text = _text_of(answer)
-        facts = _facts(answer) if text is None else _chosen(text)
+        facts = _convert_facts(answer) if text is None else _choose_list(text)
     except (ValueError, RecursionError) as error:
         raise InvalidArgumentError(
             f"the model must answer with a JSON list of facts, and it answered {answer!r:.200} ({error}); the"
@@ -67,7 +67,7 @@ def _text_of(answer: Any) -> str | None:
     return None
 
 
-def _facts(data: Any) -> list[ExtractedFact]:
+def _convert_facts(data: Any) -> list[ExtractedFact]:
     if isinstance(data, dict) and "text" not in data:  # a model in JSON mode must answer with an object
         lists = [value for value in data.values() if isinstance(value, list)]
         data = lists[0] if len(lists) == 1 and "error" not in data else data
@@ -82,13 +82,14 @@ def _facts(data: Any) -> list[ExtractedFact]:
     return [ExtractedFact(each) if isinstance(each, str) else each for each in facts]
 
 
-def _chosen(answer: str) -> list[ExtractedFact]:
+def _choose_list(answer: str) -> list[ExtractedFact]:
+    """Return the facts of the likeliest list in a text. Raises ValueError if there is none, or several."""
     try:
         whole = json.loads(answer)  # then a fact may speak of <think>
     except ValueError:
         answer = _THOUGHT_ENDS.split(answer)[-1]
     else:
-        return _facts(whole)
+        return _convert_facts(whole)
     if _THOUGHT_BEGINS.search(answer):
         raise ValueError("it ends within its thoughts")
     found = list(_candidates(answer))
@@ -98,10 +99,11 @@ def _chosen(answer: str) -> list[ExtractedFact]:
     *others, last = (data for rank, data in found if rank == best)
     if isinstance(last, ValueError):
         raise last
-    facts = _facts(last)
+    facts = _convert_facts(last)
     # To take an empty list by mistake would skip the messages for good.
-    rivals = others if facts else [data for _, data in found if not isinstance(data, ValueError)] + others
-    if any(each != last for each in rivals):
+    if not facts:
+        others += [data for _, data in found if not isinstance(data, ValueError)]
+    if any(each != last for each in others):
         raise ValueError("it has several lists")
     return facts
 
@@ -118,12 +120,13 @@ def _candidates(answer: str) -> Iterator[tuple[int, Any]]:
         before, after = answer[:start].rstrip(" \t"), answer[at:].strip("`.* \t\r\n")
         begins_line = not before or before.endswith(("\n", "```", "```json", ">"))
         ends_line = not answer[at:].partition("\n")[0].strip("`. \t\r")
-        is_quoted = isinstance(data, list) and all(each in EXAMPLE for each in data)  # or it is empty
+        is_from_example = isinstance(data, list) and all(each in EXAMPLE for each in data)  # or it is empty
         if data == EXAMPLE:
             continue
+        # Rank 3: on lines of its own, or at the very end. 2: less certain. 1: in the middle of a sentence.
         if isinstance(data, ValueError):
             yield (3 if begins_line or not after else 2), data
         elif (begins_line and ends_line) or not after:
-            yield (3 if begins_line or not is_quoted else 2), data
-        elif not is_quoted or (begins_line and not data):
+            yield (3 if begins_line or not is_from_example else 2), data
+        elif not is_from_example or (begins_line and not data):
             yield 1, data

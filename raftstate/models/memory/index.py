@@ -1,4 +1,4 @@
-"""Searches an owner's memories in an index that the process keeps.
+"""Searches an owner's memories in an index that the process keeps in memory. `rows` has the stored format.
 
 Each search reads the owner's head. If that has moved, the index reads the commits that it has missed, and the
 memories that they name. If those commits are no longer kept, or don't follow its last one, it reads all
@@ -36,7 +36,7 @@ KEPT_BYTES_MAX = 256 << 20
 """For all indexes of a process. The last one that was used stays, however large it is."""
 KEPT_MAX = 1_000
 _RECORD_BYTES = 600
-"""What Python needs for a record beside its texts."""
+"""The memory that Python needs for a record, without its texts."""
 _ON_THE_LOOP_BYTES_MAX = 100_000
 """How much work the event loop does without a break, so that it can still renew leases. A larger index is
 searched on a thread.
@@ -54,7 +54,7 @@ Entry = tuple[MemoryRecord | None, bytes | None]
 
 
 class Query(NamedTuple):
-    """What to look for. `vector`: the packed embedding of `text`; None: search by words.
+    """A search. `vector`: the packed embedding of `text`; None: search by words.
     `is_hybrid`: search by both. `with_neighbors`: a match lifts the memories added around it.
     """
 
@@ -82,24 +82,24 @@ class SearchHit(NamedTuple):
     """The best memories with their relevance, and the memories that the search has met without embeddings."""
 
     best: list[tuple[MemoryRecord, float]]
-    bare: list[MemoryRecord]
+    unembedded: list[MemoryRecord]
 
 
 class Index:
-    """An owner's memories as of a commit, or later. One search at a time uses it, and holds `turn`.
+    """An owner's memories as of a commit, or later. One search at a time uses it, and holds `lock`.
 
     `has_vectors`: whether it holds the embeddings, too.
     """
 
     def __init__(self, has_vectors: bool) -> None:
-        self.turn = asyncio.Lock()
+        self.lock = asyncio.Lock()
         self.has_vectors = has_vectors
-        self._empty()
+        self._clear()
 
-    def _empty(self) -> None:
+    def _clear(self) -> None:
         self._serial, self._mark = 0, b""
         self._unread: list[str] = []
-        """Memories that have changed up to that commit, and must still be read."""
+        """Memories that have changed up to the commit `_serial`, and must still be read."""
         self._records: dict[str, MemoryRecord] = {}
         self._vectors: dict[str, bytes] = {}
         self._words: WordIndex | None = None
@@ -111,13 +111,14 @@ class Index:
     @property
     def size_bytes(self) -> int:
         """Roughly how much memory it takes."""
-        return self._size_bytes + (0 if (words := self._words) is None else words.size_bytes)
+        words = self._words  # another thread may reset it
+        return self._size_bytes + (0 if words is None else words.size_bytes)
 
     async def catch_up(self, rows: MemoryRows, head: MemoryHead) -> None:
         """Take in all commits up to a head, or more. It is safe to interrupt this."""
         if head.serial < self._serial:  # the store was restored, or another search has seen a later head
             head = await rows.head() or head
-        ids = await self.missed(rows, head)
+        ids = await self.changed_ids(rows, head)
         if ids is None:
             await self._load(rows)
         self._unread += ids or []
@@ -126,8 +127,8 @@ class Index:
             await self._put_all(await self.entries(rows, self._unread[-_READ_TOGETHER:]))
             del self._unread[-_READ_TOGETHER:]
 
-    async def missed(self, rows: MemoryRows, head: MemoryHead) -> list[str] | None:
-        """Return the ids of the memories that have changed up to a head; None: the commits don't tell."""
+    async def changed_ids(self, rows: MemoryRows, head: MemoryHead) -> list[str] | None:
+        """Return the ids of the memories that have changed up to a head; None: commits are missing."""
         if not self._mark or head.serial < self._serial:
             return None
         ids: dict[str, None] = {}
@@ -151,7 +152,7 @@ class Index:
         return record, None if row is None else row.value
 
     async def _load(self, rows: MemoryRows) -> None:
-        self._empty()
+        self._clear()
         vectors: dict[bytes, bytes] = {}
         if self.has_vectors:
             start, end = rows.span("vector")
@@ -164,7 +165,8 @@ class Index:
 
     def put(self, id: str, entry: Entry) -> Entry:
         """Add, replace or remove a memory. Return what was there before."""
-        (new, vector), old, old_vector = entry, self._records.pop(id, None), self._vectors.pop(id, None)
+        new, vector = entry
+        old, old_vector = self._records.pop(id, None), self._vectors.pop(id, None)
         if old is not None:
             self._size_bytes -= _size_bytes(old, old_vector)
             if self._words is not None:
@@ -203,14 +205,14 @@ class Index:
         """
         if query.with_neighbors:
             wide = query._replace(limit=max(query.limit, _CANDIDATES_MIN), with_neighbors=False)
-            matches, bare = await self.search(wide)
-            return SearchHit(await self._work(self._with_neighbors, query, matches), bare)
+            matches, unembedded = await self.search(wide)
+            return SearchHit(await self._compute(self._with_neighbors, query, matches), unembedded)
         await self._drop_expired()
         if query.vector is None:
             return SearchHit(await self._by_words(query, None), [])
         if query.is_hybrid:
             return await self._by_both(query, query.vector)
-        near, others = await self._work(self._by_vector, query, query.vector)
+        near, others = await self._compute(self._by_vector, query, query.vector)
         by_words = await self._by_words(query, {each.id for each in others}) if others else []
         best = [each for each in chain(*zip_longest(near, by_words)) if each is not None]
         return SearchHit(best[: query.limit], [each for each in others if each.id not in self._vectors])
@@ -232,7 +234,7 @@ class Index:
 
     async def _by_both(self, query: Query, vector: bytes) -> SearchHit:
         wide = query._replace(limit=max(query.limit, _CANDIDATES_MIN))
-        near, others = await self._work(self._by_vector, wide, vector)
+        near, others = await self._compute(self._by_vector, wide, vector)
         by_words = await self._by_words(wide, None)
         cosines = {record.id: cosine for record, cosine in near}
         # A memory without a fitting embedding counts as just near enough, so that its words decide.
@@ -243,13 +245,13 @@ class Index:
                 cosines[record.id] = assumed
             elif record.id not in cosines:
                 further.append(record.id)
-        measured = await self._work(nearest, vector, [self._vectors[id] for id in further], len(further))
+        measured = await self._compute(nearest, vector, [self._vectors[id] for id in further], len(further))
         cosines |= {further[position]: cosine for position, cosine in measured.items()}
         scores = {id: (1 - _WORDS_SHARE) * cosine for id, cosine in cosines.items()}
         for record, score in by_words:
             scores[record.id] += _WORDS_SHARE * score / by_words[0][1]
-        bare = [each for each in others if each.id not in self._vectors]
-        return SearchHit(self._best(scores.items(), query.limit), bare)
+        unembedded = [each for each in others if each.id not in self._vectors]
+        return SearchHit(self._best(scores.items(), query.limit), unembedded)
 
     def _by_vector(
         self, query: Query, vector: bytes
@@ -258,9 +260,10 @@ class Index:
         if query.filters or len(ids) < len(self._records) or set(map(len, vectors)) != {len(vector)}:
             ids, vectors = [], []
             for record in filter(query.admits, self._records.values()):
-                if len(its := self._vectors.get(record.id, b"")) == len(vector):
+                embedding = self._vectors.get(record.id, b"")
+                if len(embedding) == len(vector):
                     ids.append(record.id)
-                    vectors.append(its)
+                    vectors.append(embedding)
                 else:
                     others.append(record)
         scores = nearest(vector, vectors, query.limit).items()
@@ -268,8 +271,9 @@ class Index:
 
     async def _by_words(self, query: Query, among: set[str] | None) -> list[tuple[MemoryRecord, float]]:
         if self._words is None:
-            self._words = await self._work(WordIndex, ((id, it.searched) for id, it in self._records.items()))
-        return await self._work(self._rank_words, self._words, query, among)
+            texts = ((id, record.searched) for id, record in self._records.items())
+            self._words = await self._compute(WordIndex, texts)
+        return await self._compute(self._rank_words, self._words, query, among)
 
     def _rank_words(
         self, words: WordIndex, query: Query, among: set[str] | None
@@ -287,8 +291,11 @@ class Index:
         scored = ((self._records[id], score) for id, score in scores)
         return nlargest(limit, scored, key=lambda each: (each[1], each[0].updated_us))
 
-    async def _work(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call a function. It must not change the index: a thread goes on after a search is cancelled."""
+    async def _compute(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Call a function, on a thread if the index is large.
+
+        It must not change the index: a thread goes on after a search is cancelled.
+        """
         if self._size_bytes <= _ON_THE_LOOP_BYTES_MAX:
             return function(*arguments)
         return await to_thread(function, *arguments)
@@ -304,27 +311,25 @@ class _Key(NamedTuple):
     birth: bytes
 
 
-_kept: dict[_Key, Index] = {}
+_indexes: dict[_Key, Index] = {}
 """The one that was used last is at the end. Several threads use this without a lock, a step at a time."""
 
 if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_kept.clear)
+    os.register_at_fork(after_in_child=_indexes.clear)
 
 
 async def search(rows: MemoryRows, query: Query) -> SearchHit:
     """Return the best memories of an owner, with all writes that were acknowledged before this call."""
     head = await rows.head()
-    if head is None:
-        drop(rows.owner)  # the owner may have been forgotten
     if head is None or not head.count:
-        drop(rows.owner)
+        drop(rows.owner)  # the owner may have been forgotten
         return SearchHit([], [])
     key = _Key(asyncio.get_running_loop(), rows.owner, head.birth)
-    kept = _kept.pop(key, None)
-    if kept is not None and query.vector is not None and not kept.has_vectors:
-        kept = None
-    index = _kept[key] = kept or Index(query.vector is not None)
-    async with index.turn:
+    cached = _indexes.pop(key, None)
+    if cached is not None and query.vector is not None and not cached.has_vectors:
+        cached = None
+    index = _indexes[key] = cached or Index(query.vector is not None)
+    async with index.lock:
         size_bytes = index.size_bytes
         try:
             if rows.store.is_one_commit:
@@ -333,7 +338,7 @@ async def search(rows: MemoryRows, query: Query) -> SearchHit:
             await index.catch_up(rows, head)
             return await index.search(query)
         finally:
-            if kept is None or index.size_bytes > size_bytes:
+            if cached is None or index.size_bytes > size_bytes:
                 _trim()
 
 
@@ -341,14 +346,15 @@ async def _search_together(index: Index, rows: MemoryRows, outside: MemoryRows, 
     """Search within a function of `together`. The index has its writes only for the time of this search."""
     committed, head = await outside.head(), await rows.head()
     assert head is not None
-    own = None
+    changed = None
     if committed is not None:
         await index.catch_up(outside, committed)
-        own = await index.missed(rows, head)
-    if own is None:  # these are the owner's first memories, or somebody has written since the function began
-        index, own = Index(query.vector is not None), []
+        changed = await index.changed_ids(rows, head)
+    if changed is None:
+        # These are the owner's first memories, or somebody has written since the function began.
+        index, changed = Index(query.vector is not None), []
         await index.catch_up(rows, head)
-    before = {id: index.put(id, entry) for id, entry in (await index.entries(rows, own)).items()}
+    before = {id: index.put(id, entry) for id, entry in (await index.entries(rows, changed)).items()}
     try:
         return await index.search(query)
     finally:
@@ -359,15 +365,15 @@ async def _search_together(index: Index, rows: MemoryRows, outside: MemoryRows, 
 def _trim() -> None:
     """Drop the indexes of closed event loops, and those that have not been used for the longest time."""
     size_bytes = count = 0
-    for key, index in reversed(_kept.copy().items()):
+    for key, index in reversed(_indexes.copy().items()):
         if not key.loop.is_closed():
             size_bytes, count = size_bytes + index.size_bytes, count + 1
         if key.loop.is_closed() or count > KEPT_MAX or (size_bytes > KEPT_BYTES_MAX and count > 1):
-            _kept.pop(key, None)
+            _indexes.pop(key, None)
 
 
 def drop(owner: str) -> None:
     """Drop this process's indexes of an owner."""
-    for key in _kept.copy():
+    for key in _indexes.copy():
         if key.owner == owner:
-            _kept.pop(key, None)
+            _indexes.pop(key, None)

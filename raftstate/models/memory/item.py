@@ -197,12 +197,17 @@ class AsyncRemembered(MemoryFields):
 
     async def history(self) -> list[MemoryVersion]:
         """Return all versions, the oldest first. The last one is the current one."""
-        versions = await self._opened.caller.step(_versions(self._opened.rows, self.id))
+        versions = await self._opened.caller.step(_read_versions(self._opened.rows, self.id))
         return [
             MemoryVersion(
-                moment_of(it.version_us), it.text, it.because, it.result, it.score, it.decoded_metadata()
+                moment_of(version.version_us),
+                version.text,
+                version.because,
+                version.result,
+                version.score,
+                version.decoded_metadata(),
             )
-            for it in versions
+            for version in versions
         ]
 
     async def forget(self) -> bool:
@@ -215,7 +220,7 @@ class AsyncRemembered(MemoryFields):
         return await self.forget()
 
 
-async def _versions(rows: MemoryRows, id: str) -> list[MemoryRecord]:
+async def _read_versions(rows: MemoryRows, id: str) -> list[MemoryRecord]:
     record = await rows.get(id, timeout=rows.timeout)
     if record is not None:
         span = rows.span("past", id)[0], rows.key("past", id, record.version)

@@ -1,4 +1,4 @@
-"""Lets a language model carry facts over from a conversation into an owner's memory.
+"""Lets a language model extract facts from a conversation into an owner's memory; see `learn_from`.
 
 The facts are committed with a note of the last message that was read. So after a crash, or with two workers,
 each message counts once. Only an answer with more facts than one commit takes is stored in several, the note
@@ -55,13 +55,15 @@ the number of that one. For example:
 
 
 class _Lesson(NamedTuple):
+    """A fact that the model has found, and the memory that it makes out of date, if any."""
+
     fact: Fact
     replaces: MemoryRecord | None
 
 
 class _Answer(NamedTuple):
-    """What a model has made of messages. `known`: the memories that it saw. `cleared`: the row of that name
-    when it was asked.
+    """A model's answer to some messages. `known`: the memories in its prompt. `cleared`: the value of the
+    owner's row "cleared" before the model was asked.
     """
 
     messages: list[Message]
@@ -86,33 +88,37 @@ async def learn(
     rows, _, caller = opened
     place = progress.note_place(chat.name)
     learned: dict[str, MemoryRecord] = {}
-    noted = await _begin(opened, chat, place)
-    while noted is not None and (page := await progress.after_note(opened, chat, noted)):
+    note = await _read_or_create_note(opened, chat, place)
+    while note is not None:
+        page = await progress.after_note(opened, chat, note)
+        if not page:
+            break
         shared = await progress.last_shared(opened, chat, page)
         if shared is not None:
-            await caller.step(_swap_note(rows, place, noted, progress.note_of(shared)))
+            await caller.step(_swap_note(rows, place, note, progress.note_of(shared)))
         else:
-            messages, shown = _shown(page, await caller.step(progress.read_in_parents(rows, chat.name)))
+            messages, text = _prompt_text(page, await caller.step(progress.read_in_parents(rows, chat.name)))
             answer = _Answer(messages, [], [], await caller.step(rows.value_at("cleared")))
-            if shown:
-                known = await related(shown[-_QUERY_CHARACTERS_MAX:])
-                facts = facts_in(await caller.call("model", model, _prompt(rows.owner, known, shown)))
-                answer = answer._replace(lessons=await _lessons(opened, facts, known, keep_ms), known=known)
-            learned |= {each.id: each for each in await caller.step(_store(rows, answer, place, noted))}
+            if text:
+                known = await related(text[-_QUERY_CHARACTERS_MAX:])
+                facts = facts_in(await caller.call("model", model, _prompt(rows.owner, known, text)))
+                lessons = await _make_lessons(opened, facts, known, keep_ms)
+                answer = answer._replace(lessons=lessons, known=known)
+            learned |= {each.id: each for each in await caller.step(_store_answer(rows, answer, place, note))}
         await caller.step(rows.pin_owner_key())
-        noted = await caller.step(rows.value_at(*place))
+        note = await caller.step(rows.value_at(*place))
     return [*learned.values()]
 
 
-async def _begin(opened: Opened, chat: Chat, place: ListRow) -> bytes | None:
+async def _read_or_create_note(opened: Opened, chat: Chat, place: ListRow) -> bytes | None:
     """Return a conversation's note; None: there is nothing to learn. The first call stores a blank one, so
     that a missing note later means that the owner was forgotten.
     """
     rows, _, caller = opened
     await caller.step(rows.pin_owner_key())
-    noted = await caller.step(rows.value_at(*place))
-    if noted is not None or not await progress.after_note(opened, chat, None):
-        return noted
+    note = await caller.step(rows.value_at(*place))
+    if note is not None or not await progress.after_note(opened, chat, None):
+        return note
     blank = progress.blank_note()
     await caller.step(_swap_note(rows, place, None, blank))
     if not await progress.after_note(opened, chat, None):  # forgotten just before; the note names the owner
@@ -129,20 +135,21 @@ async def _swap_note(rows: MemoryRows, place: ListRow, old: bytes | None, new: b
     await write(rows, swap)
 
 
-def _shown(messages: list[Message], after: int) -> tuple[list[Message], str]:
+def _prompt_text(messages: list[Message], after: int) -> tuple[list[Message], str]:
     """Return the first messages that fit into a prompt, and the text of those after a position."""
-    shown = ""
+    text = ""
     for count, message in enumerate(messages):
         if message.position > after and not is_instruction(message.content):
-            line = f"{_line(message.content)[:_CHARACTERS_MAX]}\n"
-            if shown and len(shown) + len(line) > _CHARACTERS_MAX:
-                return messages[:count], shown.strip()
-            shown += line
-    return messages, shown.strip()
+            line = f"{_message_line(message.content)[:_CHARACTERS_MAX]}\n"
+            if text and len(text) + len(line) > _CHARACTERS_MAX:
+                return messages[:count], text.strip()
+            text += line
+    return messages, text.strip()
 
 
-def _line(content: object) -> str:
-    match content := without_items(content):
+def _message_line(content: object) -> str:
+    content = without_items(content)
+    match content:
         case {"type": "reasoning" | "image_generation_call"}:
             return ""
         case str():
@@ -158,64 +165,65 @@ def _line(content: object) -> str:
     return msgspec.json.encode(content, enc_hook=str).decode()
 
 
-def _prompt(owner: str, known: list[MemoryRecord], shown: str) -> str:
+def _prompt(owner: str, known: list[MemoryRecord], text: str) -> str:
     lines = [f"{number}. {' '.join(each.text.split())[:500]}" for number, each in enumerate(known, 1)]
     return _PROMPT.format(
-        owner=owner, known="\n".join(lines) or "(nothing)", messages=shown, example=json.dumps(EXAMPLE)
+        owner=owner, known="\n".join(lines) or "(nothing)", messages=text, example=json.dumps(EXAMPLE)
     )
 
 
-async def _lessons(
+async def _make_lessons(
     opened: Opened, facts: list[ExtractedFact], known: list[MemoryRecord], keep_ms: int | None
 ) -> list[_Lesson]:
     given = [record_of(each.text, each.kind or FACT, each.because or None, None) for each in facts]
     vectors = await opened.vectors([each.text for each in given])
     numbered: dict[int | None, MemoryRecord] = dict(enumerate(known, 1))
     return [
-        _Lesson(Fact(record, vector, keep_ms), numbered.pop(said.replaces, None))
-        for said, record, vector in zip(facts, given, vectors, strict=True)
+        _Lesson(Fact(record, vector, keep_ms), numbered.pop(extracted.replaces, None))
+        for extracted, record, vector in zip(facts, given, vectors, strict=True)
     ]
 
 
-async def _store(rows: MemoryRows, answer: _Answer, place: ListRow, noted: bytes) -> list[MemoryRecord]:
-    """Store an answer, and move the note at `place` on from `noted`. Stop if another worker has stored one
+async def _store_answer(rows: MemoryRows, answer: _Answer, place: ListRow, note: bytes) -> list[MemoryRecord]:
+    """Store an answer, and move the note at `place` on from `note`. Stop if another worker has stored one
     for these messages.
     """
     stored: list[MemoryRecord] = []
-    left = answer.lessons
+    remaining = answer.lessons
 
     async def store_some(draft: Draft) -> tuple[list[MemoryRecord], list[_Lesson]]:
-        some: list[MemoryRecord] = []
+        batch: list[MemoryRecord] = []
         key, batch_key = rows.key(*place), rows.key(*progress.batch_place(answer.messages[0]))
-        if await draft.read(key) != noted or await draft.read(batch_key) is not None:
-            return some, []
-        lessons = await _not_deleted(draft, answer, left)
+        if await draft.read(key) != note or await draft.read(batch_key) is not None:
+            return batch, []
+        lessons = await _without_deleted(draft, answer, remaining)
         for lesson in lessons:
             if draft.is_full:
-                return some, lessons[len(some) :]
-            some.append(await _take(draft, lesson))
+                return batch, lessons[len(batch) :]
+            batch.append(await _apply_lesson(draft, lesson))
         draft.write(key, progress.note_of(answer.messages[-1]))
         draft.write(batch_key, progress.batch_of(answer.messages))
-        return some, []
+        return batch, []
 
     while True:
-        some, left = await write(rows, store_some)
-        stored += some
-        if not left:
+        batch, remaining = await write(rows, store_some)
+        stored += batch
+        if not remaining:
             return stored
 
 
-async def _not_deleted(draft: Draft, answer: _Answer, lessons: list[_Lesson]) -> list[_Lesson]:
+async def _without_deleted(draft: Draft, answer: _Answer, lessons: list[_Lesson]) -> list[_Lesson]:
     """Leave out lessons that repeat or replace a memory which was deleted since the model was asked."""
     if not lessons or await draft.read(draft.rows.key("cleared")) != answer.cleared:
         return []
     now = await asyncio.gather(*(draft.stored(each.id) for each in answer.known))
-    gone = [old for old, new in zip(answer.known, now, strict=True) if new is None and not old.has_expired]
-    said = {plain_text(each.text) for each in gone}
-    return [it for it in lessons if it.replaces not in gone and plain_text(it.fact.record.text) not in said]
+    deleted = [old for old, new in zip(answer.known, now, strict=True) if new is None and not old.has_expired]
+    texts = {plain_text(each.text) for each in deleted}
+    lessons = [each for each in lessons if each.replaces not in deleted]
+    return [each for each in lessons if plain_text(each.fact.record.text) not in texts]
 
 
-async def _take(draft: Draft, lesson: _Lesson) -> MemoryRecord:
+async def _apply_lesson(draft: Draft, lesson: _Lesson) -> MemoryRecord:
     """Replace the outdated memory, or else add the fact. If the memory has changed since the model saw it, or
     the fact is known already, nothing is replaced: a model's answer never deletes anything.
     """

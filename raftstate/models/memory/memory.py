@@ -46,7 +46,7 @@ from raftstate.models.memory.writes import (
 log = logging.getLogger("raftstate.models.memory")
 
 _RENEWED_TOGETHER_MAX = 10
-"""How many uses one call writes down within `together`, where all must fit into one transaction."""
+"""How many memories one call renews within `together`, where all must fit into one transaction."""
 _LINE_TOKENS_MIN, _LINES_MAX = 4, 1_000
 
 
@@ -245,23 +245,24 @@ class AsyncMemory:
         )
         step = self._opened.caller.step
         found = await step(index.search(self._rows, asked))
-        if found.bare and not self._rows.store.is_one_commit and await self._embed_some(found.bare):
+        may_embed = found.unembedded and not self._rows.store.is_one_commit
+        if may_embed and await self._embed_some(found.unembedded):
             found = await step(index.search(self._rows, asked))
         best = [AsyncRemembered(self._opened, record, relevance=score) for record, score in found.best]
         if renew:
             await self._renew(best)
         return best
 
-    async def _embed_some(self, bare: list[MemoryRecord]) -> int:
+    async def _embed_some(self, some: list[MemoryRecord]) -> int:
         """Store embeddings for the newest of these, and return their number. If that fails, the search goes
         on and finds them by their words. Otherwise one text that `embed` refuses would end all searches.
         """
         try:
-            return await self._embed(nlargest(EMBED_BATCH_SIZE, bare, key=lambda each: each.updated_us))
+            return await self._embed(nlargest(EMBED_BATCH_SIZE, some, key=lambda each: each.updated_us))
         except PermissionDeniedError:
             pass  # this user may only read
         except Exception as error:  # noqa: BLE001 - `embed` may raise anything
-            log.warning("%d memories have no embeddings, and are found by their words: %r", len(bare), error)
+            log.warning("%d memories have no embeddings, and are found by their words: %r", len(some), error)
         return 0
 
     async def text(
@@ -289,7 +290,8 @@ class AsyncMemory:
             found = await self.search(query, limit, kind=kind, renew=False)
         chosen: list[AsyncRemembered] = []
         for each in found:
-            if (tokens := count(f"- {each}\n")) <= max_tokens:
+            tokens = count(f"- {each}\n")
+            if tokens <= max_tokens:
                 max_tokens -= tokens
                 chosen.append(each)
         await self._renew(chosen)
@@ -349,7 +351,7 @@ class AsyncMemory:
             return [each._record for each in dict.fromkeys(found)]
 
         learned = await learn(self._opened, chat, model, related, self._keep_ms)
-        return [AsyncRemembered(self._opened, it, new=it.times == it.version == 1) for it in learned]
+        return [AsyncRemembered(self._opened, each, new=each.times == each.version == 1) for each in learned]
 
     async def reembed(self) -> int:
         """Give all memories new embeddings, after a change of the model. Return their number."""
@@ -365,11 +367,8 @@ class AsyncMemory:
         rows, embed, caller = self._opened
         assert embed is not None
         pairs = list(zip(given, await caller.embed(embed, [each.text for each in given]), strict=True))
-        return sum(
-            await caller.step(
-                write_each(rows, Draft.set_vector, pairs, lambda draft, it: draft.key_of(it[0].id))
-            )
-        )
+        writing = write_each(rows, Draft.set_vector, pairs, lambda draft, pair: draft.key_of(pair[0].id))
+        return sum(await caller.step(writing))
 
     async def forget(self, id: str) -> bool:
         """Delete a memory with its history. Return whether there was one."""

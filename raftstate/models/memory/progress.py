@@ -1,4 +1,4 @@
-"""Knows which messages `learn_from` has read. Reading one twice would bring back deleted memories.
+"""Tracks which messages `learn_from` has read. Reading one twice would bring back deleted memories.
 
 A conversation's note names the last message that was read in it. But forks share messages, and outlive each
 other. So each batch of messages that went into one prompt has a row, too: their hashes, under the hash of the
@@ -36,7 +36,7 @@ class Chat(Protocol):
 
 
 class _Note(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The last message that was read. Its id and time tell if the conversation was erased and begun again."""
+    """The last message that was read. Its id and time show if the conversation was erased and begun again."""
 
     position: int
     id: str
@@ -44,7 +44,7 @@ class _Note(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 
 def note_place(name: str) -> ListRow:
-    """Return where a conversation's note is."""
+    """Return the key of a conversation's note, without the owner's prefix."""
     return "learned", id_component(name, "conversation", "name")
 
 
@@ -59,7 +59,7 @@ def blank_note() -> bytes:
 
 
 def batch_place(first: Message) -> ListRow:
-    """Return where the batch is that begins with a message."""
+    """Return the key of the batch that begins with a message, without the owner's prefix."""
     return "learned", _hash(first)
 
 
@@ -98,14 +98,14 @@ async def last_shared(opened: Opened, chat: Chat, page: list[Message]) -> Messag
         hashes = decode_row(batch, list[bytes], "a batch of learned messages")
         if len(page) < len(hashes):  # a note in the middle of the batch would hide the rest of it
             page = await caller.call("chat", chat.messages, after=page[0].position - 1)
-        for its in hashes:
-            if page and _hash(page[0]) == its:
+        for message_hash in hashes:
+            if page and _hash(page[0]) == message_hash:
                 last, page = page[0], page[1:]
     return last
 
 
 async def read_in_parents(rows: MemoryRows, name: str) -> int:
-    """Return up to which position a fork was read by the notes of the conversations that it stems from. Older
+    """Return the last position of a fork that was read in its ancestors, according to their notes. Older
     releases write these notes, but no batches.
     """
     try:
@@ -114,11 +114,11 @@ async def read_in_parents(rows: MemoryRows, name: str) -> int:
         return 0  # the program reads the conversation with another client
     if head is None:
         return 0
-    ends = [min(end, await _read_in(rows, head.key("reads", branch))) for branch, end in head.past]
+    ends = [min(end, await _position_in_parent(rows, head.key("reads", branch))) for branch, end in head.past]
     return max(ends, default=0)
 
 
-async def _read_in(rows: MemoryRows, reads_key: bytes) -> int:
+async def _position_in_parent(rows: MemoryRows, reads_key: bytes) -> int:
     row = await rows.read(reads_key)
     if row is None:
         return 0

@@ -16,8 +16,9 @@
 Each commit compares the head and moves it (`writes`). So an owner's commits form a chain, and a
 process that keeps an index learns from one read whether it is up to date (`index`).
 
-On an encrypted store, the owner in the keys is a keyed hash, which is known only after `find_place`. The hash
-of a fact is keyed with the head's `birth`, so it tells nothing once the owner is forgotten.
+The prefix of an owner's keys is called its "place". On an encrypted store, the owner in it is a keyed hash,
+which is known only after `find_place`. The hash of a fact is keyed with the head's `birth`, so it reveals
+nothing once the owner is forgotten.
 """
 
 from __future__ import annotations
@@ -126,7 +127,7 @@ class MemoryRows(Records[MemoryRecord]):
         self.timeout = timeout
         self.is_hashed = False
         """Whether the place is that of the hashed owner."""
-        self._met: str | None = owner if isinstance(owner, Owner) else None
+        self._pinned_owner: str | None = owner if isinstance(owner, Owner) else None
         """The `Owner` whose rows this has read or written; see `base.ownership`."""
 
     @property
@@ -135,12 +136,13 @@ class MemoryRows(Records[MemoryRecord]):
         return self.key("about")
 
     async def find_place(self) -> None:
-        """Choose where the rows are. While a store moves, they stay where they were until they are copied."""
-        if (encryption := self.store.encryption) is None:
+        """Choose where the rows are. During a move to encryption, they stay until they are copied."""
+        if self.store.encryption is None:
             return
-        phase, in_clear = await encryption.phase(self.timeout), (KIND, owner_component(self.owner, KIND))
-        is_there = phase == "moving" and await self.read(pack((*in_clear, "about"))) is not None
-        if phase != "announced" and not is_there:
+        phase = await self.store.encryption.phase(self.timeout)
+        in_clear = KIND, owner_component(self.owner, KIND)
+        is_in_clear = phase == "moving" and await self.read(pack((*in_clear, "about"))) is not None
+        if phase != "announced" and not is_in_clear:
             self.use_hashed_place()
         elif self.is_hashed:
             self.is_hashed = False
@@ -160,29 +162,31 @@ class MemoryRows(Records[MemoryRecord]):
             if row is not None or self.is_hashed or not await is_moving(self.store, self.timeout):
                 if row is None:
                     await refuse_missing_keys(self.store, self.timeout)
-                self._met = self._met or (row.owner if row else None)
+                self._pinned_owner = self._pinned_owner or (row.owner if row else None)
                 return row
 
     async def pin_owner_key(self) -> None:
-        """Find the place, and keep to the owner's present key. So what is read next is not stored after a
-        forget.
+        """Find the place, and pin the owner's current encryption key. So data that is read next can't be
+        stored after a forget.
         """
         await self.find_place()
-        if self.is_hashed and (encryption := self.store.encryption) is not None:
-            self._met = await encryption.owner(self._met or self.owner, self.timeout)
+        encryption = self.store.encryption
+        if self.is_hashed and encryption is not None:
+            self._pinned_owner = await encryption.owner(self._pinned_owner or self.owner, self.timeout)
 
     async def with_owner(self, change: Change) -> Change:
         """Return a change under the owner's key, if the store is encrypted."""
         encryption = self.store.encryption
         if encryption is None or not change.operations or await encryption.phase(self.timeout) == "announced":
             return change
-        self._met = await encryption.owner(self._met or self.owner, self.timeout)
-        return change.owned_by(self._met)
+        self._pinned_owner = await encryption.owner(self._pinned_owner or self.owner, self.timeout)
+        return change.owned_by(self._pinned_owner)
 
     async def get(self, id: str, *, timeout: float | None = None) -> MemoryRecord | None:
         """See `Records.get`."""
         await self.find_place()
-        if (record := await super().get(id, timeout=timeout)) is None:
+        record = await super().get(id, timeout=timeout)
+        if record is None:
             await refuse_missing_keys(self.store, timeout)
         return record
 
@@ -204,11 +208,10 @@ class MemoryRows(Records[MemoryRecord]):
         """Return a key that is the same for all memories that state the same fact."""
         parts = [record.kind, plain_text(record.text), plain_text(record.because or "")]
         if record.is_separate:
-            parts.append(codec.encode(_in_order(record.decoded_metadata())).hex())
+            parts.append(codec.encode(_sort_keys(record.decoded_metadata())).hex())
         fact = msgspec.json.encode(parts)
-        return self.key(
-            "same", text_component(fact.decode(), self.owner, head.birth if self.is_hashed else b"")
-        )
+        hash_key = head.birth if self.is_hashed else b""
+        return self.key("same", text_component(fact.decode(), self.owner, hash_key))
 
     async def separate_ids(self, head: MemoryHead) -> set[str]:
         """Return the memories whose metadata are part of the fact, even if an older release has dropped
@@ -275,11 +278,11 @@ def head_of(row: Row | None) -> MemoryHead | None:
     return None if row is None else decode_row(row.value, MemoryHead, "the head of an owner's memories")
 
 
-def _in_order(value: object) -> object:
+def _sort_keys(value: object) -> object:
     """Return plain data with the keys of each dict sorted."""
     if isinstance(value, dict):
-        return {key: _in_order(value[key]) for key in sorted(value, key=codec.encode)}
-    return [*map(_in_order, value)] if isinstance(value, list) else value
+        return {key: _sort_keys(value[key]) for key in sorted(value, key=codec.encode)}
+    return [*map(_sort_keys, value)] if isinstance(value, list) else value
 
 
 def plain_text(text: str) -> str:

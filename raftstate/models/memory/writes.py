@@ -44,12 +44,12 @@ _CLEARED_PER_NEW = 2
 _RENEWAL_PART = 100
 """A use is recorded only if it extends the memory's TTL by at least `keep` divided by this."""
 
-_turns: WeakValueDictionary[tuple[int, int, str], asyncio.Lock] = WeakValueDictionary()
+_write_locks: WeakValueDictionary[tuple[int, int, str], asyncio.Lock] = WeakValueDictionary()
 """A client's writes to one owner take turns. Otherwise all but one would be refused, again and again."""
 
 
 class Fact(NamedTuple):
-    """What to remember: a record without an id and times, its packed embedding, and `keep_ms_of` a keep."""
+    """A memory to add: a record without an id and times, its packed embedding, and `keep_ms_of` a keep."""
 
     record: MemoryRecord
     vector: bytes | None
@@ -57,7 +57,7 @@ class Fact(NamedTuple):
 
 
 class Draft:
-    """One commit in the making. It reads its own writes. `row`: the head."""
+    """Collects the writes of one commit. It reads its own writes. `row`: the head."""
 
     def __init__(self, rows: MemoryRows, row: Row | None) -> None:
         self.rows = rows
@@ -123,7 +123,7 @@ class Draft:
 
     async def add(self, fact: Fact) -> MemoryRecord:
         """Add a memory, or count it once more. Return it."""
-        old, now_us = await self.same_as(fact.record), self._tick()
+        old, now_us = await self.same_as(fact.record), self._next_time_us()
         if old is None and fact.record.is_separate:
             merged = await self.same_as(replace(fact.record, is_separate=False))
             if merged is not None and merged.decoded_metadata() == fact.record.decoded_metadata():
@@ -131,11 +131,12 @@ class Draft:
         if old is None:
             new = replace(fact.record, id=token_hex(8), created_us=now_us, version_us=now_us)
         else:
-            new = replace(old, times=old.times + 1, metadata=_merged(old.metadata, fact.record.metadata))
-            if _merged(new.metadata, old.metadata) != new.metadata and not fact.record.is_separate:
+            metadata = _merge_metadata(old.metadata, fact.record.metadata)
+            new = replace(old, times=old.times + 1, metadata=metadata)
+            if _merge_metadata(new.metadata, old.metadata) != new.metadata and not fact.record.is_separate:
                 new = replace(new, version=old.version + 1, version_us=now_us)  # a value was replaced
                 self.write(self.rows.key("past", old.id, old.version), encode_row(old))
-        new = _used(replace(new, updated_us=now_us), fact.keep_ms)
+        new = _with_new_deadline(replace(new, updated_us=now_us), fact.keep_ms)
         self._put(old, new)
         if fact.vector is not None and new.text == fact.record.text:
             self.write(self.rows.key("vector", new.id), fact.vector)
@@ -168,8 +169,9 @@ class Draft:
             raise ConflictError(
                 f"memory {same.id} already says {same.text!r:.80}; nothing was changed. Forget one of the two"
             )
-        now_us = self._tick()
-        new = _used(replace(new, version=old.version + 1, version_us=now_us, updated_us=now_us), None)
+        now_us = self._next_time_us()
+        new = replace(new, version=old.version + 1, version_us=now_us, updated_us=now_us)
+        new = _with_new_deadline(new, None)
         self._put(old, new)
         self.write(self.rows.key("past", id, old.version), encode_row(old))
         if new.text != old.text:
@@ -196,7 +198,8 @@ class Draft:
         old = await self.living(id)
         if old is None or not is_worth_renewing(old):
             return old
-        self._put(old, new := _used(old, None))
+        new = _with_new_deadline(old, None)
+        self._put(old, new)
         return new
 
     async def set_vector(self, pair: tuple[MemoryRecord, bytes]) -> bool:
@@ -212,14 +215,14 @@ class Draft:
     def _has_expired(self, record: MemoryRecord) -> bool:
         return 0 < record.until_ms <= self._now_ms
 
-    def _tick(self) -> int:
+    def _next_time_us(self) -> int:
         self._time_us = max(self._time_us + 1, 1_000 * records.now_ms())
         return self._time_us
 
     def _put(self, old: MemoryRecord | None, new: MemoryRecord | None) -> None:
-        """Make `old` into `new`; None: no memory."""
-        either = old or new
-        assert either is not None
+        """Replace the memory `old` with `new`. None as `old` adds one, and None as `new` deletes it."""
+        record = old or new
+        assert record is not None
         if new is not None:
             check_size(new)
         for each in self.rows.change(old, new).operations:
@@ -228,15 +231,15 @@ class Draft:
         if before not in (None, after):
             self.write(before, None)
         if after not in (None, before):
-            self.write(after, either.id.encode())
+            self.write(after, record.id.encode())
         if new is None:
-            self.write(self.rows.key("vector", either.id), None)
-        if new is None and either.version > 1:
-            start, end = self.rows.span("past", either.id)
+            self.write(self.rows.key("vector", record.id), None)
+        if new is None and record.version > 1:
+            start, end = self.rows.span("past", record.id)
             self._operations = {key: each for key, each in self._operations.items() if not start < key < end}
             self._operations[start] = Delete(start, range_end=end)
         self._count += (new is not None) - (old is not None)
-        self._ids[either.id] = None
+        self._ids[record.id] = None
 
     def change(self) -> Change:
         """Return the commit. It is empty if nothing was written."""
@@ -262,7 +265,7 @@ async def write(rows: MemoryRows, edit: Callable[[Draft], Awaitable[T]]) -> T:
         return await rows.with_owner(draft.change())
 
     turn = id(asyncio.get_running_loop()), id(rows.store), rows.owner  # a forked child has another loop
-    async with _turns.setdefault(turn, asyncio.Lock()):
+    async with _write_locks.setdefault(turn, asyncio.Lock()):
         await commit(rows.store, prepare, timeout=rows.timeout)
     return result
 
@@ -279,10 +282,11 @@ async def write_each(
     results: list[T] = []
 
     async def edit_some(draft: Draft) -> list[T]:
-        some, done = items[len(results) : len(results) + _READ_AHEAD], list[T]()
-        await asyncio.gather(*map(draft.read, {key_of(draft, each) for each in some}))
-        while len(done) < len(some) and not draft.is_full:
-            done.append(await edit(draft, some[len(done)]))
+        batch = items[len(results) : len(results) + _READ_AHEAD]
+        done: list[T] = []
+        await asyncio.gather(*map(draft.read, {key_of(draft, each) for each in batch}))
+        while len(done) < len(batch) and not draft.is_full:
+            done.append(await edit(draft, batch[len(done)]))
         return done
 
     while len(results) < len(items):
@@ -301,10 +305,10 @@ async def clear_expired(rows: MemoryRows, limit: int | None = None) -> int:
     """Delete an owner's expired memories, or the first `limit`. Return their number."""
     await rows.find_place()
     due = rows.span("until")[0], rows.key("until", records.now_ms() + 1)
-    return await _each_listed(rows, Draft.clear, *due, limit)
+    return await _edit_range(rows, Draft.clear, *due, limit)
 
 
-async def _each_listed(
+async def _edit_range(
     rows: MemoryRows,
     edit: Callable[[Draft, str], Awaitable[bool]],
     start: bytes,
@@ -330,12 +334,9 @@ async def delete_owner(rows: MemoryRows) -> int:
     """
 
     async def delete_notes(draft: Draft) -> bool:
+        start, end = rows.span("learned")
         page = await rows.store.range(
-            *rows.span("learned"),
-            limit=_OPERATIONS_FULL,
-            keys_only=True,
-            skip_count=True,
-            timeout=rows.timeout,
+            start, end, limit=_OPERATIONS_FULL, keys_only=True, skip_count=True, timeout=rows.timeout
         )
         for row in page.kvs:
             draft.write(row.key, None)
@@ -349,12 +350,12 @@ async def delete_owner(rows: MemoryRows) -> int:
 async def delete_all(rows: MemoryRows, *, erases: bool) -> int:
     """Delete all memories of an owner, and return their number. `erases`: also the store's history."""
 
-    async def tell_learners(draft: Draft) -> None:
+    async def mark_cleared(draft: Draft) -> None:
         if await _has_notes(rows):
             draft.write(rows.key("cleared"), token_bytes(8))
 
-    await write(rows, tell_learners)
-    count = await _each_listed(rows, Draft.forget, *rows.span("record"), None)
+    await write(rows, mark_cleared)
+    count = await _edit_range(rows, Draft.forget, *rows.span("record"), None)
     await retire(rows)
     if erases:  # erasing any key erases the history of all keys; nobody writes this one
         await rows.store.erase(rows.key("erased"), timeout=rows.timeout)
@@ -393,7 +394,7 @@ async def clear_memories(store: Store, timeout: float | None) -> int:
 
 
 def is_worth_renewing(record: MemoryRecord) -> bool:
-    """Return whether a use of a memory is to be written down."""
+    """Return whether a use extends a memory's TTL enough to be stored."""
     gain_ms = records.now_ms() + record.keep_ms - record.until_ms
     return record.keep_ms != FOR_EVER and gain_ms * _RENEWAL_PART >= record.keep_ms
 
@@ -416,11 +417,11 @@ def unknown(owner: str, id: str) -> NotFoundError:
     )
 
 
-def _used(record: MemoryRecord, keep_ms: int | None) -> MemoryRecord:
+def _with_new_deadline(record: MemoryRecord, keep_ms: int | None) -> MemoryRecord:
     """Return a memory whose `keep` begins now. `keep_ms`: None leaves its length as it is."""
     keep_ms = record.keep_ms if keep_ms is None else keep_ms
     return replace(record, keep_ms=keep_ms, until_ms=0 if keep_ms == FOR_EVER else records.now_ms() + keep_ms)
 
 
-def _merged(old: bytes, new: bytes) -> bytes:
+def _merge_metadata(old: bytes, new: bytes) -> bytes:
     return codec.encode(codec.decode(old) | codec.decode(new), "metadata") if old and new else old or new

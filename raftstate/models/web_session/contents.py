@@ -39,7 +39,7 @@ class Write(NamedTuple):
     start: bytes | None = None
     is_new: bool = False
 
-    def onto(self, theirs: bytes | None) -> bytes | None:
+    def apply_to(self, theirs: bytes | None) -> bytes | None:
         """Return what to store if the key now has this value; None: it does not exist."""
         if self.raw is None or self.start is None or theirs == self.start or (self.is_new and theirs is None):
             return self.raw
@@ -49,10 +49,10 @@ class Write(NamedTuple):
         other = _MISSING if theirs is None else codec.decode(theirs)
         if is_number(start) and is_number(ours) and (is_number(other) or theirs is None):
             return codec.encode((0 if theirs is None else other) + (ours - start), "session")
-        return codec.encode(_merged(start, ours, other), "session")
+        return codec.encode(_merge(start, ours, other), "session")
 
 
-def _merged(start: Any, ours: Any, theirs: Any) -> Any:
+def _merge(start: Any, ours: Any, theirs: Any) -> Any:
     """Apply our change to their value. What they have deleted does not come back."""
     if same(ours, start):
         return theirs
@@ -66,7 +66,7 @@ def _merged(start: Any, ours: Any, theirs: Any) -> Any:
         added = additions(start, ours)
         return ours + (additions(start, theirs) or []) if added is None else theirs + added
     sides = start, ours, theirs
-    merged = {key: _merged(*(side.get(key, _MISSING) for side in sides)) for key in theirs | ours}
+    merged = {key: _merge(*(side.get(key, _MISSING) for side in sides)) for key in theirs | ours}
     return {key: value for key, value in merged.items() if value is not _MISSING}
 
 

@@ -1,4 +1,8 @@
-"""One request's use of a web session: reads it, and saves what the request has changed."""
+"""Reads a web session for one request, and saves what the request has changed.
+
+A session's id is a handle and a secret; see `rows`. A login or a logout changes the secret. So a concurrent
+request notices them when it saves.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ _SLACK_MS_MAX = 3_600_000
 
 
 class SessionRequest:
-    """What a request knows of its session, apart from the values.
+    """The state of a session within one request: its id, owner and record. `Contents` has the values.
 
     Args:
         rows: all sessions.
@@ -57,8 +61,8 @@ class SessionRequest:
         """The rows of the values, as far as they are known. A save that finds others tries again."""
         self._has_new_secret = False
         self._is_emptied = False
-        """Whether that is the only reason for the new secret."""
-        self._barred: set[str] | None = None
+        """Whether the secret is new only because the last key was removed; see `change_id`."""
+        self._blocked_keys: set[str] | None = None
         """The keys that others have removed by emptying the session, or set since; None: nobody has emptied
         it.
         """
@@ -70,16 +74,16 @@ class SessionRequest:
     async def load(self, contents: Contents) -> None:
         """Read the session. If it is unknown or has ended, begin a new one."""
         found = await self.rows.read(self.handle) if self.handle else None
-        if found is None or found.record.has_expired or not self._opens(found.record):
+        if found is None or found.record.has_expired or not self._matches_secret(found.record):
             self.begin(contents)
         else:
             self.take(found, contents)
 
     def take(self, found: StoredSession, contents: Contents) -> None:
         """Use a session that was read. Raises FailedPreconditionError if a later program has saved it."""
-        contents._fill(self._migrated(found))
+        contents._fill(self._migrate_values(found))
         self.record, self._seen = found
-        self._barred = None
+        self._blocked_keys = None
         self.handle, self.owner, self._has_new_secret = found.record.id, found.record.owner, False
 
     def begin(self, contents: Contents) -> None:
@@ -91,9 +95,9 @@ class SessionRequest:
     def _take_new_id(self) -> None:
         self.handle, self.secret = random_token(HANDLE_LENGTH), random_token(SECRET_LENGTH)
         self.record, self._seen, self._has_new_secret = None, {}, False
-        self._barred = None
+        self._blocked_keys = None
 
-    def _opens(self, record: SessionRecord) -> bool:
+    def _matches_secret(self, record: SessionRecord) -> bool:
         return not self.secret or compare_digest(record.secret_hash, hashed(self.secret))
 
     def log_in(self, owner: str | None, contents: Contents) -> None:
@@ -142,11 +146,8 @@ class SessionRequest:
         if await self._write(writes, contents._saved):
             contents._note_saved(writes)
             return True
-        if (
-            not self._has_new_secret
-            or self._is_emptied
-            or (self.record is not None and self.record.owner is not None)
-        ):
+        had_owner = self.record is not None and self.record.owner is not None
+        if not self._has_new_secret or self._is_emptied or had_owner:
             return False
         # A form that was sent twice: the other request has logged in first. This one has the right, too.
         self._take_new_id()
@@ -154,16 +155,17 @@ class SessionRequest:
         return await self.save(contents, even_empty=even_empty)
 
     async def _write(self, writes: dict[str, Write], known: Collection[str]) -> bool:
+        """Commit the writes, merged with those of other requests. False: the session has ended."""
         key = self.rows.key_of(self.handle)
         keys = {name: key + pack((name,)) for name in writes}
         changes_owner = self.record is None or self.owner != self.record.owner
         while True:
             old = self.record
-            if self._barred is not None:
+            if self._blocked_keys is not None:  # another request has emptied the session
                 if self._has_new_secret or changes_owner:
                     return False
                 self.is_reissued = False  # the old cookie would replace the new one
-            writes, compared = self._allowed(writes, known)
+            writes, compared = self._filter_writes(writes, known)
             if writes and old is not None:
                 self._check_schema(old, len(self.migrations or ()))
             new = self._next_record(old, changes_owner)
@@ -175,14 +177,14 @@ class SessionRequest:
                 if not self._catch_up(old, fresh, known):
                     return False
                 continue  # other requests have kept it alive
-            if old is not None and new is old:
+            if old is not None and new is old:  # only values change
                 change = Change((where(key).mod_revision == old.revision,))
             else:
                 change = self.rows.change(old, new)
             change += Change(tuple(unmoved(keys[name], self._seen.get(name)) for name in compared))
             for name, write in writes.items():
                 row = self._seen.get(name)
-                raw = write.onto(row.value if row else None) if old else write.raw
+                raw = write.apply_to(row.value if row else None) if old else write.raw
                 change += Change((), (Delete(keys[name]) if raw is None else Put(keys[name], raw),))
             try:
                 change = await self._with_owner(change, old, new, writes)
@@ -194,9 +196,10 @@ class SessionRequest:
                 self.record = old if new is old else replace(new, revision=done.revision)
                 self.owner, self._has_new_secret = new.owner, False
                 return True
+            # Another request has saved first. Take over what it wrote, and try again.
             head, *rows = done.responses
             fresh = None if head is None else self.rows.decode(head.value, head.mod_revision)
-            if old is None and fresh is not None and self._opens(fresh):
+            if old is None and fresh is not None and self._matches_secret(fresh):
                 raise FailedPreconditionError(
                     "an earlier save of this new session was done, though it failed; open the session again"
                 )
@@ -205,17 +208,17 @@ class SessionRequest:
             self._seen = {name: row for name, row in self._seen.items() if name not in compared}
             self._seen |= {name: row for name, row in zip(compared, rows, strict=True) if row is not None}
 
-    def _allowed(
+    def _filter_writes(
         self, writes: dict[str, Write], known: Collection[str]
     ) -> tuple[dict[str, Write], list[str]]:
         """Return the writes that may be made, and the keys whose rows must still be as they were seen."""
         merged = {name for name, write in writes.items() if write.start is not None}
-        if self._barred is None:
+        if self._blocked_keys is None:
             return writes, sorted(merged)
         added = writes.keys() - merged - set(known)
-        self._barred |= added & self._seen.keys()
-        allowed = {name: write for name, write in writes.items() if name not in self._barred}
-        return allowed, sorted((merged | added) - self._barred)
+        self._blocked_keys |= added & self._seen.keys()
+        allowed = {name: write for name, write in writes.items() if name not in self._blocked_keys}
+        return allowed, sorted((merged | added) - self._blocked_keys)
 
     def _catch_up(self, old: SessionRecord, fresh: SessionRecord | None, known: Collection[str]) -> bool:
         """Go on with a newer record, unless it shows a logout or a login. `known`: the keys seen so far."""
@@ -224,7 +227,7 @@ class SessionRequest:
         if fresh.secret_hash != old.secret_hash:
             if fresh.emptied_hash != (old.emptied_hash or old.secret_hash):
                 return False
-            self._barred = {*known, *(self._barred or ())}
+            self._blocked_keys = {*known, *(self._blocked_keys or ())}
         self.record = fresh
         return True
 
@@ -236,14 +239,15 @@ class SessionRequest:
         if encryption is None or await encryption.phase(timeout) == "announced":
             return change
         is_same = old is not None and old.owner == new.owner
-        if old is not None and not is_same and (found := await self.rows.read(self.handle)) is not None:
+        found = None if old is None or is_same else await self.rows.read(self.handle)
+        if found is not None:
             puts = [Put(row.key, row.value) for name, row in found.rows.items() if name not in written]
             changed = {each.key for each in change.operations}
             puts += (each for each in self.rows.change(None, new).operations if each.key not in changed)
-            change += Change(self._unchanged(found), tuple(puts))
+            change += Change(self._unchanged_compares(found), tuple(puts))
         return change.owned_by(await encryption.owner(new.owner, timeout, returns=not is_same))
 
-    def _unchanged(self, found: StoredSession) -> tuple[Any, ...]:
+    def _unchanged_compares(self, found: StoredSession) -> tuple[Any, ...]:
         """Return compares that hold while the values of a session are as they were read."""
         key = self.rows.key_of(self.handle)
         newest = max([found.record.revision, *(row.mod_revision for row in found.rows.values())])
@@ -274,7 +278,7 @@ class SessionRequest:
 
     # ---- migrations
 
-    def _migrated(self, found: StoredSession) -> dict[str, bytes]:
+    def _migrate_values(self, found: StoredSession) -> dict[str, bytes]:
         """Return the values in the form of this program."""
         raws = {name: row.value for name, row in found.rows.items()}
         if self.migrations is None or found.record.schema == len(self.migrations):
@@ -298,11 +302,11 @@ class SessionRequest:
         schema = len(self.migrations or ())
         if found is None or found.record.schema >= schema:
             return Change()
-        raws, key = self._migrated(found), self.rows.key_of(self.handle)
+        raws, key = self._migrate_values(found), self.rows.key_of(self.handle)
         deletes = (Delete(row.key) for name, row in found.rows.items() if name not in raws)
         puts = (Put(key + pack((name,)), raw) for name, raw in raws.items())
         record = self.rows.change(found.record, replace(found.record, schema=schema))
-        change = record + Change(self._unchanged(found), (*deletes, *puts))
+        change = record + Change(self._unchanged_compares(found), (*deletes, *puts))
         return await self._with_owner(change, found.record, found.record, ())
 
     @staticmethod

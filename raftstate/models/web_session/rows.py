@@ -8,7 +8,7 @@
 An id is a handle followed by a secret. The record has only the hash of the secret, so nobody can make a
 cookie from what is stored. A login changes the secret and moves no row.
 
-Values lie right behind their record, so one request reads everything. Writers of different keys never meet.
+Values come right after their record, so one request reads everything. Writers of different keys never meet.
 An ended session leaves no mark: a late request compares the record that it has read.
 """
 

@@ -31,7 +31,7 @@ class _Session(Contents):
         self._request = session_request
 
     @property
-    def _opened(self) -> SessionRequest:
+    def _loaded_request(self) -> SessionRequest:
         self._check_open()
         return self._request
 
@@ -40,40 +40,40 @@ class _Session(Contents):
         """The secret text for the visitor's cookie. Read it after the save, since a login changes it. Empty
         for a session from a list.
         """
-        session_request = self._opened
+        session_request = self._loaded_request
         return session_request.handle + session_request.secret if session_request.secret else ""
 
     @property
     def handle(self) -> str:
         """The name of the session in lists and logs. It is of no use as a cookie."""
-        return self._opened.handle
+        return self._loaded_request.handle
 
     @property
     def owner(self) -> str | None:
         """The user who has logged in; None: nobody."""
-        return self._opened.owner
+        return self._loaded_request.owner
 
     @property
     def stored(self) -> bool:
         """Whether the session was read from the store, or saved to it."""
-        return self._opened.record is not None
+        return self._loaded_request.record is not None
 
     @property
     def created_at(self) -> datetime | None:
         """When it was first saved; None: not yet."""
-        record = self._opened.record
+        record = self._loaded_request.record
         return None if record is None else time_of(record.created_ms)
 
     @property
     def used_at(self) -> datetime | None:
         """When it was last used, to a hundredth of `keep` or an hour; None: it is not stored."""
-        record = self._opened.record
+        record = self._loaded_request.record
         return None if record is None else time_of(record.used_ms)
 
     @property
     def expires_at(self) -> datetime | None:
         """When it ends unless it is used again; None: it is not stored."""
-        record = self._opened.record
+        record = self._loaded_request.record
         return None if record is None else time_of(record.until_ms)
 
     def log_in(self, owner: str) -> None:
@@ -85,7 +85,7 @@ class _Session(Contents):
             InvalidArgumentError: the owner is empty or not a str.
         """
         owner_component(owner, "session")
-        self._opened.log_in(plain_owner(owner), self)
+        self._loaded_request.log_in(plain_owner(owner), self)
 
 
 class AsyncWebSession(_Session):
@@ -189,7 +189,7 @@ def session(
             field="keep",
         )
     session_request = SessionRequest(
-        SessionRows(store, timeout), id or "", round(keep_s * 1_000), _checked(migrations)
+        SessionRows(store, timeout), id or "", round(keep_s * 1_000), _check_migrations(migrations)
     )
     return AsyncWebSession(session_request)
 
@@ -198,11 +198,12 @@ async def sessions(
     store: Store, owner: str | EllipsisType, migrations: Migrations | None, timeout: float | None
 ) -> AsyncIterator[AsyncWebSession]:
     """Yield sessions with their values; see `ModelCalls.sessions`."""
-    rows, migrations = SessionRows(store, timeout), _checked(migrations)
+    rows, migrations = SessionRows(store, timeout), _check_migrations(migrations)
     if owner is not ...:
         owner_component(owner, "session")
     async for record in rows.living(None if owner is ... else owner):
-        if (listed := await by_handle(rows, record.id, migrations)) is not None:
+        listed = await by_handle(rows, record.id, migrations)
+        if listed is not None:
             yield listed
 
 
@@ -216,7 +217,7 @@ async def by_handle(rows: SessionRows, handle: str, migrations: Migrations | Non
     return listed
 
 
-def _checked(migrations: Migrations | None) -> Migrations | None:
+def _check_migrations(migrations: Migrations | None) -> Migrations | None:
     if migrations is None or (isinstance(migrations, list | tuple) and all(map(callable, migrations))):
         return migrations
     raise InvalidArgumentError(

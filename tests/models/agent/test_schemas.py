@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from raftstate import InvalidArgumentError
-from raftstate.models.agent.data import checked, instance_of, schema_of
+from raftstate.models.agent.data import check_and_encode, instance_of, schema_of
 from raftstate.models.codec import codec
 
 pytest.importorskip("jsonschema", reason="pip install '.[schema]'")
@@ -26,9 +26,9 @@ pytest.importorskip("jsonschema", reason="pip install '.[schema]'")
     ],
 )
 def test_patterns_and_formats_are_read_as_pydantic_does(schema, valid, invalid):
-    checked(valid, None, schema_of(schema))
+    check_and_encode(valid, None, schema_of(schema))
     with pytest.raises(InvalidArgumentError, match="does not fit"):
-        checked(invalid, None, schema_of(schema))
+        check_and_encode(invalid, None, schema_of(schema))
 
 
 def test_a_class_reads_what_its_schema_has_accepted():
@@ -36,5 +36,5 @@ def test_a_class_reads_what_its_schema_has_accepted():
     class Loan:
         time: timedelta
 
-    stored = checked({"time": "P2W"}, None, schema_of(Loan))
+    stored = check_and_encode({"time": "P2W"}, None, schema_of(Loan))
     assert instance_of(codec.decode(stored), Loan) == Loan(timedelta(weeks=2))

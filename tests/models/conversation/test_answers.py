@@ -106,7 +106,7 @@ async def test_an_error_in_the_block_cuts_the_answer_off_with_all_its_text(chat)
 async def test_a_writer_whose_lease_has_ended_stores_nothing_over_the_next_one(store, chat):
     follower, late = chat.follow(after=1), await chat.answer("q").__aenter__()
     await take(follower, 1)
-    await late._leaving.aclose()  # revokes its lease
+    await late._exit_stack.aclose()  # revokes its lease
     assert (await follower.next(WAIT_S)).kind == "cut off"
     async with store.conversation("c").answer("q") as answer:
         with pytest.raises(ConflictError, match="is answering"):

@@ -148,7 +148,7 @@ def test_numpy_leaves_out_nothing_that_a_plain_loop_finds_among_near_ties() -> N
 
 @pytest.fixture
 def kept(monkeypatch: pytest.MonkeyPatch) -> dict:
-    monkeypatch.setattr(memory_index, "_kept", kept := {})
+    monkeypatch.setattr(memory_index, "_indexes", kept := {})
     return kept
 
 
