@@ -33,7 +33,7 @@ def check_answer(wait: Wait | None, answer: object) -> None:
     """
     if wait is None or wait.schema is None or not can_check():
         return
-    if (error := _misfit(wait.schema, answer)) is not None:
+    if (error := _best_error(wait.schema, answer)) is not None:
         where = error.json_path.removeprefix("$").removeprefix(".")
         what = f"the answer's field {where!r:.200}" if where else "the answer"
         raise InvalidArgumentError(
@@ -41,7 +41,7 @@ def check_answer(wait: Wait | None, answer: object) -> None:
         )
 
 
-def _misfit(schema: dict[str, Any], answer: object) -> Any:
+def _best_error(schema: dict[str, Any], answer: object) -> Any:
     from jsonschema.exceptions import best_match
     from referencing.exceptions import Unresolvable
 

@@ -9,6 +9,12 @@ from raftstate.config import folder
 from raftstate.config.settings import ClusterConfig, MemberConfig
 
 
+def member_config(member: object) -> MemberConfig:
+    """Return the settings of a member, as a client or a node's state describes it."""
+    fields = "id", "name", "incarnation", "peer_address", "client_address"
+    return MemberConfig(**{name: getattr(member, name) for name in fields})
+
+
 def write_joiner(directory: Path, added: MemberAdded) -> Path:
     """Write DIRECTORY/node.toml for a node that was added or replaced, and allow it to start empty.
 
@@ -18,19 +24,10 @@ def write_joiner(directory: Path, added: MemberAdded) -> Path:
 
     Returns the path of node.toml. Raises `StorageError` if the disk failed.
     """
-    members = tuple(
-        MemberConfig(
-            id=member.id,
-            name=member.name,
-            incarnation=member.incarnation,
-            peer_address=member.peer_address,
-            client_address=member.client_address,
-        )
-        for member in added.members
-    )
+
     config = ClusterConfig(
         cluster_id=added.cluster_id,
-        members=members,
+        members=tuple(map(member_config, added.members)),
         heartbeat_ms=added.heartbeat_ms,
         election_timeout_ms=added.election_timeout_ms,
         history_retention_s=added.history_retention_s,

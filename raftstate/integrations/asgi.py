@@ -106,7 +106,8 @@ class SessionMiddleware:
             await self._app(scope, receive, send)
             return
         session = scope["session"] = await self._session(scope["headers"])
-        came_with, had_values = session.id if session.stored else None, bool(session)
+        cookie_id = session.id if session.stored else None
+        had_values = bool(session)
 
         async def save_and_send(message: Message) -> None:
             if message["type"] in _STARTS:
@@ -114,7 +115,7 @@ class SessionMiddleware:
                 # A dead id is left in the browser: by now, the answer to a login may have replaced it.
                 if message.get("status", 0) < 500 and await self._save(session, had_values):
                     id = session.id if session.stored else None
-                    if id != came_with or session._request.is_reissued:
+                    if id != cookie_id or session._request.is_reissued:
                         value = "; Max-Age=0" if id is None else id + self._lifetime
                         headers.append((b"set-cookie", f"{self._cookie}={value}{self._flags}".encode()))
                 message = {**message, "headers": headers}

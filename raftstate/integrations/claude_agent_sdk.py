@@ -130,7 +130,7 @@ class RaftSessionStore:
     async def load(self, key: Mapping[str, Any]) -> list[Any] | None:
         """Return the entries of a transcript in their order; None: there is none.
 
-        A run begins with this call. So appends keep to the owner's key that it finds, or may start over.
+        A run begins with this call. Later appends use the owner's key that it finds, or may start over.
         """
         store = self._store if key.get("subpath") else self._sessions.keep(_session(key), self._owner)
         while True:
@@ -149,11 +149,12 @@ class RaftSessionStore:
 
     async def list_session_summaries(self, project_key: str) -> list[Any]:
         """Return the SDK's summary of each session of a project."""
-        return [each["summary"] for each in await self._listed(project_key) if each["subpath"] is None]
+        rows = await self._read_summaries(project_key)
+        return [each["summary"] for each in rows if each["subpath"] is None]
 
     async def list_subkeys(self, key: Mapping[str, Any]) -> list[str]:
         """Return the subpaths of a session's subagents."""
-        listed = await self._listed(key["project_key"], key["session_id"])
+        listed = await self._read_summaries(key["project_key"], key["session_id"])
         return [each["subpath"] for each in listed if each["subpath"] is not None]
 
     async def delete(self, key: Mapping[str, Any]) -> None:
@@ -180,7 +181,7 @@ class RaftSessionStore:
             (unmoved(row_key, row),), (raftstate.Delete(row_key), raftstate.Delete(start, range_end=end))
         )
 
-    async def _listed(self, *names: str) -> list[Any]:
+    async def _read_summaries(self, *names: str) -> list[Any]:
         prefix = ("claude session", *map(_component, names, ("project_key", "session_id")))
         return [json.loads(row.value) async for row in scan(self._store, *prefix_range(prefix))]
 

@@ -22,7 +22,7 @@ _Make = Callable[[CacheEntry | None], CacheEntry | None]
 
 
 class _Plain:
-    """Stores plain data. Unlike with pickle, whoever can write to the cache can't run code in its readers."""
+    """The default serializer. Unlike with pickle, write access to the cache can't run code in its readers."""
 
     @staticmethod
     def dumps(value: Any) -> bytes:

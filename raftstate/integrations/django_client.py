@@ -36,20 +36,20 @@ _NOT_FOR_LIBPQ = (
 """OPTIONS of a database that only Django or psycopg know."""
 _clients: dict[tuple[Any, ...], raftstate.Client] = {}
 _replaced: WeakSet[raftstate.Client] = WeakSet()
-"""Clients that have seen lost commits. They stay open while somebody uses them, to tell of the loss."""
+"""Clients that have seen lost commits. They stay open while they are in use, to report the loss."""
 _connecting = threading.RLock()
 
 log = logging.getLogger("raftstate.client")
 
 
-def _in_child() -> None:
+def _reset_lock_after_fork() -> None:
     """A thread that does not exist in a forked child may hold the lock there for ever."""
     global _connecting
     _connecting = threading.RLock()
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows
-    os.register_at_fork(after_in_child=_in_child)
+    os.register_at_fork(after_in_child=_reset_lock_after_fork)
 
 
 def client(url: str | None = None) -> raftstate.Client:

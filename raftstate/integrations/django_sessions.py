@@ -79,7 +79,7 @@ class SessionStore(SessionBase):
 
     def create(self) -> None:
         """Save the values under a new key."""
-        self._save(self._moved_to(None))
+        self._save(self._copy_values_to(None))
         self.modified = True
 
     def save(self, must_create: bool = False) -> None:
@@ -123,9 +123,9 @@ class SessionStore(SessionBase):
         values = self._session
         if isinstance(values, _Values) and (self.session_key or values.session_request.record is None):
             return values
-        return self._moved_to(self.session_key)
+        return self._copy_values_to(self.session_key)
 
-    def _moved_to(self, key: str | None) -> _Values:
+    def _copy_values_to(self, key: str | None) -> _Values:
         values = _Values(key, self.serializer)
         values.clear()
         values.update(self._get_session(no_load=True))

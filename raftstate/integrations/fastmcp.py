@@ -89,7 +89,7 @@ class RaftKeyValue(BaseCullStore, BaseDestroyCollectionStore):
     async def _put_managed_entry(self, *, collection: str, key: str, managed_entry: Any) -> None:
         row_key, read = _row_key(collection, key), _read.get()
         put = raftstate.Put(row_key, self._encode(managed_entry))
-        if read is None or read[:2] != (self._store, row_key):
+        if read is None or (read.store, read.key) != (self._store, row_key):
             await self._store.txn().then(put).commit()
             return
         before, newest = self._value(read.row), read.row
@@ -97,7 +97,7 @@ class RaftKeyValue(BaseCullStore, BaseDestroyCollectionStore):
             if (await self._store.txn().when(unmoved(row_key, newest)).then(put).commit()).succeeded:
                 break
             newest = await self._store.get(row_key)
-            value = _merged(before, self._value(newest), managed_entry.value)
+            value = _merge_sessions(before, self._value(newest), managed_entry.value)
             if value is None:
                 break
             put = raftstate.Put(row_key, self._encode(replace(managed_entry, value=value)))
@@ -135,7 +135,7 @@ def _state(value: Any) -> Mapping[str, Any] | None:
     return state if isinstance(state, Mapping) else None
 
 
-def _merged(before: Any, theirs: Any, ours: Any) -> Any:
+def _merge_sessions(before: Any, theirs: Any, ours: Any) -> Any:
     """Return the session `theirs` with the keys that were changed from `before` to `ours`.
 
     None: the session has ended meanwhile.

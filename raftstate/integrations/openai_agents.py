@@ -165,7 +165,7 @@ class RaftSession:
         session, newest = _compacting.get((None, None))
         if session is not self:  # the SDK has read through a wrapper
             newest = self._newest(keys_only=True)
-        operations = _puts(self._next(newest), items)
+        operations = _puts(self._next_key(newest), items)
         if newest is not None:
             operations.append(raftstate.Delete(newest.key, range_end=prefix_range(self._prefix)[1]))
         try:
@@ -206,7 +206,7 @@ class RaftSession:
 
     def _get(self, limit: int | None) -> tuple[list[Any], list[Row]]:
         """Return the last items, and the rows that were read for them: at least the newest."""
-        limit = limit and max(limit, 0)
+        limit = None if limit is None else max(limit, 0)
         rows = self._client._run(self._rows(1 if limit == 0 else limit))
         newest_first = (item for row in rows for item in reversed(self._decode(row)))
         return list(islice(newest_first, limit))[::-1], rows
@@ -221,18 +221,18 @@ class RaftSession:
                 continue  # the store has dropped the first page's revision meanwhile
 
     def _add(self, items: list[bytes]) -> None:
-        several = parts(items, len)
+        smaller_parts = parts(items, len)
         try:
             self._append(items)
         except InvalidArgumentError:  # the items are too large for one step
-            for part in several:
+            for part in smaller_parts:
                 self._append(part)
 
     def _append(self, items: list[bytes]) -> None:
         row = b"[" + b",".join(items) + b"]"
         while True:
             newest = self._newest(keys_only=True)
-            if self._commit(newest, [raftstate.Put(self._next(newest), row)]):
+            if self._commit(newest, [raftstate.Put(self._next_key(newest), row)]):
                 return
 
     def _pop(self) -> Any:
@@ -240,20 +240,20 @@ class RaftSession:
             *others, item = self._decode(newest)
             # Split the row in half. Otherwise each pop would write all other items again.
             half = (len(others) + 1) // 2
-            puts = _puts(newest.key, others[:half]) + _puts(self._next(newest), others[half:])
+            puts = _puts(newest.key, others[:half]) + _puts(self._next_key(newest), others[half:])
             if self._commit(newest, puts or [raftstate.Delete(newest.key)]):
                 return item
         return None
 
     def _commit(self, newest: Row | None, operations: Sequence[raftstate.Put | raftstate.Delete]) -> bool:
         """Return False, and do nothing, if this is not the newest row any more."""
-        compares = [raftstate.where(self._next(newest)).missing()]
+        compares = [raftstate.where(self._next_key(newest)).missing()]
         if newest is not None:
             compares.append(raftstate.where(newest.key).mod_revision == newest.mod_revision)
         txn = self._store.txn().when(*compares).then(*operations)
         return self._client._run(txn.commit()).succeeded
 
-    def _next(self, newest: Row | None) -> bytes:
+    def _next_key(self, newest: Row | None) -> bytes:
         """Return the key of the next row."""
         position = 0 if newest is None else unpack(newest.key)[-1]
         assert isinstance(position, int)

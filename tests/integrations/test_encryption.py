@@ -96,13 +96,13 @@ def test_a_look_at_a_new_thread_does_not_take_its_owner_away(store, monkeypatch)
     pytest.importorskip("langgraph.graph")
     from raftstate.integrations.langgraph import RaftSaver, threads
 
-    saver, chained = RaftSaver(store), threads.chained
+    saver, pack_checkpoint = RaftSaver(store), threads.pack_checkpoint
 
     async def looks_first(*arguments):
         await saver._get(_config("t"))
-        return await chained(*arguments)
+        return await pack_checkpoint(*arguments)
 
-    monkeypatch.setattr(threads, "chained", looks_first)
+    monkeypatch.setattr(threads, "pack_checkpoint", looks_first)
     _graph(saver, lambda _: {"said": [TEXT]}).invoke({"said": []}, _config("t", owner="ann"))
     assert {row.owner for row in store.scan()} == {"ann"}
 

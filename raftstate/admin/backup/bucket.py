@@ -111,7 +111,7 @@ def open_bucket(url: str, environment: Mapping[str, str], *, machine_identity: b
             f"{url} needs the extra `backup`: run `pip install '.[backup]'` in a clone of raftstate's"
             " repository, or `pip install 'raftstate[backup] @ git+URL'` with its URL"
         ) from error
-    # Not by `client_options`, which would replace all that the environment has, such as a proxy.
+    # `client_options` would replace all settings from the environment, such as a proxy.
     options: dict[str, Any] = {"timeout": f"{_REQUEST_S}s"}
     endpoint = next((environment[name] for name in _ENDPOINTS if environment.get(name)), "")
     if parts.scheme == "s3" and endpoint:
@@ -119,7 +119,7 @@ def open_bucket(url: str, environment: Mapping[str, str], *, machine_identity: b
         if endpoint.startswith("http://"):
             options["allow_http"] = "true"
     try:
-        opened = getattr(store, kind.store)(
+        bucket_store = getattr(store, kind.store)(
             parts.netloc,
             prefix=parts.path.strip("/") or None,
             retry_config={"retry_timeout": timedelta(seconds=_RETRY_S)},
@@ -127,7 +127,7 @@ def open_bucket(url: str, environment: Mapping[str, str], *, machine_identity: b
         )
     except (exceptions.BaseError, ValueError) as error:
         raise ConfigError(f"{url} can't be used: {_message(error)}") from error
-    return Bucket(url, opened)
+    return Bucket(url, bucket_store)
 
 
 def _require_credentials(url: str, kind: _Kind, environment: Mapping[str, str]) -> None:
@@ -158,25 +158,25 @@ class Bucket:
 
     def read(self, path: str) -> bytes | None:
         """See `Files.read`."""
-        with self._doing("read", path), suppress(FileNotFoundError):
+        with self._storage_errors("read", path), suppress(FileNotFoundError):
             return bytes(self._api.get(self._store, path).bytes())
         return None
 
     def write(self, path: str, content: bytes) -> None:
         """See `Files.write`."""
-        with self._doing("write", path):
+        with self._storage_errors("write", path):
             self._api.put(self._store, path, content, use_multipart=False)
 
     def create(self, path: str, content: bytes) -> bool:
         """See `Files.create`."""
-        with self._doing("write", path), suppress(self._api.exceptions.AlreadyExistsError):
+        with self._storage_errors("write", path), suppress(self._api.exceptions.AlreadyExistsError):
             self._api.put(self._store, path, content, mode="create", use_multipart=False)
             return True
         return False
 
     def remove(self, path: str) -> None:
         """See `Files.remove`."""
-        with self._doing("remove", path), suppress(FileNotFoundError):
+        with self._storage_errors("remove", path), suppress(FileNotFoundError):
             self._api.delete(self._store, path)
 
     def list(self, folder: str = "") -> list[str]:
@@ -185,12 +185,12 @@ class Bucket:
 
     def sizes(self, folder: str) -> dict[str, int]:
         """See `Files.sizes`."""
-        with self._doing("list", folder):
+        with self._storage_errors("list", folder):
             pages = self._api.list(self._store, folder or None)
             return {item["path"]: item["size"] for page in pages for item in page}
 
     @contextmanager
-    def _doing(self, what: str, path: str) -> Iterator[None]:
+    def _storage_errors(self, what: str, path: str) -> Iterator[None]:
         """Turn the errors of obstore into `StorageError`."""
         try:
             yield

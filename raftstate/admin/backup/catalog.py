@@ -1,4 +1,7 @@
-"""The chains in a place: lists them, reads and writes their files, and removes those that are not needed."""
+"""Lists the backups in a place, reads and writes their files, and removes those that are not needed.
+
+A place is a folder or bucket. A chain is a full copy and the changes after it; see `layout`.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +41,10 @@ which no changes are stored.
 """
 
 
+def _folder_of(path: str) -> str:
+    return path.partition("/")[0]
+
+
 class Catalog:
     """The chains in a place.
 
@@ -50,7 +57,7 @@ class Catalog:
     def __init__(self, files: Files, warn: Callable[[str], None] | None = None) -> None:
         self.files = files
         self._warn = warn
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
 
     # ---- the place
 
@@ -116,7 +123,7 @@ class Catalog:
 
     # ---- chains
 
-    def chains(self, gone: str = "") -> list[Chain]:
+    def chains(self, unreadable: str = "") -> list[Chain]:
         """Return all finished chains, sorted by their last revision.
 
         Sorting by base would be wrong. If a full copy is interrupted and continued by a later backup, its
@@ -127,40 +134,39 @@ class Catalog:
 
         Raises:
             DataLossError: a `chain` file is damaged, and there is no `warn`.
-            StorageError: the place failed, or lists the file `gone` again.
+            StorageError: the place failed, or lists the file `unreadable` again.
         """
         found = []
         for path in self._newest_files("chain"):
             file = self.files.read(path)
             if file is None:  # removed meanwhile, or replaced by the next holder of the lock: list again
-                if path == gone:
+                if path == unreadable:
                     raise StorageError(
                         f"{self.files.name} lists {path}, but does not have it: its listing is out of date."
                         " Try again in a minute"
                     )
-                return self.chains(gone=path)
+                return self.chains(unreadable=path)
             try:
                 found.append(unseal(f"{self.files.name}/{path}", file, Chain))
             except DataLossError as error:
-                message = (
-                    f"{error.message}. Move {path.partition('/')[0]} away to go on with the other backups in"
-                    " this place"
-                )
+                advice = f"Move {_folder_of(path)} away to go on with the other backups in this place"
+                message = f"{error.message}. {advice}"
                 if self._warn is None:
                     raise DataLossError(message) from error
-                if path not in self._told:
-                    self._told.add(path)
+                if path not in self._warned:
+                    self._warned.add(path)
                     self._warn(message)
         return sorted(found, key=attrgetter("last"))
 
     def begun(self) -> Chain | None:
         """Return the newest unfinished copy that can be continued, because all its stored parts are there."""
-        whole = {path.partition("/")[0] for path in self._newest_files("chain")}
+        finished = set(map(_folder_of, self._newest_files("chain")))
         for path in reversed(self._newest_files("begun")):
-            if path.partition("/")[0] not in whole:
-                file = self.files.read(path)
+            file = None if _folder_of(path) in finished else self.files.read(path)
+            if file is not None:
                 with suppress(DataLossError):  # a damaged one can't be continued
-                    if file is not None and not self.incomplete_parts(chain := unseal(path, file, Chain)):
+                    chain = unseal(path, file, Chain)
+                    if not self.incomplete_parts(chain):
                         return chain
         return None
 
@@ -169,9 +175,8 @@ class Catalog:
 
         The listing is sorted, so the last file of a folder has the highest token.
         """
-        return list(
-            {path.partition("/")[0]: path for path in self.files.list() if kind_of(path) == kind}.values()
-        )
+        newest = {_folder_of(path): path for path in self.files.list() if kind_of(path) == kind}
+        return list(newest.values())
 
     def save(self, chain: Chain) -> None:
         """Write the list of a chain's parts. From then on, the chain can be restored."""
@@ -192,7 +197,7 @@ class Catalog:
     def incomplete_parts(self, chain: Chain) -> list[str]:
         """Return the paths of a chain's parts that are missing or have the wrong size. This reads no part."""
         sizes = self.files.sizes(chain.folder)
-        return [path for part in chain.parts if sizes.get(path := chain.path(part)) != part.bytes]
+        return [chain.path(part) for part in chain.parts if sizes.get(chain.path(part)) != part.bytes]
 
     # ---- removal
 
@@ -200,18 +205,14 @@ class Catalog:
         """Return the files that neither a chain nor the given unfinished copy needs."""
         # Listed first, so that files of another process that are written meanwhile are not returned.
         paths = self.files.list()
-        named, chains = {PLACE_FILE}, self.chains()
+        needed, chains = {PLACE_FILE}, self.chains()
         for chain in chains:
-            named |= {chain.file("chain"), *map(chain.path, chain.parts)}
-        damaged = {path.partition("/")[0] for path in self._newest_files("chain")} - {
-            each.folder for each in chains
-        }
+            needed |= {chain.file("chain"), *map(chain.path, chain.parts)}
+        damaged = set(map(_folder_of, self._newest_files("chain"))) - {each.folder for each in chains}
         if begun is not None:
-            named |= {begun.file("begun"), *map(begun.path, begun.parts)}
-        own = (
-            path for path in paths if is_chain_folder(path.partition("/")[0]) or path.startswith(PLACE_FILE)
-        )
-        return [path for path in own if path not in named and path.partition("/")[0] not in damaged]
+            needed |= {begun.file("begun"), *map(begun.path, begun.parts)}
+        ours = (path for path in paths if is_chain_folder(_folder_of(path)) or path.startswith(PLACE_FILE))
+        return [path for path in ours if path not in needed and _folder_of(path) not in damaged]
 
     def remove(self, paths: Collection[str]) -> None:
         """Remove files that no chain lists any more. If there are readers, leave this to a later backup.

@@ -1,4 +1,4 @@
-"""The key file of a place: the wrapped encryption keys, as of one revision.
+"""The key file of a backup's place (its folder or bucket): the wrapped encryption keys, as of one revision.
 
     keys/<W>-a, keys/<W>-b      two copies. W is the writer's fencing token, as in `layout`
 
@@ -44,23 +44,24 @@ class KeyFile(msgspec.Struct, frozen=True):
 def write_key_file(files: Files, writer: int, content: KeyFile) -> None:
     """Write both copies, and then remove what earlier writers have left. Raises `StorageError`."""
     body = msgspec.msgpack.encode(content)
-    own = _paths(writer)
-    for path in own:
+    new_paths = _paths(writer)
+    for path in new_paths:
         files.write(path, hashlib.sha256(body).digest() + body)
-    for path, token in _listed(files, temporary=True).items():
+    for path, token in _list_files(files, temporary=True).items():
         # A later writer's files stay: this process may have been paused, and have lost its lock.
-        if token <= writer and path not in own:
+        if token <= writer and path not in new_paths:
             files.remove(path)
 
 
 def has_key_file(files: Files) -> bool:
     """Return whether a place has a key file, or a part of one."""
-    return bool(_listed(files, temporary=True))
+    return bool(_list_files(files, temporary=True))
 
 
 def newest_key_file(files: Files, cluster_id: int) -> KeyFile | None:
     """Return the newest undamaged copy, however old it is; None: there is none."""
-    return _newest(_read_copies(files, cluster_id)[0])
+    copies, _ = _read_copies(files, cluster_id)
+    return _newest(copies)
 
 
 def read_key_file(files: Files, chain: Chain) -> KeyFile | None:
@@ -71,7 +72,7 @@ def read_key_file(files: Files, chain: Chain) -> KeyFile | None:
     copies, problems = _read_copies(files, chain.cluster_id)
     newest = _newest(copies)
     if chain.keys_revision > (0 if newest is None else newest.revision):
-        problems += _outdated(files, copies, chain.keys_revision)
+        problems += _outdated_messages(files, copies, chain.keys_revision)
         raise DataLossError(
             f"no copy of the key file in {files.name}/{FOLDER} can be used, so the encrypted values can't be"
             f" read: {'; '.join(problems) or 'both are missing'}. Run a backup if the cluster still works."
@@ -88,19 +89,19 @@ def check_key_file(files: Files, chains: Iterable[Chain]) -> list[str]:
     copies, problems = _read_copies(files, newest.cluster_id)
     usable = [path for path, copy in copies.items() if copy.revision >= newest.keys_revision]
     if len(usable) < len(_COPIES):
-        problems += _outdated(files, copies, newest.keys_revision)
+        problems += _outdated_messages(files, copies, newest.keys_revision)
         if not problems:
             missing = [f"{path[:-1]}{name}" for path in usable for name in _COPIES if name != path[-1]]
             problems = [f"{files.name}/{path} is missing" for path in missing or [FOLDER]]
-    left = "The other copy of the key file is whole" if usable else "No encrypted value can be restored"
-    return [f"{problem}. {left}; the next backup writes both copies again" for problem in problems]
+    outlook = "The other copy of the key file is whole" if usable else "No encrypted value can be restored"
+    return [f"{problem}. {outlook}; the next backup writes both copies again" for problem in problems]
 
 
 def _newest(copies: dict[str, KeyFile]) -> KeyFile | None:
     return max(copies.values(), key=attrgetter("revision"), default=None)
 
 
-def _outdated(files: Files, copies: dict[str, KeyFile], revision: int) -> list[str]:
+def _outdated_messages(files: Files, copies: dict[str, KeyFile], revision: int) -> list[str]:
     return [
         f"{files.name}/{path} is of revision {copy.revision:,}, and the data need the keys of {revision:,}"
         for path, copy in copies.items()
@@ -113,8 +114,8 @@ def _read_copies(files: Files, cluster_id: int) -> tuple[dict[str, KeyFile], lis
     listed: dict[str, int] = {}
     found: dict[str, bytes | None] = {}
     # A backup that begins meanwhile writes files with other names, and removes these.
-    while (now := _listed(files, temporary=False)) != listed:
-        listed, found = now, {path: files.read(path) for path in now}
+    while (paths := _list_files(files, temporary=False)) != listed:
+        listed, found = paths, {path: files.read(path) for path in paths}
     copies, problems = {}, []
     for path, file in found.items():
         try:
@@ -143,7 +144,7 @@ def _paths(writer: int) -> list[str]:
     return [f"{FOLDER}/{writer:020}-{name}" for name in _COPIES]
 
 
-def _listed(files: Files, *, temporary: bool) -> dict[str, int]:
+def _list_files(files: Files, *, temporary: bool) -> dict[str, int]:
     """Return the token of the writer of each file, by path."""
     found = filter(None, map(_PATH.fullmatch, files.list(FOLDER)))
     return {match[0]: int(match[1]) for match in found if temporary or not match[2]}

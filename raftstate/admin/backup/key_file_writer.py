@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 
 import msgspec
 
@@ -18,32 +19,23 @@ from raftstate.protocol.backup_note import KEYS_PREFIX
 from raftstate.protocol.wrapped_keys import PREFIX
 
 
+@dataclass(eq=False)
 class KeyFileWriter:
-    """Writes the key file for one holder of a place's lock.
+    """Writes the key file for one holder of a place's lock."""
 
-    Args:
-        writer: the lock's fencing token.
-        confirm_lock: raises if the lock is no longer held.
-    """
-
-    def __init__(
-        self,
-        client: AsyncClient,
-        files: Files,
-        place: PlaceNote,
-        writer: int,
-        confirm_lock: Callable[[], Awaitable[None]],
-    ) -> None:
-        self._client = client
-        self._files = files
-        self._place = place
-        self._writer = writer
-        self._confirm_lock = confirm_lock
-        self._revision = 0
-        """The revision of the file that was written last; 0: the place has none."""
-        self._first_created: int | None = None
-        """The revision at which the oldest of its rows was created."""
-        self._one_at_a_time = asyncio.Lock()  # a new base is copied while the old chain gets changes
+    _client: AsyncClient
+    _files: Files
+    _place: PlaceNote
+    _writer: int
+    """The lock's fencing token."""
+    _confirm_lock: Callable[[], Awaitable[None]]
+    """Raises if the lock is no longer held."""
+    _revision: int = 0
+    """The revision of the file that was written last; 0: the place has none."""
+    _first_created: int | None = None
+    """The revision at which the oldest of its rows was created."""
+    _one_at_a_time: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Two tasks may call `store`: a new base is copied while the old chain gets changes."""
 
     async def store(self) -> None:
         """Replace the file by the cluster's current keys. A store that never had keys gets no file.
@@ -65,7 +57,7 @@ class KeyFileWriter:
             self._first_created = min((record.create_revision for record in records), default=None)
 
     async def _check_history(self, records: list[BackupRecord]) -> None:
-        """Refuse to drop keys that the cluster has not deleted, but lost."""
+        """Refuse to overwrite keys that the cluster has lost, rather than deleted."""
         if self._revision and await has_had_keys(self._client, self._place.id, self._revision):
             return
         old = await to_thread(newest_key_file, self._files, self._place.cluster_id)
@@ -100,8 +92,8 @@ class KeyFileWriter:
 async def has_had_keys(client: AsyncClient, place_id: str, revision: int) -> bool:
     """Return whether a place's key file of this revision is from the cluster's own past.
 
-    The cluster's id can't tell, because it stays when all data are lost. So a note is put into the cluster
-    after its keys are read, and before they are written to the place.
+    The cluster's id can't show that, because it stays when all data are lost. So a note is put into the
+    cluster after its keys are read, and before they are written to the place.
     """
     note = await client.get(_note_key(place_id))
     return note is not None and note.mod_revision > revision

@@ -242,6 +242,6 @@ def _missing_folders(folder: Path) -> list[Path]:
     return [each for each in (folder, *folder.parents) if not each.exists()]
 
 
-def _failure(doing: str, path: Path | str, error: OSError) -> StorageError:
+def _failure(action: str, path: Path | str, error: OSError) -> StorageError:
     kind = NoRoomError if error.errno in (errno.ENOSPC, errno.EDQUOT) else StorageError
-    return kind(f"can't {doing} {path}: {error.strerror or error}")
+    return kind(f"can't {action} {path}: {error.strerror or error}")

@@ -1,4 +1,4 @@
-"""Changes that a watch has delivered and that are not stored yet."""
+"""Collects the changes that a backup's watch delivers, until the backup stores them."""
 
 from __future__ import annotations
 

@@ -82,20 +82,20 @@ def _select_revision(
 
     The oldest one is returned unchecked: there is no alternative to it, and the restore checks it anyway.
     """
-    holding = [
+    candidates = [
         Selection(chain, revision, time_ms)
         for chain in reversed(chains)
         if chain.base_revision <= revision <= chain.last
     ]
-    if not holding:
+    if not candidates:
         held = ", ".join(f"{chain.base_revision:,} to {chain.last:,}" for chain in chains)
         raise OutOfRangeError(f"revision {revision:,} is not in {catalog.files.name}, which has {held}")
-    for selection in holding[:-1]:
+    for selection in candidates[:-1]:
         with suppress(DataLossError):
             for _ in read_parts(catalog, selection):
                 pass
             return selection
-    return holding[-1]
+    return candidates[-1]
 
 
 def _select_time(catalog: Catalog, chains: Sequence[Chain], time_ms: int) -> Selection:
@@ -219,11 +219,11 @@ def verify(catalog: Catalog) -> tuple[list[Chain], list[str]]:
                 for _ in read_parts(catalog, Selection(chain, chain.last)):
                     number += 1
             except DataLossError as error:
-                whole = chain.parts[number - 1].last if number >= len(chain.base) else 0
-                left = f"{chain.base_revision:,} to {whole:,}" if whole else "none"
+                last_good = chain.parts[number - 1].last if number >= len(chain.base) else 0
+                restorable = f"{chain.base_revision:,} to {last_good:,}" if last_good else "none"
                 problems.append(
                     f"{error.message}. Of revisions {chain.base_revision:,} to {chain.last:,} these can be"
-                    f" restored: {left}"
+                    f" restored: {restorable}"
                 )
         problems += check_key_file(catalog.files, chains)
     return chains, problems

@@ -1,4 +1,7 @@
-"""Copies things and keys into a running store, from a backup or from another running store."""
+"""Copies things and keys into a running store, from a backup or from another running store.
+
+A "thing" is one object of a model with all its rows, such as a job or a conversation; see `models.things`.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ from raftstate.protocol.backup_note import PREFIX
 
 log = logging.getLogger("raftstate.backup")
 
-_PLACES = tuple(pack((place,)) for place in PLACES)
+_MODEL_PREFIXES = tuple(pack((place,)) for place in PLACES)
 _LOGS = pack(("log",))
 
 
@@ -90,10 +93,9 @@ async def restore_into(
             if record.mod_revision > selection.chain.base_revision and record.key.startswith(prefixes)
         }
     done = RestoredKeys()
-    if (keys := selection.keys) is not None:
-        await _restore_encryption_keys(
-            client, keys.records, prefix, choice, done, (keys.place_id, keys.revision)
-        )
+    if selection.keys is not None:
+        key_file = selection.keys.place_id, selection.keys.revision
+        await _restore_encryption_keys(client, selection.keys.records, prefix, choice, done, key_file)
     wanted = (
         record
         for part in read_parts(catalog, selection)
@@ -123,7 +125,8 @@ async def copy_into(
     """
     done = RestoredKeys()
     # Like a backup, it takes the present encryption keys. An older one may have been forgotten since.
-    if keys := list(map(to_record, source.scan(prefix=wrapped_keys.PREFIX))):
+    keys = list(map(to_record, source.scan(prefix=wrapped_keys.PREFIX)))
+    if keys:
         await _restore_encryption_keys(client, keys, prefix, choice, done, None)
     pairs = (
         pair for each in _prefixes_to_read(prefix) for pair in source.scan(prefix=each, revision=revision)
@@ -135,10 +138,10 @@ async def copy_into(
 
 def _prefixes_to_read(prefix: bytes) -> tuple[bytes, ...]:
     """Return the prefixes to read. A thing has rows under several prefixes."""
-    if prefix.startswith(_PLACES):
-        return _PLACES
-    others = tuple(place for place in _PLACES if not place.startswith(prefix))
-    return (prefix,) if others == _PLACES else (prefix, *others)
+    if prefix.startswith(_MODEL_PREFIXES):
+        return _MODEL_PREFIXES
+    others = tuple(place for place in _MODEL_PREFIXES if not place.startswith(prefix))
+    return (prefix,) if others == _MODEL_PREFIXES else (prefix, *others)
 
 
 async def _open_writer(client: AsyncClient, done: RestoredKeys, overwrite: bool) -> RowWriter:
@@ -167,7 +170,7 @@ async def _write_all(
             if not await _check_encryption_keys(writer, saved):
                 return
             if choice == EVERYTHING and not saved.things():
-                await writer.write_each(chain(saved.standing_alone(), saved.uncounted()))
+                await writer.write_each(chain(saved.standalone_rows(), saved.unhandled_rows()))
             elif with_keys is not None and await _has_master_keys(with_keys, client):
                 await _write_things(writer, saved, with_keys, prefix, choice)
             elif writer.is_encrypted or saved.key_ids():
@@ -218,10 +221,10 @@ async def _write_things(
     restorer = ThingRestorer(saved, writer, store, is_fresh=is_fresh)
     things = await restorer.choose(*choice)
     if choice == EVERYTHING:
-        await writer.write_each(saved.standing_alone())  # first, since the limits of queues are among them
+        await writer.write_each(saved.standalone_rows())  # first, since the limits of queues are among them
     elif not choice.names:
         source, owned = SavedStore(saved, store), []
-        for row in saved.standing_alone():
+        for row in saved.standalone_rows():
             opened = await source.get(row.key)
             if opened is not None and opened.owner == choice.owner:
                 owned.append(row.key)
@@ -230,15 +233,15 @@ async def _write_things(
             writer.done.failed.append(f"owner {choice.owner}: has nothing at this revision, or was forgotten")
     await restorer.restore(things)
     if is_fresh:  # a later release may keep logs for things that this one doesn't know
-        logs = [row.key for row in saved.uncounted() if row.key.startswith(_LOGS)]
+        logs = [row.key for row in saved.unhandled_rows() if row.key.startswith(_LOGS)]
         await writer.write_each(saved.rows_of(logs))
-        saved.count(logs)
+        saved.mark_handled(logs)
     if choice == EVERYTHING:
-        writer.done.not_needed = sum(1 for _ in saved.uncounted())
+        writer.done.not_needed = sum(1 for _ in saved.unhandled_rows())
 
 
 async def _has_things(client: AsyncClient) -> bool:
-    for place in _PLACES:
+    for place in _MODEL_PREFIXES:
         if (await client.range(prefix=place, limit=1, keys_only=True, skip_count=True)).kvs:
             return True
     return False

@@ -1,6 +1,8 @@
-"""Restores encrypted things without master keys, as far as the keys of their rows show that to be safe.
+"""Restores encrypted things, such as jobs and conversations, into a running store without the master keys.
 
-Only its sealed rows tell which log, content or group a thing has. So a thing stays out if that matters.
+Some rows don't name their thing in their key: logs, the contents of files, and the groups of queues. These
+"shared" rows are linked to a thing only by encrypted values, which can't be read here. So a thing is restored
+only if the rows' keys alone show that this is safe. Otherwise it is reported as failed.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from collections.abc import Iterable
 from raftstate.admin.backup.row_writer import RowWriter
 from raftstate.admin.backup.saved_rows import SavedRows
 from raftstate.models.base.names import as_async, map_in_batches
-from raftstate.models.base.tuples import pack, unpack
+from raftstate.models.base.tuples import Element, pack, unpack
 from raftstate.models.queue.stored.rows import RUNNING
 from raftstate.models.things.model import Names, Thing
 from raftstate.models.things.things import PLACES, Things
@@ -20,35 +22,37 @@ _WITH_LOGS = ("conversation", "agent", "workflow events", "claude transcript")
 
 
 class SealedRestorer:
-    """Restores the wanted rows. A thing has *changed* if the store has a row of it that was not saved so."""
+    """Restores the wanted rows. A thing has *changed* if one of its rows differs from the backup."""
 
     def __init__(self, saved: SavedRows, writer: RowWriter) -> None:
         self._saved, self._writer, self._things = saved, writer, Things(writer.client)
         self._present: set[bytes] = set()
+        """The keys of all rows of models in the store."""
         self._changed: set[Thing] = set()
-        self._changed_shared: set[Names] = set()
         self._shared: dict[Names, list[bytes]] = {}
-        """The saved rows that name no thing, by `_unit_of`."""
+        """The keys of the backup's shared rows, by their unit; see `_unit_of`."""
+        self._changed_shared: set[Names] = set()
+        """The units in which a row of the store differs from the backup."""
 
     async def restore(self, prefix: bytes) -> None:
-        """Restore, and note the things that can't be."""
-        await self._compare()
-        await self._writer.write_each(self._saved.standing_alone())
+        """Restore the rows, and report the things that can't be restored."""
+        await self._compare_with_store()
+        await self._writer.write_each(self._saved.standalone_rows())
         if prefix or self._changed or self._changed_shared:
             keys = self._safe_keys()
-            self._saved.count(keys)
-            for row in self._saved.uncounted():
+            self._saved.mark_handled(keys)
+            for row in self._saved.unhandled_rows():
                 if row.key in self._present or self._things.thing_of(row.key) in self._changed:
                     self._writer.done.present += 1
                 else:
                     self._writer.done.not_needed += 1
         else:
-            keys = [row.key for row in self._saved.uncounted()]
+            keys = [row.key for row in self._saved.unhandled_rows()]
         await self._write(keys)
         for kind in {thing.kind for thing in self._saved.things()}:
             await self._things.models[kind].repair_shared(())
 
-    async def _compare(self) -> None:
+    async def _compare_with_store(self) -> None:
         for key in self._saved.shared_keys():
             self._shared.setdefault(_unit_of(key), []).append(key)
         for place in PLACES:
@@ -63,102 +67,112 @@ class SealedRestorer:
                     self._changed_shared.add(_unit_of(row.key))
 
     def _safe_keys(self) -> list[bytes]:
-        returning: dict[Thing, list[bytes]] = {}
+        """Return the keys of the rows that can be restored into a store that has changed."""
+        to_restore: dict[Thing, list[bytes]] = {}
         for thing in self._saved.things():
             keys, root = self._saved.keys_naming(thing), self._things.models[thing.kind].root(thing.path)
             if root is not None and root not in keys:
                 continue  # left over from a delete
-            if thing not in self._changed and self._missing(keys) and root not in self._present:
-                returning[thing] = self._missing(keys)
+            if thing not in self._changed and self._absent(keys) and root not in self._present:
+                to_restore[thing] = self._absent(keys)
             elif self._writer.overwrite and self._may_differ(thing, keys):
                 self._leave_out(thing)
             elif root is None or root in self._present:
                 self._writer.done.things_present += 1
             else:
                 self._leave_out(thing)
-        shared = [*self._logs(returning), *self._contents(returning), *self._groups(returning)]
-        self._writer.done.things_written += len(returning)
-        return shared + [key for keys in returning.values() for key in keys]
+        shared = [*self._log_keys(to_restore), *self._content_keys(to_restore), *self._group_keys(to_restore)]
+        self._writer.done.things_written += len(to_restore)
+        return shared + [key for keys in to_restore.values() for key in keys]
 
     def _may_differ(self, thing: Thing, keys: list[bytes]) -> bool:
-        if thing in self._changed or self._missing(keys):
+        if thing in self._changed or self._absent(keys):
             return True
         # An edit may change nothing but an entry of a log.
-        edited = (unit[0] == "log" and unit in self._shared for unit in self._changed_shared)
-        return any(map(_is_head, keys)) and any(edited)
+        return any(map(_is_head, keys)) and not self._changed_shared.isdisjoint(self._units("log"))
 
-    def _logs(self, returning: dict[Thing, list[bytes]]) -> list[bytes]:
+    def _units(self, *prefix: Element) -> list[Names]:
+        """Return the backup's units of shared rows whose names begin with a prefix."""
+        return [unit for unit in self._shared if unit[: len(prefix)] == prefix]
+
+    def _log_keys(self, to_restore: dict[Thing, list[bytes]]) -> list[bytes]:
         """Return the rows of the missing logs if all of them come back. Else leave out things with logs."""
-        heads = [thing for thing, keys in returning.items() for key in keys if _is_head(key)]
+        heads = [thing for thing, keys in to_restore.items() for key in keys if _is_head(key)]
         rows, count, is_safe = [], 0, True
-        for unit, keys in self._shared.items():
-            readers = [key for key in keys if unit[0] == "log" and unpack(key)[2:3] == ("reads",)]
-            missing = self._missing(readers)
+        for unit in self._units("log"):
+            keys = self._shared[unit]
+            readers = [key for key in keys if unpack(key)[2:3] == ("reads",)]  # one row for each log
+            missing = self._absent(readers)
             if missing:
-                rows += self._missing(keys)
+                rows += self._absent(keys)
                 count += len(missing)
-                is_safe &= missing == readers and unit not in self._changed_shared  # no relative lives
-        return self._all_or_none(returning, heads, rows, is_safe=is_safe and count == len(heads))
+                # Safe only if no log of its family is in the store.
+                is_safe &= missing == readers and unit not in self._changed_shared
+        return self._all_or_none(to_restore, heads, rows, is_safe=is_safe and count == len(heads))
 
-    def _contents(self, returning: dict[Thing, list[bytes]]) -> list[bytes]:
-        """Like `_logs`, for files. An empty file has no content, and a note may be that of a delete."""
-        files = [thing for thing in returning if thing.kind == "file"]
-        units = [unit for unit, keys in self._shared.items() if unit[0] == "file" and self._missing(keys)]
-        rows = [key for unit in units for key in self._missing(self._shared[unit])]
+    def _content_keys(self, to_restore: dict[Thing, list[bytes]]) -> list[bytes]:
+        """Like `_log_keys`, for files. An empty file has no content, and a note may be that of a delete."""
+        files = [thing for thing in to_restore if thing.kind == "file"]
+        units = [unit for unit in self._units("file") if self._absent(self._shared[unit])]
+        rows = [key for unit in units for key in self._absent(self._shared[unit])]
         is_in_use = any(pack(("file", "note", *unit[1:])) in self._present for unit in self._shared)
         is_safe = len(units) <= len(files) and not is_in_use and self._changed_shared.isdisjoint(units)
-        return self._all_or_none(returning, files, rows, is_safe=is_safe)
+        return self._all_or_none(to_restore, files, rows, is_safe=is_safe)
 
-    def _groups(self, returning: dict[Thing, list[bytes]]) -> list[bytes]:
-        """Like `_logs`, for the groups of each queue. Also leave out jobs that would wait in vain."""
-        moved_queues = {
+    def _group_keys(self, to_restore: dict[Thing, list[bytes]]) -> list[bytes]:
+        """Like `_log_keys`, for the groups of each queue. Also leave out jobs that would wait for ever."""
+        changed_queues = {
             each.path[0] for each in self._changed if each.kind == "job" and self._saved.keys_naming(each)
         }
-        under_way: dict[object, list[Thing]] = {}
+        unfinished: dict[Element, list[Thing]] = {}
         stuck = []
-        for job in (each for each in returning if each.kind == "job"):
-            names = [unpack(key) for key in self._saved.keys_naming(job)]
-            if any(each[2] == "ended" for each in names):
+        for job in (each for each in to_restore if each.kind == "job"):
+            # Each key is ("queue", queue, kind, ...); see `models.queue.stored.rows`.
+            queue = job.path[0]
+            tails = [unpack(key)[2:] for key in self._saved.keys_naming(job)]
+            if any(kind == "ended" for kind, *_ in tails):
                 continue
-            under_way.setdefault(job.path[0], []).append(job)
-            workers = {pack((*each[:2], "workers", each[3])) for each in names if each[2] in RUNNING}
-            if workers & self._present or (moved_queues and any("step child" in each[4:] for each in names)):
+            unfinished.setdefault(queue, []).append(job)
+            workers = [rest[0] for kind, *rest in tails if kind in RUNNING]
+            has_live_worker = any(pack(("queue", queue, "workers", id)) in self._present for id in workers)
+            has_children = any("step child" in tail[2:] for tail in tails)
+            if has_live_worker or (changed_queues and has_children):
                 stuck.append(job)
-        rows = self._all_or_none(returning, stuck, [], is_safe=False)
-        for queue, jobs in under_way.items():
-            units = [unit for unit in self._shared if unit[:2] == ("queue", queue)]
+        rows = self._all_or_none(to_restore, stuck, [], is_safe=False)
+        for queue, jobs in unfinished.items():
+            units = self._units("queue", queue)
             if units:
-                left = [job for job in jobs if job in returning]
-                is_safe = (
-                    left == jobs and queue not in moved_queues and self._changed_shared.isdisjoint(units)
-                )
-                rows += self._all_or_none(returning, left, self._missing(map(pack, units)), is_safe=is_safe)
+                kept = [job for job in jobs if job in to_restore]
+                is_unchanged = queue not in changed_queues and self._changed_shared.isdisjoint(units)
+                keys = self._absent(map(pack, units))
+                rows += self._all_or_none(to_restore, kept, keys, is_safe=is_unchanged and kept == jobs)
         return rows
 
     def _all_or_none(
-        self, returning: dict[Thing, list[bytes]], things: list[Thing], rows: list[bytes], *, is_safe: bool
+        self, to_restore: dict[Thing, list[bytes]], things: list[Thing], rows: list[bytes], *, is_safe: bool
     ) -> list[bytes]:
+        """Return the shared rows if that is safe. Otherwise leave out the things that may need them."""
         if things and is_safe:
             return rows
         for thing in dict.fromkeys(things):
-            del returning[thing]
+            del to_restore[thing]
             self._leave_out(thing)
         return []
 
     def _leave_out(self, thing: Thing) -> None:
-        self._saved.count(self._saved.keys_naming(thing))
+        self._saved.mark_handled(self._saved.keys_naming(thing))
         self._writer.done.failed.append(f"{thing}: the store has changed, so this {NEEDS_KEYS}")
 
-    def _missing(self, keys: Iterable[bytes]) -> list[bytes]:
+    def _absent(self, keys: Iterable[bytes]) -> list[bytes]:
         return [key for key in keys if key not in self._present]
 
     async def _write(self, keys: list[bytes]) -> None:
         """Write rows in the order of their history, and then each root in one commit with its lists."""
-        turns: list[tuple[int, bytes]] = []
+        ordered: list[tuple[int, bytes]] = []
         last: dict[bytes, list[bytes]] = {}
         for row in self._saved.rows_of(keys):
             thing = self._things.thing_of(row.key)
-            # The keys of logs don't tell which of them hold a workflow's events.
+            # The keys of logs don't show which of them hold a workflow's events.
             model = self._things.models["workflow" if thing is None else thing.kind]
             root = None if thing is None else model.root(thing.path)
             # Readers drop a list row that lacks its record. Memories have too many for one commit.
@@ -166,8 +180,8 @@ class SealedRestorer:
             if root is not None and root not in self._present and is_last:
                 last.setdefault(root, []).append(row.key)
             else:
-                turns.append((model.order_of(row), row.key))
-        await self._writer.write_each(self._saved.rows_of(key for _, key in sorted(turns)))
+                ordered.append((model.order_of(row), row.key))
+        await self._writer.write_each(self._saved.rows_of(key for _, key in sorted(ordered)))
 
         async def finish(root: bytes) -> None:
             await self._writer.write_together([*self._saved.rows_of(last[root])], root)
@@ -177,6 +191,7 @@ class SealedRestorer:
 
 
 def _is_head(key: bytes) -> bool:
+    """Return whether a key is that of the head of a thing's log."""
     names = unpack(key)
     return names[0] in _WITH_LOGS and names[-1] == "head"
 
@@ -184,4 +199,6 @@ def _is_head(key: bytes) -> bool:
 def _unit_of(key: bytes) -> Names:
     """Return a name for the shared rows that go together: a family of logs, a content, or a group."""
     names = unpack(key)
-    return names[:2] if names[0] == "log" else ("file", *names[2:3]) if names[0] == "file" else names
+    if names[0] == "log":
+        return names[:2]
+    return ("file", *names[2:3]) if names[0] == "file" else names

@@ -1,7 +1,8 @@
-"""Brings things back into a running store, each one whole; see `models.things`.
+"""Restores things, such as jobs and conversations, into a running store, each one whole; see `models.things`.
 
-A thing's root is written last, with its lists, so an interrupted restore leaves only rows that the next one
-replaces. A thing without a root is written in the order of its history, and the next restore goes on with it.
+A thing's "root" is the row that makes it exist. It is written last, with its list rows, so an interrupted
+restore leaves only rows that the next one replaces. A thing without a root is written in the order of its
+history, and the next restore continues it.
 """
 
 from __future__ import annotations
@@ -11,11 +12,11 @@ from collections.abc import Hashable, Iterable, Sequence
 from itertools import groupby
 from typing import Any
 
-from raftstate.admin.backup.row_writer import BYTES_AT_ONCE, KEYS_AT_ONCE, RowWriter, batches
+from raftstate.admin.backup.row_writer import BYTES_AT_ONCE, KEYS_AT_ONCE, RowWriter, value_bytes
 from raftstate.admin.backup.saved_rows import SavedRows, SavedStore
 from raftstate.client import where
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError, NeededKeyMissingError
-from raftstate.models.base.change import Change, commit
+from raftstate.models.base.change import Change, batches, commit
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.store import Committed, Row, Store
 from raftstate.models.base.tuples import unpack
@@ -25,7 +26,8 @@ from raftstate.models.things.things import Things
 
 _THINGS_AT_ONCE = 64
 _COMMIT_KEYS, _COMMIT_BYTES = 100, 1 << 20
-"""So much fits into a transaction of an etcd."""
+"""The limits of one commit. They fit a transaction of an etcd."""
+_ERRORS_OF_ONE_THING = ConflictError, DataLossError, InvalidArgumentError, NeededKeyMissingError
 _APPEARED = "a program has created it anew during the restore"
 
 Plan = list[list[bytes]]
@@ -46,15 +48,15 @@ class ThingRestorer:
         self._saved, self._writer, self._store, self._is_fresh = saved, writer, store, is_fresh
         self._done = writer.done
         self._source = SavedStore(saved, store)
-        self._then, self._now = Things(self._source), Things(store)
+        self._in_backup, self._in_store = Things(self._source), Things(store)
 
     async def choose(self, names: Sequence[str], owner: str | None) -> list[Thing]:
         """Return the named things with their child jobs, or those of an owner, or else all."""
-        chosen = (
-            [] if names else [each for each in self._saved.things() if await self._was_there(each, owner)]
-        )
-        for thing in map(self._then.named, names):
-            if await self._was_there(thing, owner):
+        chosen = []
+        if not names:
+            chosen = [each for each in self._saved.things() if await self._is_in_backup(each, owner)]
+        for thing in map(self._in_backup.named, names):
+            if await self._is_in_backup(thing, owner):
                 chosen.append(thing)
             else:
                 self._done.failed.append(f"{thing}: not found at this revision")
@@ -63,13 +65,13 @@ class ThingRestorer:
         while parents:
             for path in await Jobs(self._source).children(parents.pop().path):
                 child = Thing(Jobs.KIND, path)
-                if child not in found and await self._was_there(child, None):
+                if child not in found and await self._is_in_backup(child, None):
                     found[child] = None
                     parents.append(child)
         return [*found]
 
-    async def _was_there(self, thing: Thing, owner: str | None) -> bool:
-        model = self._then.models[thing.kind]
+    async def _is_in_backup(self, thing: Thing, owner: str | None) -> bool:
+        model = self._in_backup.models[thing.kind]
         try:
             return await model.exists(thing.path) and (
                 owner is None or await model.owner(thing.path) == owner
@@ -78,29 +80,24 @@ class ThingRestorer:
             return True  # `restore` reports it
 
     async def restore(self, things: Iterable[Thing]) -> None:
-        """Restore things, and note those that can't be."""
+        """Restore things, and report those that can't be restored."""
         families: dict[Hashable, list[tuple[int, Thing]]] = {}
         for thing in things:
             try:
-                family, place = await self._then.models[thing.kind].family(thing.path)
+                family, place = await self._in_backup.models[thing.kind].family(thing.path)
             except DataLossError as error:
                 self._fail(thing, error.message)
             else:
                 families.setdefault(family or thing, []).append((place, thing))
-        waiting, there = iter(families.values()), []
+        waiting, restored = iter(families.values()), []
 
         async def work() -> None:
             for members in waiting:
                 for _, thing in sorted(members, key=lambda member: member[0]):
                     try:
                         await self._restore(thing)
-                        there.append(thing)
-                    except (
-                        ConflictError,
-                        DataLossError,
-                        InvalidArgumentError,
-                        NeededKeyMissingError,
-                    ) as error:
+                        restored.append(thing)
+                    except _ERRORS_OF_ONE_THING as error:
                         self._fail(thing, error.message)
 
         workers = [asyncio.create_task(work()) for _ in range(_THINGS_AT_ONCE)]
@@ -111,49 +108,46 @@ class ThingRestorer:
                 worker.cancel()
             await asyncio.wait(workers)
         try:  # also for those that were present: an earlier restore may have been interrupted here
-            await self._now.repair_shared(there)
+            await self._in_store.repair_shared(restored)
         except DataLossError as error:
             self._done.failed.append(f"the links between things: {error.message}")
 
     def _fail(self, thing: Thing, reason: str) -> None:
-        self._saved.count(self._saved.keys_naming(thing))
+        self._saved.mark_handled(self._saved.keys_naming(thing))
         self._done.failed.append(f"{thing}: {reason}")
 
     async def _restore(self, thing: Thing) -> None:
-        then, now, path = self._then.models[thing.kind], self._now.models[thing.kind], thing.path
-        keys = [*await then.held_keys(path), *self._saved.keys_naming(thing)]
-        count, root, overwrite = self._saved.count(keys), then.root(path), self._writer.overwrite
-        kept: set[bytes] = set()
+        """Restore one thing. `old` reads it from the backup, and `current` from the store."""
+        old, current = self._in_backup.models[thing.kind], self._in_store.models[thing.kind]
+        path = thing.path
+        keys = [*await old.held_keys(path), *self._saved.keys_naming(thing)]
+        count = self._saved.mark_handled(keys)
+        root, overwrite = old.root(path), self._writer.overwrite
+        kept: set[bytes] = set()  # rows that the store has already, and keeps
         if not (self._is_fresh or overwrite):
-            await now.clear_leftover_root(path, then)
-        if not (self._is_fresh or overwrite) and await now.exists(path):
-            kept = set() if root else await self._written_before(thing, self._plan(thing, keys))
-            if not kept:
-                self._done.present += count
-                self._done.things_present += 1
-                return
-        await then.check(path)
-        start, end = span_of(then.prefixes(path)[0])
+            await current.clear_leftover_root(path, old)
+            if await current.exists(path):
+                kept = set() if root else await self._written_before(thing, self._plan(thing, keys))
+                if not kept:
+                    self._done.present += count
+                    self._done.things_present += 1
+                    return
+        await old.check(path)
+        start, end = span_of(old.prefixes(path)[0])
         is_missing = Change((where(root).missing() if root else where(start, range_end=end).missing(),))
         first_guard = Change() if kept else is_missing
         if not self._is_fresh:
-            await now.check_restorable(path, then)
+            await current.check_restorable(path, old)
             if overwrite:
-                await now.delete(path)
+                await current.delete(path)
             elif root:  # what an interrupted delete or restore has left
-                await type(now)(self._while_missing(root)).delete(path)
+                await type(current)(self._guarded_store(root)).delete(path)
         if not overwrite:
-            for log in await then.logs(path):  # a fork has kept these, and may have edited them
+            for log in await old.logs(path):  # a fork has kept these, and may have edited them
                 kept.update(await log.entries_in(self._store))
         keys = [key for key in keys if key not in kept]
-        if root is not None and isinstance(then, Jobs):
-            # Its record and its lists depend on the other jobs of its queue.
-            own = [key for key in keys if key != root and not then.is_list_row(unpack(key))]
-            await self._write(self._plan(thing, own), is_missing)
-            job = await then.record(path)
-            await commit(self._while_missing(root), lambda: Jobs(self._store).prepare_restore(path, job))
-            for row in self._saved.rows_of([root]):
-                self._writer.count_if_clear(row)
+        if root is not None and isinstance(old, Jobs):
+            await self._write_job(thing, old, root, keys)
         else:
             plan = self._plan(thing, keys)
             await self._write(plan[:1], first_guard)
@@ -162,29 +156,40 @@ class ThingRestorer:
         self._done.written += count
         self._done.things_written += 1
 
+    async def _write_job(self, thing: Thing, jobs: Jobs, root: bytes, keys: list[bytes]) -> None:
+        """Copy a job's rows. Its record and lists are built anew: they depend on the queue's other jobs."""
+        other_keys = [key for key in keys if key != root and not jobs.is_list_row(unpack(key))]
+        await self._write(self._plan(thing, other_keys), Change((where(root).missing(),)))
+        job = await jobs.record(thing.path)
+        await commit(self._guarded_store(root), lambda: Jobs(self._store).prepare_restore(thing.path, job))
+        for row in self._saved.rows_of([root]):
+            self._writer.count_if_clear(row)
+
     def _plan(self, thing: Thing, keys: Iterable[bytes]) -> Plan:
-        model = self._then.models[thing.kind]
+        """Split a thing's rows into commits: in the order of its history, and with the root last."""
+        model = self._in_backup.models[thing.kind]
         root = model.root(thing.path)
 
         def order(row: Row) -> tuple[int, bool, bool]:
-            is_listed = self._then.thing_of(row.key) is not None and model.is_list_row(unpack(row.key))
+            is_listed = self._in_backup.thing_of(row.key) is not None and model.is_list_row(unpack(row.key))
             return model.order_of(row), row.key == root, is_listed
 
         orders = {row.key: order(row) for row in self._saved.rows_of(keys)}
         plan: Plan = []
         # Commits are filled from the end, so that the root shares one with its lists.
-        for _, of_turn in groupby(sorted(orders, key=orders.__getitem__)[::-1], lambda key: orders[key][0]):
-            for batch in batches(self._saved.rows_of(of_turn), _COMMIT_KEYS, _COMMIT_BYTES):
+        last_first = sorted(orders, key=orders.__getitem__)[::-1]
+        for _, of_turn in groupby(last_first, lambda key: orders[key][0]):
+            for batch in batches(self._saved.rows_of(of_turn), _COMMIT_KEYS, _COMMIT_BYTES, value_bytes):
                 plan.append([row.key for row in batch])
         return plan[::-1]
 
     async def _written_before(self, thing: Thing, plan: Plan) -> set[bytes]:
-        """Return the keys of a thing if it is exactly as the first commits of a plan leave it; else none."""
-        model = self._now.models[thing.kind]
+        """Return a thing's keys in the store if an interrupted run of this plan wrote them; else none."""
+        model = self._in_store.models[thing.kind]
         present, written = set(await model.keys_under(model.prefixes(thing.path))), set[bytes]()
         for keys in plan[:-1]:
             written.update(
-                key for key in keys if self._now.thing_of(key) and not model.is_list_row(unpack(key))
+                key for key in keys if self._in_store.thing_of(key) and not model.is_list_row(unpack(key))
             )
             if written == present:
                 break
@@ -214,7 +219,7 @@ class ThingRestorer:
                     raise ConflictError(_APPEARED)
                 changes, size = [], 0
 
-    def _while_missing(self, root: bytes) -> Store:
+    def _guarded_store(self, root: bytes) -> Store:
         """Return a store whose writes raise ConflictError once a root exists."""
 
         async def guarded(change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:

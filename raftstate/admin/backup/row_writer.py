@@ -1,15 +1,16 @@
-"""Writes rows into a running store as they were stored, and counts them."""
+"""Writes the rows of a restore into a running store, unchanged, and counts the outcomes."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from raftstate.client import AsyncClient, Put, where
 from raftstate.encryption.key_rows import KEYS, SWEPT
 from raftstate.encryption.sealing import ID, is_sealed
 from raftstate.errors import NeededKeyMissingError
+from raftstate.models.base.change import batches
 from raftstate.models.base.store import Row
 from raftstate.protocol import wrapped_keys
 
@@ -18,7 +19,7 @@ KEYS_AT_ONCE, BYTES_AT_ONCE = 500, 8 << 20
 
 @dataclass(slots=True)
 class RestoredKeys:
-    """What a restore has done. The first seven count keys.
+    """The result of a restore into a running store. The first seven count keys.
 
     Attributes:
         written: were written.
@@ -56,14 +57,13 @@ class RowWriter:
     def put_of(self, row: Row) -> Put:
         """Return the put of a row.
 
-        A sealed value needs its own key. So no row of a forgotten owner comes back behind the sweep, where
-        readers would not see it, and compares would.
+        The put of a sealed value `needs` its encryption key. Otherwise a forgotten owner's row could come
+        back after the sweep: readers would not see it, but compares would.
         """
         if not self.is_encrypted or row.key == SWEPT:
             return Put(row.key, row.value)
-        return Put(
-            row.key, row.value, needs=KEYS + row.value[ID] if is_sealed(row.value) else wrapped_keys.REQUIRED
-        )
+        needs = KEYS + row.value[ID] if is_sealed(row.value) else wrapped_keys.REQUIRED
+        return Put(row.key, row.value, needs=needs)
 
     def count_if_clear(self, row: Row) -> None:
         """Count a written row that the store's clients will refuse."""
@@ -71,7 +71,7 @@ class RowWriter:
 
     async def write_each(self, rows: Iterable[Row]) -> None:
         """Write rows one by one, in their order."""
-        for batch in batches(rows, KEYS_AT_ONCE, BYTES_AT_ONCE):
+        for batch in batches(rows, KEYS_AT_ONCE, BYTES_AT_ONCE, value_bytes):
             await asyncio.gather(*(self.write_together([row], row.key) for row in batch))
 
     async def write_together(self, rows: list[Row], key: bytes) -> None:
@@ -90,15 +90,6 @@ class RowWriter:
             self.count_if_clear(row)
 
 
-def batches(rows: Iterable[Row], count_max: int, bytes_max: int) -> Iterator[list[Row]]:
-    """Yield rows in batches within both limits. A larger row is a batch by itself."""
-    batch: list[Row] = []
-    size = 0
-    for row in rows:
-        if batch and (len(batch) == count_max or size + len(row.value) > bytes_max):
-            yield batch
-            batch, size = [], 0
-        batch.append(row)
-        size += len(row.value)
-    if batch:
-        yield batch
+def value_bytes(row: Row) -> int:
+    """Return the size of a row, for `batches`."""
+    return len(row.value)

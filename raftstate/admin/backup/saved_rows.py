@@ -1,4 +1,7 @@
-"""The rows that a restore chooses from. They wait in a temporary file, since they may not fit into memory."""
+"""The rows that a restore chooses from. They wait in a temporary file, since they may not fit into memory.
+
+A "thing" is one object of a model with all its rows, such as a job; see `models.things`.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from raftstate.models.things.model import Thing
 from raftstate.models.things.things import Things
 from raftstate.protocol.types import RangeResult
 
-# `thing`: NULL if the row stands alone, and empty if its key does not name its thing.
+# `thing`: NULL if the row is no part of a thing, and empty if its key does not name its thing.
 _SCHEMA = """
     CREATE TABLE rows (key BLOB PRIMARY KEY, thing, key_id, is_wanted, created, changed, value);
     CREATE INDEX by_thing ON rows (thing, key);
@@ -42,7 +45,11 @@ class SavedRows:
         """Keep a row, if it may be needed."""
         key, value = record.key, record.value
         thing = self._things.thing_of(key)
-        label = _label(thing) if thing else None if self._things.stands_alone(key) else b""
+        label: bytes | None = None
+        if thing:
+            label = _label(thing)
+        elif not self._things.stands_alone(key):
+            label = b""
         is_wanted = key.startswith(self._prefix)
         if is_wanted or label is not None:
             key_id = value[ID] if is_sealed(value) else None
@@ -78,7 +85,7 @@ class SavedRows:
         )
         return [Row(*each) for each in found]
 
-    def standing_alone(self) -> Iterator[Row]:
+    def standalone_rows(self) -> Iterator[Row]:
         """Yield the wanted rows that are no part of a thing."""
         return self._rows("thing ISNULL ORDER BY key")
 
@@ -95,12 +102,12 @@ class SavedRows:
         """Return the keys of the models' rows that don't name their thing."""
         return [key for [key] in self._db.execute("SELECT key FROM rows WHERE thing = x''")]
 
-    def count(self, keys: Iterable[bytes]) -> int:
-        """Note that rows are dealt with. Return how many were not before: forks share rows."""
+    def mark_handled(self, keys: Iterable[bytes]) -> int:
+        """Mark rows as handled. Return how many were not marked before: forks share rows."""
         return self._db.executemany("INSERT OR IGNORE INTO counted VALUES (?)", zip(keys)).rowcount
 
-    def uncounted(self) -> Iterator[Row]:
-        """Yield the wanted rows of models that nobody has dealt with."""
+    def unhandled_rows(self) -> Iterator[Row]:
+        """Yield the wanted rows of models that are not marked as handled."""
         return self._rows("thing NOTNULL AND is_wanted AND key NOT IN counted")
 
     def _rows(self, condition: str, *values: bytes) -> Iterator[Row]:
@@ -116,19 +123,20 @@ class SavedStore(MiddlewareStore):
 
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
         """See `Store.get`."""
-        return next(iter(await self._opened(self._saved.rows_of([key]))), None)
+        return next(iter(await self._decrypt(self._saved.rows_of([key]))), None)
 
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
         """See `Store.range`."""
         rows = self._saved.page(start, end, named["limit"], keys_only=named.get("keys_only", False))
-        return RangeResult(tuple(await self._opened(rows)), len(rows) == named["limit"], 0, 0)
+        return RangeResult(tuple(await self._decrypt(rows)), len(rows) == named["limit"], 0, 0)
 
-    async def _opened(self, rows: Iterable[Row]) -> list[Row]:
+    async def _decrypt(self, rows: Iterable[Row]) -> list[Row]:
         keys, opened = self.encryption, []
         for row in rows:
-            opened += (
-                await keys.opened([row], None) if isinstance(keys, Keys) and is_sealed(row.value) else [row]
-            )
+            if isinstance(keys, Keys) and is_sealed(row.value):
+                opened += await keys.opened([row], None)
+            else:
+                opened.append(row)
         return opened
 
 

@@ -1,4 +1,4 @@
-"""Notes in the cluster how its backups end. Its nodes export that, so that alerts can watch over backups."""
+"""Records the outcome of each backup in the cluster. Its nodes export that as metrics, for alerts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Takes backups.
+"""Takes backups into a place: a folder or a bucket. `layout` describes its chains and parts.
 
 The first backup copies the base: all pairs as of one revision, read page by page from a follower. A watch
 delivers the changes after it. After an interruption, the next backup continues after the last part that a
@@ -15,10 +15,11 @@ import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager, suppress
 from copy import copy
+from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from raftstate._util.threads import to_thread
 from raftstate.admin.backup.catalog import Catalog
@@ -87,38 +88,27 @@ class Progress(NamedTuple):
     bytes: int
 
 
+@dataclass(eq=False)
 class Backup:
-    """Takes backups of one cluster into one place. Use `begin_backup`, which locks the place first.
+    """Takes backups of one cluster into one place. Use `begin_backup`, which locks the place first."""
 
-    Args:
-        client: a client of the cluster.
-        catalog: the catalog of the place.
-        lock: the lock on the place. It must be held.
-        place: the ids of the place and of the cluster.
-        warn: called with warnings for the user.
-        progress: called after each part of a full copy.
-    """
+    _client: AsyncClient
+    _catalog: Catalog
+    _lock: AsyncLock
+    """The lock on the place. It must be held."""
+    _place: PlaceNote
+    _warn: Callable[[str], None]
+    """Called with warnings for the user."""
+    _progress: Callable[[Progress], None]
+    """Called after each part of a full copy."""
+    _ttls: dict[int, int] = field(default_factory=dict)
+    """The times to live of leases, in ms, by their ids."""
+    _is_provisional: bool = False
+    """While this is true, chains are saved as unfinished copies, which a restore doesn't see."""
 
-    def __init__(
-        self,
-        client: AsyncClient,
-        catalog: Catalog,
-        lock: AsyncLock,
-        place: PlaceNote,
-        warn: Callable[[str], None],
-        progress: Callable[[Progress], None],
-    ) -> None:
-        self._client = client
-        self._catalog = catalog
-        self._lock = lock
-        self._cluster_id = place.cluster_id
-        self._warn = warn
-        self._progress = progress
-        self._keys = KeyFileWriter(client, catalog.files, place, lock.token, self._confirm_lock)
-        self._ttls: dict[int, int] = {}
-        """The times to live of leases, in ms, by their ids."""
-        self._is_provisional = False
-        """While this is true, chains are saved as unfinished copies, which a restore doesn't see."""
+    def __post_init__(self) -> None:
+        files = self._catalog.files
+        self._keys = KeyFileWriter(self._client, files, self._place, self._lock.token, self._confirm_lock)
 
     async def take(self, *, full: bool = False, store_s: float = STORE_S) -> Chain:
         """Store everything up to now, and add a restore point.
@@ -239,7 +229,8 @@ class Backup:
         Raises `FailedPreconditionError` if the place holds later revisions than the cluster.
         """
         chains, begun = await to_thread(self._catalog.chains), await to_thread(self._catalog.begun)
-        chain, writer = chains[-1] if chains else None, self._lock.token
+        chain = chains[-1] if chains else None
+        writer = self._lock.token
         if chain is not None and (chain.last > revision or chain.writer > writer):
             raise FailedPreconditionError(
                 f"the cluster is at revision {revision:,}, but {self._catalog.files.name} already holds its"
@@ -247,10 +238,10 @@ class Backup:
                 " data. Give another place"
             )
         if chain is not None and chain.writer != writer:
-            chain = msgspec.structs.replace(chain, writer=writer)
+            chain = replace(chain, writer=writer)
             await self._save(chain)
         if begun is not None and begun.writer != writer:
-            begun = msgspec.structs.replace(begun, writer=writer)
+            begun = replace(begun, writer=writer)
             await self._save_begun(begun)
         await self._remove(await to_thread(self._catalog.unreferenced, begun))
         lost = await to_thread(self._catalog.incomplete_parts, chain) if chain is not None else []
@@ -263,10 +254,10 @@ class Backup:
 
     async def _add_restore_point(self, chain: Chain) -> Chain:
         """Add a restore point to the chain, and tell the cluster the time of its last backup."""
-        point = Moment(chain.last, _now_ms())
-        chain = self._keys.stamp(msgspec.structs.replace(chain, points=(*chain.points, point)))
+        point = Moment(chain.last, time.time_ns() // 1_000_000)
+        chain = self._keys.stamp(replace(chain, points=(*chain.points, point)))
         await self._save(chain)
-        await note_success(self._client, point, self._catalog.files.name, self._cluster_id)
+        await note_success(self._client, point, self._catalog.files.name, self._place.cluster_id)
         return chain
 
     async def _save(self, chain: Chain) -> None:
@@ -353,21 +344,16 @@ class Backup:
             try:
                 # Read its changes again, because a part of them may be damaged. If the cluster still has the
                 # base's revision, it also has all changes after it.
-                return await self._continue_base(msgspec.structs.replace(begun, changes=()))
+                return await self._continue_base(replace(begun, changes=()))
             except OutOfRangeError:
                 self._warn(
                     f"the unfinished copy of revision {begun.base_revision:,} is too old to be continued; a"
                     " new one begins"
                 )
                 await self._remove(await to_thread(self._catalog.files.list, begun.folder))
-        return await self._continue_base(
-            Chain(
-                cluster_id=self._cluster_id,
-                writer=self._lock.token,
-                base_revision=revision,
-                base_time_ms=time_ms,
-            )
-        )
+        cluster_id, writer = self._place.cluster_id, self._lock.token
+        new = Chain(cluster_id=cluster_id, writer=writer, base_revision=revision, base_time_ms=time_ms)
+        return await self._continue_base(new)
 
     async def _continue_base(self, chain: Chain) -> Chain:
         """Copy the pairs that are not in the chain's base yet."""
@@ -382,16 +368,13 @@ class Backup:
             note = await self._store(
                 chain, name, part, chain.base_revision, chain.base_revision, chain.base_time_ms
             )
-            chain = msgspec.structs.replace(chain, base=(*chain.base, note))
+            chain = replace(chain, base=(*chain.base, note))
             if not records:
                 break
             await self._save_begun(chain)
             page = max(1, min(_PAGE_PAIRS_MAX, PAGE_BYTES * note.records // (note.content_bytes + 1)))
-            self._progress(
-                Progress(
-                    sum(part.records for part in chain.base), sum(part.content_bytes for part in chain.base)
-                )
-            )
+            pairs = sum(part.records for part in chain.base)
+            self._progress(Progress(pairs, sum(part.content_bytes for part in chain.base)))
         await self._save(chain)
         return chain
 
@@ -445,8 +428,9 @@ class Backup:
         kept = chain.changes
         # One more record, so that the size is not 0 if the revisions changed nothing.
         size = memory_bytes(sum(len(each.key) + len(each.value) for each in records), len(records) + 1)
-        while kept and (earlier_size := memory_bytes(kept[-1].content_bytes, kept[-1].records)) < 2 * size:
-            if earlier_size + size > PART_BYTES:
+        while kept:
+            earlier_size = memory_bytes(kept[-1].content_bytes, kept[-1].records)
+            if earlier_size >= 2 * size or earlier_size + size > PART_BYTES:
                 break
             earlier = await to_thread(self._catalog.read, chain, kept[-1])
             records, moments = [*earlier.records, *records], [*earlier.times, *moments]
@@ -456,7 +440,7 @@ class Backup:
             size += earlier_size
         part = Part(records, ttls, moments)
         note = await self._store(chain, changes_name(last, chain.writer), part, first, last, time_ms)
-        stored = self._keys.stamp(msgspec.structs.replace(chain, changes=(*kept, note)))
+        stored = self._keys.stamp(replace(chain, changes=(*kept, note)))
         await self._save(stored)
         await self._remove([chain.path(part) for part in chain.changes[len(kept) :]])
         return stored
@@ -550,7 +534,3 @@ def _needs_new_base(chain: Chain) -> bool:
     """Return whether the changes have grown so large that a new base would make a restore faster."""
     base, changes = (sum(part.content_bytes for part in parts) for parts in (chain.base, chain.changes))
     return changes > max(base, CHAIN_BYTES_MIN)
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

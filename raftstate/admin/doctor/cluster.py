@@ -54,7 +54,7 @@ def diagnose(
         if findings[0].check not in ("postgres", "sqlite"):  # it has a store
             with connect(url, timeout=timeout_s, keys=False) as client:
                 allow_making(client._async, False)
-                yield _backup(client)
+                yield _check_backup(client)
             yield from jobs.diagnose(url, timeout_s, tls)
         return
     if place := missing_store(url):
@@ -66,18 +66,18 @@ def diagnose(
             with suppress(RaftstateError):  # the findings below say more
                 client.get(LAST_KEY)
         try:
-            looked = ask(client, lambda: time.time_ns() // 1_000_000)
+            answers = ask(client, lambda: time.time_ns() // 1_000_000)
         except NoLeaderError as error:
             if must_run:
                 yield failed("cluster", error.message, "start its nodes, or name their client ports")
             else:
                 yield note("cluster", "no node answers", "start them, or give --url")
             return
-        backup = _backup(client)
-    yield from judge(looked)
+        backup = _check_backup(client)
+    yield from judge(answers)
     yield backup
-    yield from all_of("access", access.diagnose(url, timeout_s, looked.nodes, tls))
-    if any(node.role == "leader" for node in looked.nodes):
+    yield from all_of("access", access.diagnose(url, timeout_s, answers.nodes, tls))
+    if any(node.role == "leader" for node in answers.nodes):
         yield from jobs.diagnose(url, timeout_s, tls)
 
 
@@ -86,7 +86,7 @@ def diagnose_database(url: StoreUrl, *, verifies: bool = False) -> list[Finding]
     return postgres.diagnose(url.postgres) if url.postgres else sqlite.diagnose(url.sqlite, verifies=verifies)
 
 
-def _backup(client: Client) -> Finding:
+def _check_backup(client: Client) -> Finding:
     try:
         pair = client.get(LAST_KEY, consistency="local")
         notes = client.range(prefix=FAILED_PREFIX, consistency="local").kvs
@@ -136,39 +136,38 @@ def without_guesses(nodes: list[NodeStatus]) -> list[NodeStatus]:
     return [node for node in nodes if not node.error or node.endpoint in members]
 
 
-def judge(looked: Look) -> Iterator[Finding]:
+def judge(answers: Look) -> Iterator[Finding]:
     """Evaluate the nodes' answers."""
-    here = [node for node in looked.nodes if not node.error]
-    yield from _members(looked.nodes, here)
-    yield _leader(here)
-    yield _versions(here)
-    yield _clocks(here, looked)
-    if any(node.restricted for node in here):
+    nodes_up = [node for node in answers.nodes if not node.error]
+    yield from _judge_members(answers.nodes, nodes_up)
+    yield _judge_leader(nodes_up)
+    yield _judge_versions(nodes_up)
+    yield _judge_clocks(nodes_up, answers)
+    if any(node.restricted for node in nodes_up):
         yield note("health", "withheld: this user lacks the right status", "ask as a user who has it")
         return
-    yield _lag(here)
-    yield _alarms(here)
-    yield _digests(here)
-    yield from _disks(here)
+    yield _judge_lag(nodes_up)
+    yield _judge_alarms(nodes_up)
+    yield _judge_digests(nodes_up)
+    yield from _judge_disks(nodes_up)
 
 
 def _names(nodes: Sequence[NodeStatus]) -> str:
     return ", ".join(node.name for node in nodes)
 
 
-def _members(nodes: Sequence[NodeStatus], here: Sequence[NodeStatus]) -> Iterator[Finding]:
-    members = max(here, key=lambda node: node.applied_index).members
+def _judge_members(nodes: Sequence[NodeStatus], nodes_up: Sequence[NodeStatus]) -> Iterator[Finding]:
+    members = max(nodes_up, key=lambda node: node.applied_index).members
     voters = [member for member in members if not member.learner]
-    answered = {node.node_id for node in here}
+    answered = {node.node_id for node in nodes_up}
     missing = [member for member in members if member.id not in answered]
-    found = f"{len(members)} members ({len(voters)} voters), {len(here)} answer"
+    found = f"{len(members)} members ({len(voters)} voters), {len(nodes_up)} answer"
     spare = (len(voters) - 1) // 2 - sum(not member.learner for member in missing)
     if missing:
         names = ", ".join(f"{member.name} ({member.client_address})" for member in missing)
         advice = f"start {names}, or have it replaced (raftstate member replace)"
-        yield (failed if spare <= 0 else warning)(
-            "members", f"{found}; {max(0, spare)} more may fail", advice
-        )
+        make_finding = failed if spare <= 0 else warning
+        yield make_finding("members", f"{found}; {max(0, spare)} more may fail", advice)
     elif len(voters) == 1:
         advice = (
             "one voter survives no failure: add two (raftstate member add). "
@@ -179,54 +178,54 @@ def _members(nodes: Sequence[NodeStatus], here: Sequence[NodeStatus]) -> Iterato
         yield warning("members", found, "an even number of voters survives no more failures than one less")
     else:
         yield ok("members", f"{found}; {spare} may fail")
-    strange = [node.endpoint for node in nodes if node.error]
-    if strange and not missing:
-        yield warning("endpoints", f"{', '.join(strange)} does not answer", "name the members' client ports")
+    silent = [node.endpoint for node in nodes if node.error]
+    if silent and not missing:
+        yield warning("endpoints", f"{', '.join(silent)} does not answer", "name the members' client ports")
 
 
-def _leader(here: Sequence[NodeStatus]) -> Finding:
-    leaders = [node for node in here if node.role == "leader"]
-    newest = max((node.term for node in here), default=0)
-    led = [node for node in leaders if node.term == newest]
-    if len(led) == 1:
-        blind = [node for node in here if node.leader_id != led[0].node_id]
-        found = f"{led[0].name} leads term {newest}"
-        if blind:
+def _judge_leader(nodes_up: Sequence[NodeStatus]) -> Finding:
+    leaders = [node for node in nodes_up if node.role == "leader"]
+    newest = max((node.term for node in nodes_up), default=0)
+    current_leaders = [node for node in leaders if node.term == newest]
+    if len(current_leaders) == 1:
+        not_following = [node for node in nodes_up if node.leader_id != current_leaders[0].node_id]
+        found = f"{current_leaders[0].name} leads term {newest}"
+        if not_following:
             advice = "check the connections between the nodes"
-            verb = "does" if len(blind) == 1 else "do"
-            return warning("leader", f"{found}; {_names(blind)} {verb} not follow it", advice)
+            verb = "does" if len(not_following) == 1 else "do"
+            return warning("leader", f"{found}; {_names(not_following)} {verb} not follow it", advice)
         return ok("leader", found)
     return failed(
         "leader", f"no node leads term {newest}", "a majority of voters must run and reach each other"
     )
 
 
-def _lag(here: Sequence[NodeStatus]) -> Finding:
-    commit = max(node.commit_index for node in here)
-    behind = [node for node in here if commit - node.applied_index > LAG_ENTRIES_MAX]
+def _judge_lag(nodes_up: Sequence[NodeStatus]) -> Finding:
+    commit = max(node.commit_index for node in nodes_up)
+    behind = [node for node in nodes_up if commit - node.applied_index > LAG_ENTRIES_MAX]
     if behind:
-        told = ", ".join(f"{node.name} by {commit - node.applied_index:,}" for node in behind)
-        return warning("lag", f"behind index {commit:,}: {told}", "its disk or network may be slow")
-    return ok("lag", f"at most {max(commit - node.applied_index for node in here):,} entries")
+        details = ", ".join(f"{node.name} by {commit - node.applied_index:,}" for node in behind)
+        return warning("lag", f"behind index {commit:,}: {details}", "its disk or network may be slow")
+    return ok("lag", f"at most {max(commit - node.applied_index for node in nodes_up):,} entries")
 
 
-def _alarms(here: Sequence[NodeStatus]) -> Finding:
-    told = [f"{node.name}: {alarm}" for node in here for alarm in node.alarms]
-    return failed("alarms", "; ".join(told), "each says what to do") if told else ok("alarms", "none")
+def _judge_alarms(nodes_up: Sequence[NodeStatus]) -> Finding:
+    details = [f"{node.name}: {alarm}" for node in nodes_up for alarm in node.alarms]
+    return failed("alarms", "; ".join(details), "each says what to do") if details else ok("alarms", "none")
 
 
-def _versions(here: Sequence[NodeStatus]) -> Finding:
-    versions = {node.version for node in here}
-    machine = {node.machine_version for node in here}
+def _judge_versions(nodes_up: Sequence[NodeStatus]) -> Finding:
+    versions = {node.version for node in nodes_up}
+    machine = {node.machine_version for node in nodes_up}
     found = f"raftstate {', '.join(sorted(versions))}; machine {', '.join(map(str, sorted(machine)))}"
     if len(versions) > 1:
         return warning("node versions", found, "finish the upgrade: new rules wait for all nodes")
     return ok("node versions", found)
 
 
-def _digests(here: Sequence[NodeStatus]) -> Finding:
+def _judge_digests(nodes_up: Sequence[NodeStatus]) -> Finding:
     by_index: dict[int, dict[int, list[str]]] = {}
-    for node in here:
+    for node in nodes_up:
         by_index.setdefault(node.applied_index, {}).setdefault(node.digest, []).append(node.name)
     for index, digests in by_index.items():
         if len(digests) > 1:
@@ -237,15 +236,15 @@ def _digests(here: Sequence[NodeStatus]) -> Finding:
                 "take the minority out of service and replace it",
             )
     compared = max(sum(map(len, digests.values())) for digests in by_index.values())
-    if len(here) > 1 and compared == 1:
+    if len(nodes_up) > 1 and compared == 1:
         return note("digests", "no two nodes were at the same index", "try again when less is written")
-    return ok("digests", f"{compared} of {len(here)} nodes were at the same index, and agree")
+    return ok("digests", f"{compared} of {len(nodes_up)} nodes were at the same index, and agree")
 
 
-def _disks(here: Sequence[NodeStatus]) -> Iterator[Finding]:
+def _judge_disks(nodes_up: Sequence[NodeStatus]) -> Iterator[Finding]:
     full = [
         f"{node.name}'s {what} {size / limit:.0%} of {limit / 1e9:,.1f} GB"
-        for node in here
+        for node in nodes_up
         for what, size, limit in (
             ("log", node.log_bytes, node.log_map_bytes),
             ("state", node.state_bytes, node.state_map_bytes),
@@ -258,28 +257,28 @@ def _disks(here: Sequence[NodeStatus]) -> Iterator[Finding]:
         )
     else:
         yield ok("file sizes", f"below {MAP_PART_MAX:.0%} of what they can be")
-    old = [node for node in here if node.checkpoint_age_ms > CHECKPOINT_AGE_MS_MAX]
+    old = [node for node in nodes_up if node.checkpoint_age_ms > CHECKPOINT_AGE_MS_MAX]
     if old:
-        told = ", ".join(f"{node.name} {node.checkpoint_age_ms / 1_000:.0f} s" for node in old)
+        details = ", ".join(f"{node.name} {node.checkpoint_age_ms / 1_000:.0f} s" for node in old)
         yield warning(
-            "checkpoints", f"the last one is old: {told}", "the disk takes long to sync: look at it"
+            "checkpoints", f"the last one is old: {details}", "the disk takes long to sync: look at it"
         )
     else:
         yield ok("checkpoints", "recent")
 
 
-def _clocks(here: Sequence[NodeStatus], looked: Look) -> Finding:
-    """An answer was made between question and arrival. A time outside of that means a wrong clock."""
+def _judge_clocks(nodes_up: Sequence[NodeStatus], answers: Look) -> Finding:
+    """Each answer was made between request and response. A time outside of that means a wrong clock."""
     wrong = {
-        node.name: max(looked.asked_ms - node.wall_clock_ms, node.wall_clock_ms - looked.answered_ms, 0)
-        for node in here
+        node.name: max(answers.asked_ms - node.wall_clock_ms, node.wall_clock_ms - answers.answered_ms, 0)
+        for node in nodes_up
         if node.wall_clock_ms
     }
     far = {name: off for name, off in wrong.items() if off > CLOCK_MS_MAX}
     if far:
-        told = ", ".join(f"{name} by at least {off:,} ms" for name, off in far.items())
+        details = ", ".join(f"{name} by at least {off:,} ms" for name, off in far.items())
         return warning(
-            "wall clocks", f"off from this machine's: {told}", "run a time service (chrony) everywhere"
+            "wall clocks", f"off from this machine's: {details}", "run a time service (chrony) everywhere"
         )
-    trip = looked.answered_ms - looked.asked_ms
+    trip = answers.answered_ms - answers.asked_ms
     return ok("wall clocks", f"within {max(wrong.values(), default=0) + trip:,} ms of this machine's")

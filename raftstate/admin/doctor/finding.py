@@ -1,4 +1,4 @@
-"""The results of checks."""
+"""The results of the checks of `raftstate doctor`."""
 
 from __future__ import annotations
 

@@ -41,15 +41,11 @@ def diagnose(settings: NodeSettings | None) -> Iterator[Finding]:
     yield judge_address_space(resource.getrlimit(resource.RLIMIT_AS)[0], maps, sys.maxsize > 1 << 32)
     yield judge_memory(memory_bytes())
     cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    yield (
-        ok("processors", f"{cpus}")
-        if cpus >= CPUS_GOOD
-        else warning(
-            "processors",
-            f"{cpus}",
-            "a node that shares one core with other programs answers late: give it two",
-        )
-    )
+    if cpus >= CPUS_GOOD:
+        yield ok("processors", f"{cpus}")
+    else:
+        advice = "a node that shares one core with other programs answers late: give it two"
+        yield warning("processors", f"{cpus}", advice)
     yield from clocks(dict(vars(time)))
     yield from kernel()
     if settings is not None:

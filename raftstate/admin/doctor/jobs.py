@@ -20,7 +20,7 @@ _QUEUES_MAX, _SAMPLE, _FINDINGS_MAX = 200, 50, 20
 
 def diagnose(url: str | None, timeout_s: float, tls: Path | None) -> list[Finding]:
     """Return findings about the queues. There are none without queues, or without the right to read them."""
-    # Whoever runs a node may lack the keys or the rights of its programs. The other checks report an outage.
+    # A node's operator may lack the keys or the rights of its programs. The other checks report an outage.
     with suppress(RaftstateError), connect(url, timeout=timeout_s, tls=tls) as client:
         allow_making(client._async, False)
         return client._run(_findings(client._async, timeout_s))

@@ -1,4 +1,4 @@
-"""Agents in an export."""
+"""Exports and imports agents: a line for each agent, and one for each transition. `lines` has the format."""
 
 from __future__ import annotations
 
@@ -7,47 +7,25 @@ from typing import Annotated
 
 import msgspec
 
-from raftstate.admin.export.lines import (
-    Count,
-    Found,
-    Line,
-    Moment,
-    Name,
-    Part,
-    Seconds,
-    Thing,
-    Wanted,
-    at_ms,
-    deadline_of,
-    keep_fields,
-    ms_of,
-    require_length,
-    require_new,
-    require_size,
-    same_fields,
-)
-from raftstate.admin.export.staging import LONG_AGO_MS, apply, batches, disturbed
-from raftstate.admin.export.values import NULL, Data, data_of
+from raftstate.admin.export.checks import require_length, require_new, require_size
+from raftstate.admin.export.lines import Count, Found, Line, Name, Part, Thing, Wanted
+from raftstate.admin.export.staging import BATCH_BYTES, LONG_AGO_MS, apply, disturbed
+from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields, ms_of
+from raftstate.admin.export.values import NULL, Data, data_of, same_fields
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.agent.data import DATA_BYTES_MAX
 from raftstate.models.agent.rows import AgentRecord, AgentRows, Noted, noted_in
 from raftstate.models.agent.rules import NAME_CHARACTERS_MAX, TEXT_CHARACTERS_MAX, table_of
+from raftstate.models.base.change import batches_with_last
 from raftstate.models.base.log.log import APPEND_MAX, ENTRY_BYTES_MAX, Seen
 from raftstate.models.base.store import Store
 
 _PAGE = 100
-_OF_TRANSITIONS = "event", "source", "target", "id", "by", "why", "error", "other", "context", "previous"
-_OF_AGENTS = (
-    "owner",
-    "state",
-    "context",
-    "event",
-    "position",
-    "refused",
-    "invalid",
-    "timeouts",
-    "starts",
-    "wakes",
+# The fields that are copied unchanged between a line and its stored record.
+_TRANSITION_FIELDS = "event", "source", "target", "id", "by", "why", "error", "other", "context", "previous"
+_AGENT_FIELDS = (
+    *("owner", "state", "context", "event", "position"),
+    *("refused", "invalid", "timeouts", "starts", "wakes"),
 )
 
 
@@ -82,7 +60,7 @@ class TransitionLine(Part, frozen=True, kw_only=True, tag="transition"):
             sent=self.sent.raw,
             data=self.data.raw,
             spent_ms=round(1_000 * self.seconds),
-            **same_fields(self, *_OF_TRANSITIONS),
+            **same_fields(self, *_TRANSITION_FIELDS),
         )
         return msgspec.msgpack.encode(noted)
 
@@ -131,7 +109,7 @@ class AgentLine(Thing, frozen=True, kw_only=True, tag="agent"):
                 changed_at=at_ms(record.changed_ms),
                 counts=tuple((*transition, count) for transition, count in record.counts.items()),
                 spent_ms=record.spent_ms,
-                **same_fields(record, *_OF_AGENTS),
+                **same_fields(record, *_AGENT_FIELDS),
                 **keep_fields(record.keep_ms, record.until_ms),
             )
             log, position = rows.log(record.id), 0
@@ -145,13 +123,14 @@ class AgentLine(Thing, frozen=True, kw_only=True, tag="agent"):
                         sent=data_of(noted.sent),
                         data=data_of(noted.data),
                         seconds=noted.spent_ms / 1_000,
-                        **same_fields(noted, *_OF_TRANSITIONS),
+                        **same_fields(noted, *_TRANSITION_FIELDS),
                     )
 
     def check(self, parts: Iterable[TransitionLine], store: Store) -> None:
         """See `Thing.check`."""
         targets = {target for events in self.states.values() for target in events.values()}
-        if self.states and (unknown := sorted({self.state or "", *targets} - {*self.states})):
+        unknown = sorted({self.state or "", *targets} - {*self.states})
+        if self.states and unknown:
             raise InvalidArgumentError(
                 f'its "states" lack {unknown[0]!r:.80}; they are {[*self.states]!r:.200}'
             )
@@ -193,12 +172,13 @@ class AgentLine(Thing, frozen=True, kw_only=True, tag="agent"):
         old = await rows.stored(self.name)
         if old is not None and not ((replaces or old.has_expired) and await rows.remove(old, None)):
             raise disturbed()
-        own, log, old = rows.owned(self.name, self.owner), rows.log(self.name), None
+        agent_store, log = rows.owned(self.name, self.owner), rows.log(self.name)
+        old = None
         items = ((each.taken_id, each.encoded()) for each in parts)
-        for batch, is_last in batches(items, APPEND_MAX, lambda item: len(item[1])):
+        for batch, is_last in batches_with_last(items, APPEND_MAX, BATCH_BYTES, lambda item: len(item[1])):
             new = self._record() if is_last else AgentRecord(self.name, LONG_AGO_MS, owner=self.owner)
             append = await log.prepare_append(batch, fresh=Seen(None, 0), are_new=True)
-            revision = await apply(own, rows.change(old, new) + append.change)
+            revision = await apply(agent_store, rows.change(old, new) + append.change)
             log.appended(append, revision)
             old = msgspec.structs.replace(new, revision=revision)
         return True
@@ -216,5 +196,5 @@ class AgentLine(Thing, frozen=True, kw_only=True, tag="agent"):
             changed_ms=ms_of(self.changed_at),
             counts={(source, event, target): count for source, event, target, count in self.counts},
             spent_ms=self.spent_ms,
-            **same_fields(self, *_OF_AGENTS),
+            **same_fields(self, *_AGENT_FIELDS),
         )

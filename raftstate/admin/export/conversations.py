@@ -1,4 +1,7 @@
-"""Conversations in an export. A fork has all its messages, and comes back as a conversation of its own."""
+"""Exports and imports conversations. `lines` has the format.
+
+A fork is exported with all its messages, and is imported as a conversation of its own.
+"""
 
 from __future__ import annotations
 
@@ -9,29 +12,14 @@ from typing import Any
 
 import msgspec
 
-from raftstate.admin.export.lines import (
-    Count,
-    Fields,
-    Found,
-    Line,
-    Moment,
-    Name,
-    Part,
-    Seconds,
-    Thing,
-    Wanted,
-    at_ms,
-    deadline_of,
-    named,
-    require_length,
-    require_new,
-    require_size,
-)
-from raftstate.admin.export.staging import LONG_AGO_MS, apply, batches, stamp_fields
+from raftstate.admin.export.checks import require_length, require_new, require_size
+from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, Thing, Wanted, named
+from raftstate.admin.export.staging import BATCH_BYTES, LONG_AGO_MS, apply, stamp_fields
+from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of
 from raftstate.admin.export.values import Data, data_of, optional, raw_of
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base import records
-from raftstate.models.base.change import Change
+from raftstate.models.base.change import Change, batches_with_last
 from raftstate.models.base.filters import microseconds, moment_of
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX, Log, LogEntry, Seen
 from raftstate.models.base.log.rows import LogHead
@@ -173,26 +161,26 @@ class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
         """See `Thing.write`."""
         if replaces:
             await AsyncConversation(store, self.name).delete()
-        index, own = ConversationIndex(store, self.name), owned_conversation(store, self.name, self.owner)
+        index = ConversationIndex(store, self.name)
+        owner_store = owned_conversation(store, self.name, self.owner)
         await index.clear(None)
         label = Titled(self.name, self.owner, self.title, raw_of(self.metadata), self.assigned)
-        log = Log(own, ("conversation", index.component), label=_encode(label))
+        log = Log(owner_store, ("conversation", index.component), label=_encode(label))
         encoded = ((each, each.encoded()) for each in parts)
-        for pairs, is_last in batches(encoded, _MESSAGES_AT_ONCE, lambda pair: pair[0].size_bytes(pair[1])):
-            batch, items = (
-                [each for each, _ in pairs],
-                [(each.id or token_hex(8), raw) for each, raw in pairs],
-            )
+        for batch, is_last in batches_with_last(
+            encoded, _MESSAGES_AT_ONCE, BATCH_BYTES, lambda pair: MessageLine.size_bytes(*pair)
+        ):
+            items = [(message.id or token_hex(8), raw) for message, raw in batch]
             append = await log.prepare_append(items, fresh=Seen(None, 0), are_new=True)
-            notes = Notes(own, index.component, append.head)
-            puts = [
-                put for pair in zip(batch, append.entries, strict=True) for put in self._notes(notes, *pair)
-            ]
+            notes = Notes(owner_store, index.component, append.head)
+            puts: list[Put] = []
+            for (message, _), entry in zip(batch, append.entries, strict=True):
+                puts += self._note_puts(notes, message, entry)
             if append.begins and self.owner is not None:
                 puts.append(Put(index.owned_key(self.owner), _encode(Label(self.name, self.owner))))
             row = self._index_row(append.head, append.entries[-1], is_last)
             change = append.change + Change((), tuple(puts)) + index.replace(row)
-            log.appended(append, await apply(own, change))
+            log.appended(append, await apply(owner_store, change))
         return True
 
     def _index_row(self, head: LogHead, last: LogEntry, is_complete: bool) -> IndexRow | None:
@@ -202,7 +190,7 @@ class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
         at_us = microseconds(self.updated_at or versions_of(last)[0].at)
         return IndexRow(self.name, keep_ms, until_ms - keep_ms, self.owner, head.branch, at_us)
 
-    def _notes(self, notes: Notes, message: MessageLine, entry: LogEntry) -> Iterable[Put]:
+    def _note_puts(self, notes: Notes, message: MessageLine, entry: LogEntry) -> Iterable[Put]:
         if message.pending:
             key = pack((PENDING, component(self.name, "conversation"), component(entry.id, "message", "id")))
             yield Put(key, _encode(Pending(self.name, self.owner, entry.id)))
@@ -217,14 +205,16 @@ async def _messages(
     store: Store, index: ConversationIndex, head: LogHead, name: str
 ) -> AsyncIterator[MessageLine]:
     # Further fields of messages, by their ids or their positions.
-    notes, more = Notes(store, index.component, head), dict[Any, dict[str, Any]]()
+    extra_fields: dict[Any, dict[str, Any]] = {}
+    notes = Notes(store, index.component, head)
     async for row in scan(store, *prefix_range((PENDING, index.component))):
-        more[decode_row(row.value, Pending, "a pending message").id] = {"pending": True}
-    for question in more.keys() & (await notes.unfinished(None, None) if more else {}).keys():
-        more[question]["unfinished"] = await notes.text(question, 0, 0, None)
+        extra_fields[decode_row(row.value, Pending, "a pending message").id] = {"pending": True}
+    unfinished = await notes.unfinished(None, None) if extra_fields else {}
+    for question in extra_fields.keys() & unfinished.keys():
+        extra_fields[question]["unfinished"] = await notes.text(question, 0, 0, None)
     position = head.length
     while position and (summary := await notes.summary(position, None)) is not None:
-        more[summary.upto] = {"summary": SummaryFields(text=summary.text, at=summary.created_at)}
+        extra_fields[summary.upto] = {"summary": SummaryFields(text=summary.text, at=summary.created_at)}
         position = summary.upto - 1
     for first in range(head.first, head.length + 1, _PAGE):
         for entry in await index.log().read(head, first, min(first + _PAGE - 1, head.length), None):
@@ -242,6 +232,6 @@ async def _messages(
                 schema=versions[-1].schema,
                 answers=versions[0].answers,
                 edits=tuple(edits),
-                **more.get(entry.id, {}),
-                **more.get(entry.position, {}),
+                **extra_fields.get(entry.id, {}),
+                **extra_fields.get(entry.position, {}),
             )

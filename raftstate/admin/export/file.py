@@ -1,4 +1,7 @@
-"""Reads the things in a file. Every mistake raises `InvalidArgumentError` with the number of its line."""
+"""Reads the file of an import. `lines` has the format, and says what things and parts are.
+
+Every mistake raises `InvalidArgumentError` with the number of its line.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from raftstate.models.codec import codec
 from raftstate.protocol.limits import VALUE_BYTES_MAX
 
 _HELD_BYTES = 1 << 20
-"""Further parts of a thing wait in a temporary file."""
+"""A thing's parts stay in memory up to this size. The rest goes to a temporary file."""
 _PIECE_LENGTH = 1 << 20
 _MESSAGE_LENGTH_MAX = 1_000
 _JSON_GROWTH = 11
@@ -89,10 +92,10 @@ def entries_of(path: Path, kinds: Sequence[type[Thing]], *, renews: bool) -> Gen
     known: list[type[Line]] = [Start, End, *kinds, *parents]
     types = {each.kind(): each for each in known}
     entry: ExportedThing | None = None
-    started = 0
+    start_line = 0
     try:
-        for number, text in _texts(path):
-            line = _line_at(number, text, types)
+        for number, text in _read_lines(path):
+            line = _parse_line(number, text, types)
             line = line.renewed() if renews and line.has_expired else line
             if isinstance(line, Part):
                 _check_place(line, number, parents[type(line)], entry).add(line, number, len(text))
@@ -103,12 +106,12 @@ def entries_of(path: Path, kinds: Sequence[type[Thing]], *, renews: bool) -> Gen
             if isinstance(line, Thing):
                 entry = ExportedThing(line, number, len(text))
             elif isinstance(line, Start):
-                _check_start(line, number, started)
-                started = number
+                _check_start(line, number, start_line)
+                start_line = number
             else:
-                started = 0
-        if started:
-            raise _cut_off(started)
+                start_line = 0
+        if start_line:
+            raise _cut_off(start_line)
         if entry is not None:
             done, entry = entry, None
             yield done
@@ -128,28 +131,29 @@ def _check_place(part: Part, number: int, kind: type[Thing], entry: ExportedThin
     return entry
 
 
-def _check_start(line: Start, number: int, started: int) -> None:
-    if started:
-        raise _cut_off(started)
+def _check_start(line: Start, number: int, start_line: int) -> None:
+    if start_line:
+        raise _cut_off(start_line)
     if line.format != FORMAT:
         raise bad_line(
             number, f"this export has format {line.format}; this raftstate reads {FORMAT}. Upgrade it"
         )
 
 
-def _cut_off(started: int) -> InvalidArgumentError:
+def _cut_off(start_line: int) -> InvalidArgumentError:
     return bad_line(
-        started,
+        start_line,
         'the export that begins here has no line {"type": "end"}, so it was cut off. Export again, or add'
         " that line to import what is there",
     )
 
 
-def _texts(path: Path) -> Iterator[tuple[int, str]]:
+def _read_lines(path: Path) -> Iterator[tuple[int, str]]:
     number, is_empty, pieces = 1, True, lines_of(path, _PIECE_LENGTH)
     try:
         for piece in pieces:
-            text = _decoded(piece if piece.endswith(b"\n") else _whole_line(piece, pieces, number), number)
+            raw = piece if piece.endswith(b"\n") else _read_rest_of_line(piece, pieces, number)
+            text = _decode_utf8(raw, number)
             if text:
                 is_empty = False
                 yield number, text
@@ -162,13 +166,13 @@ def _texts(path: Path) -> Iterator[tuple[int, str]]:
         raise bad_line(1, "the file is empty; the export that was to write it may have failed")
 
 
-def _whole_line(first: bytes, pieces: Iterator[bytes], number: int) -> bytearray:
+def _read_rest_of_line(first: bytes, pieces: Iterator[bytes], number: int) -> bytearray:
     """Read the rest of a line. Stop as soon as it is clear that no store can hold its content."""
     limit_bytes = STATE_BYTES_MAX if _LARGE_TYPES.search(first) else VALUE_BYTES_MAX
     line, commas = bytearray(first), 0
     for piece in pieces:
         line += piece
-        commas += piece.count(b",")  # each stands for a stored byte or more, and maybe for a Python object
+        commas += piece.count(b",")  # each means at least one stored byte, and maybe a Python object
         if commas > limit_bytes or len(line) > _JSON_GROWTH * limit_bytes:
             raise bad_line(
                 number,
@@ -180,7 +184,7 @@ def _whole_line(first: bytes, pieces: Iterator[bytes], number: int) -> bytearray
     return line
 
 
-def _decoded(raw: bytes | bytearray, number: int) -> str:
+def _decode_utf8(raw: bytes | bytearray, number: int) -> str:
     try:
         return raw.decode().strip(_BLANK)
     except UnicodeDecodeError as error:
@@ -192,9 +196,9 @@ def _out_of_memory(number: int) -> InvalidArgumentError:
     return bad_line(number, "this line is too large for the memory that is left; shorten it, or add memory")
 
 
-def _line_at(number: int, text: str, types: dict[str, type[Line]]) -> Line:
+def _parse_line(number: int, text: str, types: dict[str, type[Line]]) -> Line:
     try:
-        return _parsed(text, types)
+        return _parse(text, types)
     except MemoryError:
         raise _out_of_memory(number) from None
     except json.JSONDecodeError as error:
@@ -210,7 +214,7 @@ def _line_at(number: int, text: str, types: dict[str, type[Line]]) -> Line:
         raise bad_line(number, str(error)[:_MESSAGE_LENGTH_MAX].replace("`$.", "`")) from None
 
 
-def _parsed(text: str, types: dict[str, type[Line]]) -> Line:
+def _parse(text: str, types: dict[str, type[Line]]) -> Line:
     fields = _DECODER.decode(text)
     if not isinstance(fields, dict):
         raise ValueError(f"each line must hold a JSON object, got {text:.40}")
@@ -219,12 +223,13 @@ def _parsed(text: str, types: dict[str, type[Line]]) -> Line:
         raise ValueError(f'"type" must be one of {", ".join(types)}; got {kind!r:.80}')
     msgspec.msgpack.encode(fields)  # this refuses lone surrogates and huge numbers
     try:
-        line = msgspec.convert(fields, types[kind], dec_hook=_data)
+        line = msgspec.convert(fields, types[kind], dec_hook=_decode_data)
     except msgspec.ValidationError as error:
         unknown = re.search(r"unknown field `(.*)`$", str(error)[:_MESSAGE_LENGTH_MAX])
         names = types[kind].__struct_encode_fields__
         meant = difflib.get_close_matches(unknown[1], names, 1) if unknown else []
-        raise ValueError(f"{error}{f'; did you mean `{meant[0]}`?' if meant else ''}") from None
+        hint = f"; did you mean `{meant[0]}`?" if meant else ""
+        raise ValueError(f"{error}{hint}") from None
     _check_moments(line)
     return line
 
@@ -240,7 +245,7 @@ def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 _DECODER = json.JSONDecoder(object_pairs_hook=_without_repeats)
 
 
-def _data(_kind: type, value: Any) -> Data:
+def _decode_data(_kind: type, value: Any) -> Data:
     return data_of(codec.encode(from_json(value), "this value"))
 
 

@@ -1,26 +1,13 @@
-"""Files in an export."""
+"""Exports and imports files: a line for each file, and then its content in pieces. `lines` has the format."""
 
 from __future__ import annotations
 
 import codecs
 from collections.abc import AsyncIterator, Iterable
 
-from raftstate.admin.export.lines import (
-    Found,
-    Line,
-    Moment,
-    Name,
-    Part,
-    Seconds,
-    Thing,
-    Wanted,
-    at_ms,
-    deadline_of,
-    keep_fields,
-    ms_of,
-    named,
-)
+from raftstate.admin.export.lines import Found, Line, Name, Part, Thing, Wanted, named
 from raftstate.admin.export.staging import disturbed
+from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields, ms_of
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base.chunks import CHUNK_BYTES, ChunkWriter
 from raftstate.models.base.store import Store

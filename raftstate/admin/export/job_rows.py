@@ -1,7 +1,7 @@
 """The rows of a job in an export: its log, and its steps, waits, messages and children.
 
 `models.queue.stored.wait_keys` has their layout. A line shows a row's key and value as they are stored,
-so every kind of row comes back, and a job that waits goes on.
+so every kind of row is imported again, and a waiting job continues.
 """
 
 from __future__ import annotations
@@ -11,7 +11,9 @@ from typing import Any
 
 import msgspec
 
-from raftstate.admin.export.lines import Count, Moment, Part, ms_of, require_size
+from raftstate.admin.export.checks import require_size
+from raftstate.admin.export.lines import Count, Part
+from raftstate.admin.export.times import Moment, ms_of
 from raftstate.admin.export.values import Data
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.tuples import Element
@@ -95,7 +97,8 @@ def line_of_row(id: str, key: tuple[Element, ...], value: bytes) -> Part:
             log_type=line.type,
             attempt=line.attempt,
         )
-    return RowLine(of=id, key=Data(codec.encode(key)), value=shown(kind_of(key), value) if value else EMPTY)
+    data = to_line_value(kind_of(key), value) if value else EMPTY
+    return RowLine(of=id, key=Data(codec.encode(key)), value=data)
 
 
 def rows_of(parts: Iterable[LogLine | RowLine]) -> Iterator[tuple[tuple[Element, ...], bytes]]:
@@ -107,15 +110,15 @@ def rows_of(parts: Iterable[LogLine | RowLine]) -> Iterator[tuple[tuple[Element,
             yield ("log", 0, number), codec.encode(fields)
         else:
             key = part.elements()
-            yield key, stored(kind_of(key), part.value)
+            yield key, from_line_value(kind_of(key), part.value)
 
 
 def kind_of(key: tuple[Element, ...]) -> Element:
-    """Return the kind of a row, which stands behind its generation."""
+    """Return the kind of a row, which follows the generation in its key, if there is one."""
     return key[2] if key[0] == "run" and len(key) > 2 else key[0]
 
 
-def shown(kind: Element, value: bytes) -> Data:
+def to_line_value(kind: Element, value: bytes) -> Data:
     """Return the value of a row as a line has it."""
     if kind not in _ENCODED:
         return Data(value)
@@ -124,10 +127,11 @@ def shown(kind: Element, value: bytes) -> Data:
     return Data(codec.encode(fields | decoded))
 
 
-def stored(kind: Element, value: Data) -> bytes:
-    """Return what was given to `shown`. Raises InvalidArgumentError if a worker could not read it."""
+def from_line_value(kind: Element, value: Data) -> bytes:
+    """Return what was given to `to_line_value`. Raises InvalidArgumentError if a worker could not read it."""
     raw = value.raw
-    if raw and kind in _ENCODED and isinstance(fields := codec.decode(raw), dict):
+    fields = codec.decode(raw) if raw and kind in _ENCODED else None
+    if isinstance(fields, dict):
         encoded = {name: codec.encode(fields[name]) for name in _ENCODED[kind] if name in fields}
         require_size(len(encoded.get("question", b"")), QUESTION_BYTES_MAX, "the question")
         raw = codec.encode(fields | encoded)

@@ -1,4 +1,4 @@
-"""Jobs and the limits of queues in an export."""
+"""Exports and imports jobs, and the limits of queues. `lines` has the format; see also `job_rows`."""
 
 from __future__ import annotations
 
@@ -10,29 +10,12 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.admin.export import job_rows
+from raftstate.admin.export.checks import require_new, require_size
 from raftstate.admin.export.job_rows import WAIT, LogLine, RowLine
-from raftstate.admin.export.lines import (
-    Count,
-    Fields,
-    Found,
-    Line,
-    Moment,
-    Name,
-    Part,
-    Seconds,
-    Thing,
-    Wanted,
-    at_ms,
-    deadline_of,
-    keep_fields,
-    ms_of,
-    named,
-    require_new,
-    require_size,
-    same_fields,
-)
+from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, Thing, Wanted, named
 from raftstate.admin.export.staging import LONG_AGO_MS, apply, operation_batches
-from raftstate.admin.export.values import NULL, Data, data_of, optional, raw_of
+from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields, ms_of
+from raftstate.admin.export.values import NULL, Data, data_of, optional, raw_of, same_fields
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base import records
 from raftstate.models.base.change import Change
@@ -65,13 +48,16 @@ from raftstate.protocol.operations import Delete, Put
 
 Positive = Annotated[int, msgspec.Meta(ge=1, le=1 << 31)]
 
-_SAME = (
+# The fields that are copied unchanged between a line and its stored record.
+_JOB_FIELDS = (
     *("status", "owner", "priority", "group", "key", "cron", "zone", "tries", "excused"),
     *("worker_name", "attempts", "generation", "trace"),
 )
+
+_FAILURE_FIELDS = "text", "traceback", "module", "name", "is_final"
+_PARENT_FIELDS = "queue", "id", "generation", "name"
 _TIMES = "started", "ended", "was_due"
-_OF_FAILURES = "text", "traceback", "module", "name", "is_final"
-_OF_PARENTS = "queue", "id", "generation", "name"
+"""Optional times: NAME_at in a line, and NAME_ms in a record."""
 
 
 class QueueLine(Thing, frozen=True, kw_only=True, tag="queue"):
@@ -184,7 +170,8 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
         """See `Thing.export`."""
         async for name in named(wanted, queues(store)):
             rows = JobRows(store, adding.queue_name(name))
-            async for _, lines in map_in_batches(_in_turn(_wanted_jobs(rows, wanted)), partial(_lines, rows)):
+            jobs = _in_group_order(_wanted_jobs(rows, wanted))
+            async for _, lines in map_in_batches(jobs, partial(_job_lines, rows)):
                 for line in lines:
                     yield line
 
@@ -223,42 +210,46 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
             await self._store(rows, old, parts)
         # Also if an interrupted import has stored the job already. Children are among a job's rows.
         if self.status not in ENDED and sum(isinstance(part, RowLine) for part in parts):
-            await _hear_of_children(rows, self.id)
+            await _collect_child_outcomes(rows, self.id)
         return is_new
 
     async def _store(self, rows: JobRows, old: JobRecord | None, parts: Iterable[LogLine | RowLine]) -> None:
+        """Write the job in place of `old`. If that takes several commits, it is staged; see `staging`."""
         job, prefix = self._record(), rows.key_in(self.id)
         if self.owner is not None:
             job = await with_owner(rows.store, job, self.owner, None)
         if self.restricted or job.key_hash or job.parent or job.waits or rows.limits != NO_LIMITS:
             job = await adding.restricted(rows, job, None)
         values = {prefix + pack(key): value for key, value in job_rows.rows_of(parts)}
-        values |= {} if job.data is not None else {rows.key_in(self.id, "data"): self.data.raw}
-        present = (
-            [] if old is None else [row.key async for row in scan(rows.store, *below(prefix), keys_only=True)]
-        )
-        gone = (Delete(key) for key in present if key not in values)
-        *early, last = operation_batches([*gone, *(Put(*pair) for pair in sorted(values.items()))])
-        stays = old is None or (old.owner_hash, old.group) == (job.owner_hash, job.group)
+        if job.data is None:
+            values[rows.key_in(self.id, "data")] = self.data.raw
+        deletes = []
+        if old is not None:
+            present = scan(rows.store, *below(prefix), keys_only=True)
+            deletes = [Delete(row.key) async for row in present if row.key not in values]
+        *early, last = operation_batches([*deletes, *(Put(*pair) for pair in sorted(values.items()))])
+        has_same_lists = old is None or (old.owner_hash, old.group) == (job.owner_hash, job.group)
         staged = replace(job, status="cancelled", until_ms=LONG_AGO_MS, parent=None, waits=())
-        if stays and old is not None and old.group is not None and old.is_under_way and job.is_under_way:
+        may_keep_turn = has_same_lists and job.is_under_way
+        if may_keep_turn and old is not None and old.group is not None and old.is_under_way:
             # If it ended, the later jobs of its group would overtake it. So it waits, and is never due.
             staged = replace(staged, status="waiting", until_ms=0, due_ms=NEVER_MS, turn=old.turn)
-        intact = Change()
-        for change in early or ([] if stays else [Change()]):
-            # Without its parent, the old job ends in silence: the parent is to wait for the new one.
-            moved = await rows.prepare(old and replace(old, parent=None), staged)
-            old = replace(staged, revision=await _commit(rows, change + moved + intact, old, staged))
-            if not intact.compares:
-                intact = _not_thinned_out(change, rows.key_in(self.id, "log"))
+        still_intact = Change()
+        if not early and not has_same_lists:
+            early = [Change()]
+        for change in early:
+            # The old job's end is not reported to its parent, which must wait for the new one.
+            moved = await rows.prepare(None if old is None else replace(old, parent=None), staged)
+            old = replace(staged, revision=await _commit(rows, change + moved + still_intact, old, staged))
+            if not still_intact.compares:
+                still_intact = _first_row_exists(change, rows.key_in(self.id, "log"))
         if old is not None and old.is_under_way and job.is_under_way:
             job = replace(job, turn=old.turn)
-        await _commit(rows, last + await rows.prepare(old, job) + rows.same_limits + intact, old, job)
+        await _commit(rows, last + await rows.prepare(old, job) + rows.same_limits + still_intact, old, job)
 
     def _record(self) -> JobRecord:
-        times: dict[str, Any] = {
-            f"{name}_ms": ms_of(at) for name in _TIMES if (at := getattr(self, f"{name}_at"))
-        }
+        moments = {name: getattr(self, f"{name}_at") for name in _TIMES}
+        times: dict[str, Any] = {f"{name}_ms": ms_of(at) for name, at in moments.items() if at}
         job = JobRecord(
             self.id,
             deadline_of(self)[1] if self.status in ENDED else 0,
@@ -267,12 +258,12 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
             created_ms=ms_of(self.created_at),
             queued_us=queued_us() if self.queued_at is None else microseconds(self.queued_at),
             due_ms=0 if self.due_at is None else ms_of(self.due_at),
-            parent=None if self.parent is None else Parent(**same_fields(self.parent, *_OF_PARENTS)),
-            **same_fields(self, *_SAME),
+            parent=None if self.parent is None else Parent(**same_fields(self.parent, *_PARENT_FIELDS)),
+            **same_fields(self, *_JOB_FIELDS),
             **times,
         )
         if self.failure is not None:
-            fields = same_fields(self.failure, *_OF_FAILURES)
+            fields = same_fields(self.failure, *_FAILURE_FIELDS)
             job = replace(job, failure=Failure(arguments=raw_of(self.failure.arguments), **fields))
         if job.status == "scheduled" and job.cron is not None and not job.due_ms:
             return replace(job, due_ms=cron.next_ms(job.cron, job.zone, records.now_ms()))
@@ -280,13 +271,14 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
             return replace(job.noted("lost"), status="waiting", excused=job.excused + 1)
         if job.status == "waiting" and self.waits:
             waits = [
-                msgspec.msgpack.decode(job_rows.stored(WAIT, each), type=WaitRecord) for each in self.waits
+                msgspec.msgpack.decode(job_rows.from_line_value(WAIT, each), type=WaitRecord)
+                for each in self.waits
             ]
             return replace(job, waits=tuple(waits), due_ms=job.due_ms or min(each.until_ms for each in waits))
         return job
 
 
-def _not_thinned_out(change: Change, start: bytes) -> Change:
+def _first_row_exists(change: Change, start: bytes) -> Change:
     """Return a compare on the first row that `JobRows.delete_bulk_rows` deletes; the record stays."""
     keys = [each.key for each in change.operations if isinstance(each, Put) and each.key >= start]
     return Change(tuple(where(key).exists() for key in keys[:1]))
@@ -297,22 +289,24 @@ async def _commit(rows: JobRows, change: Change, old: JobRecord | None, new: Job
     return await apply(rows.store, change.owned_by(new.sealed_for) + stop)
 
 
-async def _hear_of_children(rows: JobRows, id: str) -> None:
-    """Tell a job of the children that have ended since its export. Later ones tell it themselves."""
+async def _collect_child_outcomes(rows: JobRows, id: str) -> None:
+    """Give a job the outcomes of children that ended since its export. Later ones report as usual."""
     job, has_news = await rows.get(id), False
     if job is None or not job.is_under_way:
         return
     async for row in scan(rows.store, *below(rows.keys_of(job).of_run("step child"))):
         link = link_in(row)
-        its = rows.of_queue(link.queue)
-        while (child := await its.get(link.id)) is not None and child.parent and child.status in ENDED:
+        child_rows = rows.of_queue(link.queue)
+        while child := await child_rows.get(link.id):
+            if not child.parent or child.status not in ENDED:
+                break
             has_news = True
-            change = await notify_parent(its, child, child, None)
-            if not change.operations or await rows.commit(change + Change((its.unmoved(child),))):
+            change = await notify_parent(child_rows, child, child, None)
+            if not change.operations or await rows.commit(change + Change((child_rows.unmoved(child),))):
                 break
     # A child that ended while this job was staged has stored its outcome, but could not wake the job.
-    while has_news and (job := await rows.get(id)) and any(each.kind == "children" for each in job.waits):
-        if await rows.move(job, job.made_ready()):
+    while has_news and (job := await rows.get(id)):
+        if not any(each.kind == "children" for each in job.waits) or await rows.move(job, job.made_ready()):
             break
 
 
@@ -334,32 +328,32 @@ async def _wanted_jobs(rows: JobRows, wanted: Wanted) -> AsyncIterator[JobRecord
                     yield job
 
 
-async def _in_turn(jobs: AsyncIterator[JobRecord]) -> AsyncIterator[JobRecord]:
+async def _in_group_order(jobs: AsyncIterator[JobRecord]) -> AsyncIterator[JobRecord]:
     """Yield jobs. Those that wait for others of their group come last, in their order."""
-    behind = []
+    queued = []
     async for job in jobs:
         if job.turn:
-            behind.append(job)
+            queued.append(job)
         else:
             yield job
-    for job in sorted(behind, key=lambda each: each.turn):
+    for job in sorted(queued, key=lambda each: each.turn):
         yield job
 
 
-async def _lines(rows: JobRows, job: JobRecord) -> list[Line]:
+async def _job_lines(rows: JobRows, job: JobRecord) -> list[Line]:
     prefix = rows.key_in(job.id)
     values = {unpack(row.key[len(prefix) :]): row.value async for row in scan(rows.store, *below(prefix))}
     large = values.pop(("data",), None)
-    if (data := job.data or large) is None:
+    data = job.data or large
+    if data is None:
         raise DataLossError(f"job {job.id!r:.80} of queue {rows.name!r} has lost its data; delete it")
-    fields: dict[str, Any] = {
-        f"{name}_at": at_ms(ms) for name in _TIMES if (ms := getattr(job, f"{name}_ms"))
-    }
+    times = {name: getattr(job, f"{name}_ms") for name in _TIMES}
+    fields: dict[str, Any] = {f"{name}_at": at_ms(ms) for name, ms in times.items() if ms}
     if job.until_ms:
         fields |= keep_fields(max(job.until_ms - job.ended_ms, 1), job.until_ms)
     if job.failure is not None:
-        told = same_fields(job.failure, *_OF_FAILURES)
-        fields["failure"] = FailureFields(arguments=optional(job.failure.arguments), **told)
+        copied = same_fields(job.failure, *_FAILURE_FIELDS)
+        fields["failure"] = FailureFields(arguments=optional(job.failure.arguments), **copied)
     line = JobLine(
         queue=str(rows.name),
         id=job.id,
@@ -368,10 +362,10 @@ async def _lines(rows: JobRows, job: JobRecord) -> list[Line]:
         created_at=at_ms(job.created_ms),
         queued_at=moment_of(job.queued_us),
         due_at=at_ms(job.due_ms) if 0 < job.due_ms < NEVER_MS else None,
-        waits=tuple(job_rows.shown(WAIT, msgspec.msgpack.encode(each)) for each in job.waits),
-        parent=None if job.parent is None else ParentFields(**same_fields(job.parent, *_OF_PARENTS)),
+        waits=tuple(job_rows.to_line_value(WAIT, msgspec.msgpack.encode(each)) for each in job.waits),
+        parent=None if job.parent is None else ParentFields(**same_fields(job.parent, *_PARENT_FIELDS)),
         restricted=job.is_restricted,
-        **same_fields(job, *_SAME),
+        **same_fields(job, *_JOB_FIELDS),
         **fields,
     )
     return [line, *(job_rows.line_of_row(job.id, key, value) for key, value in values.items())]

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable
 from typing import Any
 
-from raftstate.admin.export.lines import Found, LeftOut, Line, Name, Part, Thing, Wanted, require_size
+from raftstate.admin.export.checks import require_size
+from raftstate.admin.export.lines import Found, LeftOut, Line, Name, Part, Thing, Wanted
 from raftstate.admin.export.staging import apply, disturbed, sealed_for
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.change import Change, unmoved
@@ -53,7 +54,7 @@ class RowThing(Thing, frozen=True, kw_only=True):
 
     async def put(self, store: Store) -> Put:
         """Return the operation that stores the row."""
-        return Put(self.key, self.encoded(), owner=await sealed_for(store, self.whose))
+        return Put(self.key, self.encoded(), owner=await sealed_for(store, self.owner_name))
 
     async def write(self, parts: Iterable[Part], store: Store, *, replaces: bool) -> bool:
         """See `Thing.write`."""

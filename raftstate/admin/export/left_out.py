@@ -32,7 +32,7 @@ _MAY_LACK_OWNERS = {b"graph\x00": "LangGraph's threads", b"langgraph-item\x00": 
 async def left_out(store: Store, wanted: Wanted) -> list[str]:
     """Return the kinds of data that the store has, and that an export of all models lacks."""
     spans = [(*prefix_interval(_MODELS + prefix), what) for prefix, what in _NOT_EXPORTED.items()]
-    # Whatever lies between the known prefixes is named, too. So a new kind of row is never lost in silence.
+    # Rows between the known prefixes are reported, too. So a new kind of row is never lost silently.
     start, stop = prefix_interval(_MODELS)
     known = sorted(prefix_interval(_MODELS + each) for each in (*_EXPORTED, *_INTERNAL, *_NOT_EXPORTED))
     for first, end in (*known, (stop, stop)):
@@ -43,12 +43,12 @@ async def left_out(store: Store, wanted: Wanted) -> list[str]:
             (*prefix_interval(_MODELS + prefix), f"{what} (no owners without encryption)")
             for prefix, what in _MAY_LACK_OWNERS.items()
         ]
-        own = (
+        user_keys = (
             (b"\x00", _MODELS),
             (stop, BACKUP_NOTES),
             (prefix_interval(BACKUP_NOTES)[1], b"\xff" * KEY_BYTES_MAX),
         )
-        spans += [(*span, "your own keys (no owners without encryption)") for span in own]
+        spans += [(*span, "your own keys (no owners without encryption)") for span in user_keys]
     found = await asyncio.gather(*(_name_if_present(store, *span) for span in spans))
     return [what for what in dict.fromkeys(found) if what is not None]
 

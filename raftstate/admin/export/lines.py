@@ -10,24 +10,18 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Iterable
 from datetime import datetime
-from typing import Annotated, Any, ClassVar, NamedTuple, Self, TypeVar
+from typing import Annotated, Any, ClassVar, NamedTuple, Self
 
 import msgspec
 
+from raftstate.admin.export.times import Moment, ms_of
 from raftstate.admin.export.values import Data, to_json
-from raftstate.errors import InvalidArgumentError
 from raftstate.models.base import records
-from raftstate.models.base.filters import microseconds, moment_of
 from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
 
-T = TypeVar("T")
-
 FORMAT = 1
-SECONDS_MAX = 1e11
-Moment = Annotated[datetime, msgspec.Meta(tz=True)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
-Seconds = Annotated[float, msgspec.Meta(gt=0, le=SECONDS_MAX)]
 Name = Annotated[str, msgspec.Meta(min_length=1)]
 
 
@@ -102,11 +96,11 @@ class Thing(Line, frozen=True, kw_only=True):
 
     @property
     def identity(self) -> tuple[str, ...]:
-        """What tells it from other things of its type. Parts name the last element."""
+        """The names that identify it among the things of its type. Parts name the last element."""
         return (self.name,)  # type: ignore[attr-defined]
 
     @property
-    def whose(self) -> str | None:
+    def owner_name(self) -> str | None:
         """Its owner."""
         return getattr(self, "owner", None)
 
@@ -149,55 +143,6 @@ def text_of(line: Line) -> str:
 
 def _json_of(data: Data) -> Any:
     return to_json(codec.decode(data.raw))
-
-
-def ms_of(moment: datetime | None) -> int:
-    """Return a moment in ms since 1970; None: now."""
-    return records.now_ms() if moment is None else microseconds(moment) // 1_000
-
-
-def at_ms(time_ms: int) -> datetime:
-    """Return a time in ms since 1970 as a moment."""
-    return moment_of(1_000 * time_ms)
-
-
-def keep_fields(keep_ms: int, until_ms: int) -> dict[str, Any]:
-    """Return the fields `keep` and `expires_at` of a line. 0: none."""
-    keep = min(keep_ms / 1_000, SECONDS_MAX)  # an edited `expires_at` can lie further ahead
-    return {"keep": keep or None, "expires_at": at_ms(until_ms) if until_ms else None}
-
-
-def deadline_of(line: Any) -> tuple[int, int]:
-    """Return what was given to `keep_fields`. If the line has only one of the two, the `keep` begins now."""
-    now_ms, keep_ms = records.now_ms(), round(1_000 * (line.keep or 0))
-    if line.expires_at is None:
-        return keep_ms, keep_ms and now_ms + keep_ms
-    until_ms = max(ms_of(line.expires_at), 1)
-    return keep_ms or max(until_ms - now_ms, 1), until_ms
-
-
-def same_fields(source: object, *names: str) -> dict[str, Any]:
-    """Return the fields that a line and a record have in common."""
-    return {name: getattr(source, name) for name in names}
-
-
-def require_new(seen: set[T], value: T, what: str) -> None:
-    """Add a value to a set. Raises InvalidArgumentError if it is there already."""
-    if value in seen:
-        raise InvalidArgumentError(f"{what} occurs twice; change or remove one")
-    seen.add(value)
-
-
-def require_size(size_bytes: int, limit_bytes: int, what: str) -> None:
-    """Raise InvalidArgumentError if something is too large."""
-    if size_bytes > limit_bytes:
-        raise InvalidArgumentError(f"{what} takes {size_bytes:,} bytes; the limit is {limit_bytes:,}")
-
-
-def require_length(text: str | None, limit: int, what: str) -> None:
-    """Raise InvalidArgumentError if a text has too many characters."""
-    if text is not None and len(text) > limit:
-        raise InvalidArgumentError(f"{what} has {len(text):,} characters; the limit is {limit:,}")
 
 
 async def named(wanted: Wanted, names: AsyncIterator[str]) -> AsyncIterator[str]:

@@ -1,4 +1,7 @@
-"""Memories in an export. An owner's memories are one thing, because they are written together."""
+"""Exports and imports memories. `lines` has the format.
+
+All memories of an owner are parts of one line, because they are written together.
+"""
 
 from __future__ import annotations
 
@@ -12,29 +15,14 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from raftstate.admin.export.lines import (
-    Count,
-    Fields,
-    Found,
-    Line,
-    Moment,
-    Name,
-    Part,
-    Seconds,
-    Thing,
-    Wanted,
-    at_ms,
-    deadline_of,
-    keep_fields,
-    named,
-    require_new,
-    require_size,
-    same_fields,
-)
-from raftstate.admin.export.staging import batches
-from raftstate.admin.export.values import Data, optional, raw_of
+from raftstate.admin.export.checks import require_new, require_size
+from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, Thing, Wanted, named
+from raftstate.admin.export.staging import BATCH_BYTES
+from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields
+from raftstate.admin.export.values import Data, optional, raw_of, same_fields
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base import records
+from raftstate.models.base.change import batches
 from raftstate.models.base.filters import microseconds, moment_of
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX
 from raftstate.models.base.names import map_in_batches, names
@@ -51,7 +39,7 @@ from raftstate.protocol.limits import KEY_BYTES_MAX
 
 Score = Annotated[float, msgspec.Meta(gt=-1e300, lt=1e300)]
 
-_SAID = "text", "because", "result", "score"
+_VERSION_FIELDS = "text", "because", "result", "score"
 _EDITS_AT_ONCE = 24
 
 
@@ -67,7 +55,7 @@ class VersionFields(Fields, frozen=True, kw_only=True):
 
 
 class EmbeddingFields(Fields, frozen=True, kw_only=True):
-    """An embedding, as floats of 32 bits. It is dropped if the text was edited, which `text_hash` tells."""
+    """An embedding, as floats of 32 bits. It is dropped if the text was edited, as `text_hash` shows."""
 
     text_hash: str
     base64: bytes
@@ -109,25 +97,27 @@ class MemoryLine(Part, frozen=True, kw_only=True, tag="memory"):
             version_us=microseconds(self.at or now),
             updated_us=microseconds(self.updated_at or now),
             keep_ms=keep_ms,
-            **same_fields(self, *_SAID),
+            **same_fields(self, *_VERSION_FIELDS),
         )
 
     def versions(self, record: MemoryRecord) -> Iterator[MemoryRecord]:
         """Yield the earlier versions of its record, as they are stored."""
         for number, old in enumerate(self.earlier, 1):
-            fields = same_fields(old, *_SAID) | {"metadata": raw_of(old.metadata)}
+            fields = same_fields(old, *_VERSION_FIELDS) | {"metadata": raw_of(old.metadata)}
             yield replace(record, version=number, version_us=microseconds(old.at), **fields)
 
 
 class LearnedLine(Part, frozen=True, kw_only=True, tag="learned"):
-    """How far `learn_from` has read a conversation. A hash stands for a long name, or for a batch."""
+    """How far `learn_from` has read a conversation. A long name, or a batch, is given as a hash."""
 
     conversation: Data
     note: Data
 
 
 class _Edit(NamedTuple):
-    """One step of an import: a row at a place, or else a memory with its embedding."""
+    """One step of an import. With `place`: put `value` under that key. Else: add `record`, with `value` as
+    its embedding.
+    """
 
     record: MemoryRecord | None
     place: tuple[Any, ...] | None
@@ -157,7 +147,8 @@ class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
                 continue
             yield cls(owner=owner)
             ids = (rows.id_in(row) async for row in scan(store, *rows.span("record"), keys_only=True))
-            async for _, line in map_in_batches(ids, partial(_memory, rows, await rows.separate_ids(head))):
+            separate = await rows.separate_ids(head)
+            async for _, line in map_in_batches(ids, partial(_memory_line, rows, separate)):
                 if line is not None:
                     yield line
             async for row in scan(store, *rows.span("learned")):
@@ -170,14 +161,16 @@ class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
         seen: set[object] = set()
         for part in parts:
             if isinstance(part, LearnedLine):
-                if not isinstance(name := codec.decode(part.conversation.raw), str | bytes):
+                name = codec.decode(part.conversation.raw)
+                if not isinstance(name, str | bytes):
                     raise InvalidArgumentError(f'"conversation" must be a name, got {name!r:.80}')
                 require_size(len(rows.key("learned", name)), KEY_BYTES_MAX, "the key")
                 require_size(len(part.note.raw), ENTRY_BYTES_MAX, "the note")
                 continue
             metadata = None if part.metadata is None else codec.decode(part.metadata.raw)
             record_of(part.text, part.memory_kind, part.because, metadata)
-            check_size(record := part.record())
+            record = part.record()
+            check_size(record)
             require_new(seen, record.id, f"the memory id {part.id!r:.80}")
             require_new(seen, rows.same_key(record, head), f"the fact {part.text!r:.80}")
             for version in part.versions(record):
@@ -196,7 +189,7 @@ class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
         rows, is_written = MemoryRows(store, self.owner, None), False
         if replaces:
             await delete_owner(rows)
-        for batch, _ in batches(_edits(parts), _EDITS_AT_ONCE, lambda edit: len(edit.value or b"")):
+        for batch in batches(_edits(parts), _EDITS_AT_ONCE, BATCH_BYTES, lambda edit: len(edit.value or b"")):
             while batch:
                 made = await write(rows, partial(_apply_some, batch))
                 is_written |= any(made)
@@ -204,17 +197,20 @@ class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
         return is_written
 
 
-async def _memory(rows: MemoryRows, separate: set[str], id: str) -> MemoryLine | None:
+async def _memory_line(rows: MemoryRows, separate: set[str], id: str) -> MemoryLine | None:
     record, vector = await asyncio.gather(rows.stored(id), rows.read(rows.key("vector", id)))
     if record is None or record.has_expired:
         return None
     past = [row async for row in scan(rows.store, *rows.span("past", id))] if record.version > 1 else []
     earlier = (
         VersionFields(
-            at=moment_of(old.version_us), metadata=optional(old.metadata), **same_fields(old, *_SAID)
+            at=moment_of(old.version_us),
+            metadata=optional(old.metadata),
+            **same_fields(old, *_VERSION_FIELDS),
         )
         for old in (rows.decode(row.value, 0) for row in past[: record.version - 1])
     )
+    embedding = None if vector is None else EmbeddingFields(text_hash=_hash(record.text), base64=vector.value)
     return MemoryLine(
         of=rows.owner,
         id=id,
@@ -226,10 +222,8 @@ async def _memory(rows: MemoryRows, separate: set[str], id: str) -> MemoryLine |
         at=moment_of(record.version_us),
         updated_at=moment_of(record.updated_us),
         earlier=tuple(earlier),
-        embedding=None
-        if vector is None
-        else EmbeddingFields(text_hash=_hash(record.text), base64=vector.value),
-        **same_fields(record, *_SAID),
+        embedding=embedding,
+        **same_fields(record, *_VERSION_FIELDS),
         **keep_fields(record.keep_ms, record.until_ms),
     )
 

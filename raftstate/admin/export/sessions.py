@@ -1,4 +1,7 @@
-"""Web sessions in an export. Like the store, it has only the hash of each secret, so it yields no cookie."""
+"""Exports and imports web sessions. `lines` has the format.
+
+Like the store, an export has only the hash of each secret, so no cookie can be made from it.
+"""
 
 from __future__ import annotations
 
@@ -8,23 +11,10 @@ from typing import Self
 import msgspec
 from msgspec.structs import replace
 
-from raftstate.admin.export.lines import (
-    Count,
-    Found,
-    Line,
-    Moment,
-    Name,
-    Part,
-    Seconds,
-    Thing,
-    Wanted,
-    at_ms,
-    deadline_of,
-    keep_fields,
-    ms_of,
-    require_size,
-)
+from raftstate.admin.export.checks import require_size
+from raftstate.admin.export.lines import Count, Found, Line, Name, Part, Thing, Wanted
 from raftstate.admin.export.staging import LONG_AGO_MS, apply, disturbed, operation_batches, sealed_for
+from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields, ms_of
 from raftstate.admin.export.values import Data, data_of
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX
@@ -89,7 +79,8 @@ class SessionLine(Thing, frozen=True, kw_only=True, tag="session"):
     async def write(self, parts: Iterable[Part], store: Store, *, replaces: bool) -> bool:
         """See `Thing.write`."""
         rows = SessionRows(store, None)
-        if (old := await rows.stored(self.name)) is not None:
+        old = await rows.stored(self.name)
+        if old is not None:
             if not replaces and not old.has_expired:
                 raise disturbed()
             await apply(store, rows.removal(old))

@@ -1,4 +1,4 @@
-"""Lets the things that are imported at the same time share their requests."""
+"""Speeds up an import: the things that are written at the same time share their reads and commits."""
 
 from __future__ import annotations
 
@@ -93,7 +93,8 @@ class SharingStore(MiddlewareStore):
                 page = await self.inner.range(start, end, limit=1, keys_only=True, skip_count=True)
             except PermissionDeniedError:
                 break  # the user need not have rights to the keys between the reads
-            first = page.kvs[0].key if page.kvs else start if page.more else end
+            empty_until = start if page.more else end
+            first = page.kvs[0].key if page.kvs else empty_until
             empty = {each: page.revision for each in reads if each.end <= first}
             revisions |= empty
             misses += len(empty) < _PROBE_READS_MIN

@@ -1,4 +1,4 @@
-"""Writes a thing that takes several transactions, so that nobody sees half of it.
+"""Imports a thing, such as a workflow, in several transactions, so that nobody sees half of it.
 
 Until its last transaction, the thing is stored as *expired*. Readers take it for deleted. If the import is
 interrupted, the next import deletes what is there, and so do `upkeep`, `forget`, and a program that uses the
@@ -7,15 +7,15 @@ name. Each transaction compares the one before it, so an import notices if that 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from collections.abc import Iterable, Sequence
+from typing import Any
 
 import msgspec
 
-from raftstate.admin.export.lines import deadline_of, keep_fields
+from raftstate.admin.export.times import deadline_of, keep_fields
 from raftstate.errors import ConflictError
 from raftstate.models.base import records
-from raftstate.models.base.change import Change
+from raftstate.models.base.change import Change, batches_with_last
 from raftstate.models.base.index.things import Indexed
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.store import Committed, Store
@@ -23,8 +23,6 @@ from raftstate.models.base.ttl import WRITTEN, Stamp
 from raftstate.models.base.tuples import Element, pack, prefix_range
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
-
-T = TypeVar("T")
 
 LONG_AGO_MS = 2
 """The deadline of a thing that is being imported. Agents use 1 for one that is being deleted."""
@@ -45,23 +43,11 @@ async def apply(store: Store, change: Change) -> int:
     return done.revision
 
 
-def batches(items: Iterable[T], count: int, size_of: Callable[[T], int]) -> Iterator[tuple[list[T], bool]]:
-    """Yield items in batches of up to `count`, each with whether it is the last. There is at least one."""
-    batch: list[T] = []
-    size_bytes = 0
-    for item in items:
-        item_bytes = size_of(item)
-        if batch and (len(batch) == count or size_bytes + item_bytes > BATCH_BYTES):
-            yield batch, False
-            batch, size_bytes = [], 0
-        batch.append(item)
-        size_bytes += item_bytes
-    yield batch, True
-
-
 def operation_batches(operations: Iterable[Put | Delete]) -> list[Change]:
     """Return operations in changes that each fit into a transaction, beside a record and its lists."""
-    found = batches(operations, 80, lambda each: len(each.value) if isinstance(each, Put) else 0)
+    found = batches_with_last(
+        operations, 80, BATCH_BYTES, lambda each: len(each.value) if isinstance(each, Put) else 0
+    )
     return [Change((), tuple(batch)) for batch, _ in found]
 
 
@@ -110,9 +96,8 @@ def stamp_fields(stamp: Stamp | None) -> dict[str, Any]:
     if stamp is None or not stamp.keep_ms:
         return {}
     # A due stamp means that the thing is in use, or that an earlier release has written to it.
-    return keep_fields(
-        stamp.keep_ms, stamp.keep_ms + (records.now_ms() if stamp.is_due else stamp.written_ms)
-    )
+    since_ms = records.now_ms() if stamp.is_due else stamp.written_ms
+    return keep_fields(stamp.keep_ms, since_ms + stamp.keep_ms)
 
 
 async def sealed_for(store: Store, owner: str | None) -> str | None:

@@ -1,4 +1,4 @@
-"""Runs an export or an import."""
+"""Runs `raftstate export` and `raftstate import`. `lines` has the format, and says what a thing is."""
 
 from __future__ import annotations
 
@@ -9,15 +9,17 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+from raftstate.admin.export.checks import require_size
 from raftstate.admin.export.file import ExportedThing, bad_line, entries_of
 from raftstate.admin.export.keys import RowThing
-from raftstate.admin.export.lines import FORMAT, End, Line, Start, Thing, Wanted, at_ms, require_size
+from raftstate.admin.export.lines import FORMAT, End, Line, Start, Thing, Wanted
 from raftstate.admin.export.sharing import SharingStore
-from raftstate.admin.export.staging import batches
+from raftstate.admin.export.staging import BATCH_BYTES
+from raftstate.admin.export.times import at_ms
 from raftstate.errors import ConflictError, InvalidArgumentError, PermissionDeniedError, RaftstateError
 from raftstate.models.base import records
 from raftstate.models.base.arguments import owner_component
-from raftstate.models.base.change import Change
+from raftstate.models.base.change import Change, batches
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX
 from raftstate.models.base.merging import ITEMS_MAX
 from raftstate.models.base.middleware import MiddlewareStore, send
@@ -42,7 +44,7 @@ class _Snapshot(MiddlewareStore):
     async def _refuse(self, *_: object) -> Committed:
         raise AssertionError("an export only reads")
 
-    async def _pinned(self, key: bytes) -> int:
+    async def _pin_revision(self, key: bytes) -> int:
         if not self._revision:  # ask with a key that the user may read
             page = await self.inner.range(key, key + b"\x00", limit=1, keys_only=True, skip_count=True)
             self._revision = self._revision or page.revision
@@ -50,11 +52,11 @@ class _Snapshot(MiddlewareStore):
 
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
         """See `Store.get`."""
-        return await self.inner.get(key, **named | {"revision": await self._pinned(key)})
+        return await self.inner.get(key, **named | {"revision": await self._pin_revision(key)})
 
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
         """See `Store.range`."""
-        return await self.inner.range(start, end, **named | {"revision": await self._pinned(start)})
+        return await self.inner.range(start, end, **named | {"revision": await self._pin_revision(start)})
 
 
 async def export(store: Store, kinds: Sequence[type[Thing]], wanted: Wanted) -> AsyncIterator[Line]:
@@ -101,14 +103,14 @@ class Import(NamedTuple):
                     first = seen.setdefault(hashlib.blake2b(name, digest_size=16).digest(), entry.number)
                     if first != entry.number:
                         raise bad_line(entry.number, f"{thing.label} is in line {first}, too; remove one")
-                    with _naming(entry):
-                        require_size(len(name) + len(thing.whose or ""), ENTRY_BYTES_MAX, "its name")
-                        if thing.whose is not None:
-                            owner_component(thing.whose, thing.kind())
+                    with _errors_with_line(entry):
+                        require_size(len(name) + len(thing.owner_name or ""), ENTRY_BYTES_MAX, "its name")
+                        if thing.owner_name is not None:
+                            owner_component(thing.owner_name, thing.kind())
                         thing.check(entry, self.store)
                     progress(entry)
                 if self.replaces:
-                    await _all([self._find(entry) for entry in batch])
+                    await _gather_all([self._find(entry) for entry in batch])
 
     async def write(self, report: Callable[[ExportedThing, Outcome], None]) -> None:
         """Store the things of a file that was checked, and report each."""
@@ -123,7 +125,7 @@ class Import(NamedTuple):
                 for entry, _ in rows:
                     report(entry, "imported")
             else:
-                await _all([write_lane([entry]) for entry, _ in rows])
+                await _gather_all([write_lane([entry]) for entry, _ in rows])
 
         with closing(self._batches()) as found:
             for batch in found:
@@ -134,9 +136,9 @@ class Import(NamedTuple):
                         rows.append((entry, entry.thing))
                     else:
                         lanes.setdefault(entry.thing.lane, []).append(entry)
-                groups = batches(rows, ITEMS_MAX, lambda row: row[0].size_bytes)
-                await _all([write_rows(group) for group, _ in groups if group])
-                await _all([write_lane(each) for each in lanes.values()])
+                groups = batches(rows, ITEMS_MAX, BATCH_BYTES, lambda row: row[0].size_bytes)
+                await _gather_all([write_rows(group) for group in groups])
+                await _gather_all([write_lane(each) for each in lanes.values()])
 
     async def _create(self, things: list[RowThing]) -> bool:
         """Store rows in one transaction if none of them exists. False: each must be written alone."""
@@ -168,9 +170,9 @@ class Import(NamedTuple):
     async def _find(self, entry: ExportedThing) -> bool:
         """Return whether the store has the thing. One person's export must not replace another's things."""
         thing = entry.thing
-        with _naming(entry):
+        with _errors_with_line(entry):
             found = await thing.find(self.store)
-            if self.replaces and found is not None and found.owner not in (None, thing.whose):
+            if self.replaces and found is not None and found.owner not in (None, thing.owner_name):
                 raise InvalidArgumentError(
                     f"in the store, it belongs to {found.owner!r:.80}. To give it to another owner, or to"
                     " nobody, delete it first"
@@ -187,18 +189,21 @@ class Import(NamedTuple):
                 return "present"
             replaces = exists and self.replaces
             is_replacement |= replaces
-            with _naming(entry):
+            with _errors_with_line(entry):
                 try:
                     is_written = await thing.write(entry, self.store, replaces=replaces)
                 except ConflictError:
-                    if (attempts := attempts + 1) == _ATTEMPTS:
+                    attempts += 1
+                    if attempts == _ATTEMPTS:
                         raise
                     entry.current = entry.number
                     continue
-            return "replaced" if is_replacement else "imported" if is_written else "present"
+            if is_replacement:
+                return "replaced"
+            return "imported" if is_written else "present"
 
 
-async def _all(work: Sequence[Awaitable[object]]) -> None:
+async def _gather_all(work: Sequence[Awaitable[object]]) -> None:
     """Await everything, and then raise the first error. So one thing's fault interrupts no other."""
     for result in await asyncio.gather(*work, return_exceptions=True):
         if isinstance(result, BaseException):
@@ -206,7 +211,7 @@ async def _all(work: Sequence[Awaitable[object]]) -> None:
 
 
 @contextmanager
-def _naming(entry: ExportedThing) -> Iterator[None]:
+def _errors_with_line(entry: ExportedThing) -> Iterator[None]:
     """Put the line and the thing before the message of an error."""
     try:
         yield

@@ -96,3 +96,8 @@ _TAGS: dict[str, Callable[[Any], Any]] = {
     "$float": float,
     "$uuid": UUID,
 }
+
+
+def same_fields(source: object, *names: str) -> dict[str, Any]:
+    """Return the fields that a line and a record have in common."""
+    return {name: getattr(source, name) for name in names}

@@ -1,5 +1,7 @@
-"""Workflows in an export. Their parts stand in the order in which they were stored, because a fork takes the
-steps and events from before its checkpoint.
+"""Exports and imports workflows. `lines` has the format.
+
+The parts of a workflow are in the order in which they were stored, because a fork takes the steps and events
+from before its checkpoint.
 """
 
 from __future__ import annotations
@@ -7,27 +9,15 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
-from raftstate.admin.export.lines import (
-    Count,
-    Found,
-    Line,
-    Moment,
-    Name,
-    Part,
-    Seconds,
-    Thing,
-    Wanted,
-    named,
-    require_new,
-    require_size,
-    same_fields,
-)
+from raftstate.admin.export.checks import require_new, require_size
+from raftstate.admin.export.lines import Count, Found, Line, Name, Part, Thing, Wanted, named
 from raftstate.admin.export.staging import BATCH_BYTES, Stamped, apply, stamp_fields
-from raftstate.admin.export.values import NULL, Data, data_of
+from raftstate.admin.export.times import Moment, Seconds
+from raftstate.admin.export.values import NULL, Data, data_of, same_fields
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models.base import chain
 from raftstate.models.base.arguments import plain_owner
@@ -62,9 +52,9 @@ from raftstate.protocol.operations import Put
 CheckpointId = Annotated[str, msgspec.Meta(pattern=r"\A[1-9][0-9]{0,17}-([0-9a-f]{2}){1,32}\Z")]
 Duration = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
 
-_OF_RUNS = "worker", "started_at", "ended_at", "outcome", "error", "traceback"
-_OF_EVENTS = "id", "causation_id", "correlation_id"
-_OF_ATTEMPTS = "step", "number", "started_at", "ended_at", "error", "traceback"
+_RUN_FIELDS = "worker", "started_at", "ended_at", "outcome", "error", "traceback"
+_EVENT_FIELDS = "id", "causation_id", "correlation_id"
+_ATTEMPT_FIELDS = "step", "number", "started_at", "ended_at", "error", "traceback"
 _HALF_MS = timedelta(microseconds=500)
 """Times of attempts are stored in ms, rounded down from a float."""
 _PAGE = 100
@@ -150,11 +140,11 @@ class WorkflowLine(Thing, frozen=True, kw_only=True, tag="workflow"):
             listed = lists.workflows(store.outside, lists.Wanted(owner=wanted.owner), None, None, False)
         async for name in named(wanted, listed):
             expiry = WorkflowExpiry(store, name)
-            found = await _found(store, expiry, name)
+            found = await _find_workflow(store, expiry, name)
             if found is None or wanted.owner not in (None, found.owner):
                 continue
             line: Line | None = cls(name=name, owner=found.owner, **stamp_fields(expiry.seen))
-            async for part in _parts(CheckpointRows(store, name), expiry):
+            async for part in _export_parts(CheckpointRows(store, name), expiry):
                 if line is not None:  # a workflow may have only a claim
                     yield line
                     line = None
@@ -187,21 +177,24 @@ class WorkflowLine(Thing, frozen=True, kw_only=True, tag="workflow"):
 
     async def find(self, store: Store) -> Found | None:
         """See `Thing.find`."""
-        return await _found(store, WorkflowExpiry(store, self.name), self.name)
+        return await _find_workflow(store, WorkflowExpiry(store, self.name), self.name)
 
     async def write(self, parts: Iterable[WorkflowPart], store: Store, *, replaces: bool) -> bool:
         """See `Thing.write`."""
         prefix, expiry = CheckpointRows(store, self.name).prefix, WorkflowExpiry(store, self.name)
         if replaces:
-            if (claim := await store.get(runs.claim_key(CheckpointRows(store, self.name)))) is not None:
+            claim = await store.get(runs.claim_key(CheckpointRows(store, self.name)))
+            if claim is not None:
                 raise FailedPreconditionError(
                     f"{claim.value.decode(errors='replace')} runs it; stop that first"
                 )
             await AsyncWorkflow(owned_workflow(store, self.name, None), self.name).delete()
         await expiry.clear(None)
-        own = owned_workflow(store, self.name, self.owner)
+        owner_store = owned_workflow(store, self.name, self.owner)
         staged = Stamped(
-            WorkflowOwner(own, self.name, self.owner).enforcing(own, lambda _: True), prefix, self.name
+            WorkflowOwner(owner_store, self.name, self.owner).enforcing(owner_store, lambda _: True),
+            prefix,
+            self.name,
         )
         writer = _Writer(CheckpointRows(staged.store, self.name), expiry)
         # A program may have a checkpoint of the same id in memory. This row makes it read that again before
@@ -214,30 +207,36 @@ class WorkflowLine(Thing, frozen=True, kw_only=True, tag="workflow"):
         return True
 
 
-async def _found(store: Store, expiry: WorkflowExpiry, name: str) -> Found | None:
+async def _find_workflow(store: Store, expiry: WorkflowExpiry, name: str) -> Found | None:
     if await expiry.has_expired(None) or not await CheckpointRows(store, name).exists(None):
         return None
     return Found(plain_owner(await expiry.owner.stored(None)))
 
 
-async def _parts(rows: CheckpointRows, expiry: WorkflowExpiry) -> AsyncIterator[Part]:
+class _StoredPart(NamedTuple):
+    """A part to export. `source`: its line, or the id of a checkpoint or the key of a step to read."""
+
+    order: tuple[int, int]
+    """Its revision, and its position within one transaction."""
+    source: Any
+
+
+async def _export_parts(rows: CheckpointRows, expiry: WorkflowExpiry) -> AsyncIterator[Part]:
     store, name = rows.store, rows.workflow
     if await store.get(pack((*rows.prefix, "ended"))) is not None:
         return  # it is being deleted
-    # Each is (revision, place within one transaction, the line or what to read for it).
-    stored: list[tuple[int, int, Any]] = [
-        (each.revision, 0, AttemptLine(of=name, **same_fields(each, *_OF_ATTEMPTS)))
+    stored = [
+        _StoredPart((each.revision, 0), AttemptLine(of=name, **same_fields(each, *_ATTEMPT_FIELDS)))
         for each in await steps.list_attempts(rows, None)
     ]
     async for row in scan(store, *runs.run_span(rows)):
-        run = same_fields(runs.decode_run(row.value), *_OF_RUNS)
-        stored.append((row.mod_revision, 2, RunLine(of=name, number=runs.number_of(row), **run)))
+        run = same_fields(runs.decode_run(row.value), *_RUN_FIELDS)
+        stored.append(_StoredPart((row.mod_revision, 2), RunLine(of=name, number=runs.number_of(row), **run)))
     done = scan(store, *prefix_range((*rows.prefix, "step")), keys_only=True)
-    stored += [(row.create_revision, 0, row.key) async for row in done]
-    stored += [
-        (row.create_revision, 1, id_of_key(row.key)) async for row in scan(store, *rows.span, keys_only=True)
-    ]
-    stored.sort(key=lambda each: each[:2], reverse=True)
+    stored += [_StoredPart((row.create_revision, 0), row.key) async for row in done]
+    checkpoints = scan(store, *rows.span, keys_only=True)
+    stored += [_StoredPart((row.create_revision, 1), id_of_key(row.key)) async for row in checkpoints]
+    stored.sort(key=lambda each: each.order, reverse=True)
     last: Loaded | None = None
 
     async def read(source: Any) -> Part:
@@ -251,15 +250,15 @@ async def _parts(rows: CheckpointRows, expiry: WorkflowExpiry) -> AsyncIterator[
     position, has_events = 0, await events.exist(None)
     while has_events and (page := await events._log.page(after=position, limit=_PAGE)):
         for entry in page:
-            while stored and stored[-1][:2] <= (entry.created, 0):
-                yield await read(stored.pop()[2])
+            while stored and stored[-1].order <= (entry.created, 0):
+                yield await read(stored.pop().source)
             event, position = events._event(entry), entry.position
             data = data_of(codec.encode(event.data))
             yield EventLine(
-                of=name, at=event.at, event=event.type, data=data, **same_fields(event, *_OF_EVENTS)
+                of=name, at=event.at, event=event.type, data=data, **same_fields(event, *_EVENT_FIELDS)
             )
     while stored:
-        yield await read(stored.pop()[2])
+        yield await read(stored.pop().source)
 
 
 def _checkpoint_line(loaded: Loaded) -> CheckpointLine:
@@ -282,8 +281,8 @@ async def _step_line(rows: CheckpointRows, key: bytes) -> StepLine:
 
 
 class _Writer:
-    """Stores the parts of a workflow. Revisions keep their order, so a transaction holds only what `_parts`
-    yields in the same order again: a step, then events, then a checkpoint.
+    """Stores the parts of a workflow. Their order must survive the next export. So a transaction holds at
+    most a step, then events, then a checkpoint: `_export_parts` yields those in the same order.
     """
 
     def __init__(self, rows: CheckpointRows, expiry: WorkflowExpiry) -> None:
@@ -293,12 +292,12 @@ class _Writer:
         self._events = AsyncEvents(rows, datetime.now, expiry)
         self._waiting = Change()
         self._waiting_events: list[tuple[str | None, bytes]] = []
-        self._event_bytes = 0
+        self._waiting_bytes = 0
 
     async def flush(self) -> None:
         """Store the parts that wait."""
         change, items = self._waiting, self._waiting_events
-        self._waiting, self._waiting_events, self._event_bytes = Change(), [], 0
+        self._waiting, self._waiting_events, self._waiting_bytes = Change(), [], 0
         if items:
             append = await self._events._log.prepare_append(items, are_new=True)
             change += append.change + await self._events._mark_if_first(append)
@@ -332,17 +331,17 @@ class _Writer:
             case EventLine():
                 await self._event(part)
             case RunLine():
-                record = runs.RunRecord(part.of, **same_fields(part, *_OF_RUNS))
+                record = runs.RunRecord(part.of, **same_fields(part, *_RUN_FIELDS))
                 await rows.store.put(runs.run_key(rows, part.number), _encode(record))
 
     async def _event(self, line: EventLine) -> None:
         event: NewEvent = {"type": line.event, "data": codec.decode(line.data.raw)}
-        event.update(same_fields(line, *_OF_EVENTS))  # type: ignore[typeddict-item]
+        event.update(same_fields(line, *_EVENT_FIELDS))  # type: ignore[typeddict-item]
         id, raw = AsyncEvents(self.rows, lambda: line.at, self._expiry).encode(event)
-        if len(self._waiting_events) == APPEND_MAX or self._event_bytes + len(raw) > BATCH_BYTES:
+        if len(self._waiting_events) == APPEND_MAX or self._waiting_bytes + len(raw) > BATCH_BYTES:
             await self.flush()
         self._waiting_events.append((id, raw))
-        self._event_bytes += len(raw)
+        self._waiting_bytes += len(raw)
 
     async def _checkpoint(self, line: CheckpointLine) -> None:
         state, last = line.state.raw, self._last
@@ -360,17 +359,17 @@ class _Writer:
             payload=b"",
             **same_fields(line, "parent", "tag", "origin", "schema"),
         )
-        record, beside = with_state(draft, packed, line.id.partition("-")[2]), Change()
+        record, put_tag = with_state(draft, packed, line.id.partition("-")[2]), Change()
         if line.tag is not None:
-            beside = Change((), (Put(self.rows.tag_key(line.tag), _encode(Tag(line.of, line.tag, line.id))),))
+            tag = _encode(Tag(line.of, line.tag, line.id))
+            put_tag = Change((), (Put(self.rows.tag_key(line.tag), tag),))
 
         async def plan() -> Planned:
-            return Planned(record.payload, partial(encode_row, record), beside)
+            return Planned(record.payload, partial(encode_row, record), put_tag)
 
-        if self._event_bytes + len(record.payload) + len(record.metadata) <= SMALL_BYTES_MAX:
-            self._waiting += (
-                Change((), (Put(self.rows.key(line.id), encode_row(record, record.payload)),)) + beside
-            )
+        if self._waiting_bytes + len(record.payload) + len(record.metadata) <= SMALL_BYTES_MAX:
+            put = Put(self.rows.key(line.id), encode_row(record, record.payload))
+            self._waiting += Change((), (put,)) + put_tag
             await self.flush()
         else:
             await self.flush()

@@ -106,12 +106,12 @@ class Examination(NamedTuple):
     state: Meta | None
 
 
-def check(folder: Path, tell: OnProgress = lambda _: None) -> Report:
+def check(folder: Path, on_progress: OnProgress = lambda _: None) -> Report:
     """Check a stopped node.
 
     Args:
         folder: the node's folder or its data directory.
-        tell: called from time to time with what is being checked.
+        on_progress: called from time to time with what is being checked.
 
     Raises:
         FailedPreconditionError: there is no node's data, this user may not read them, or the node runs.
@@ -119,10 +119,10 @@ def check(folder: Path, tell: OnProgress = lambda _: None) -> Report:
         StorageError: a file is unreadable.
     """
     data, _ = find(folder)
-    return examine(data, tell).report
+    return examine(data, on_progress).report
 
 
-def examine(path: Path, tell: OnProgress = lambda _: None) -> Examination:
+def examine(path: Path, on_progress: OnProgress = lambda _: None) -> Examination:
     """Check a data directory like `check`, and also return the data that was read."""
     with unused(path):
         report = Report([], [], [])
@@ -131,9 +131,9 @@ def examine(path: Path, tell: OnProgress = lambda _: None) -> Examination:
         if (path / WAITING).exists():
             report.pending.append("no data yet: the next start asks the other members for its place")
             return Examination(report, identity, None, None)
-        tell("the log")
-        log = _check_log(path / LOG_FOLDER / "data.mdb", report, tell)
-        tell("the state")
+        on_progress("the log")
+        log = _check_log(path / LOG_FOLDER / "data.mdb", report, on_progress)
+        on_progress("the state")
         state = _check_state(path, report)
         if identity is not None and state is not None and identity.cluster_id != state.cluster_id:
             problem = f"it is of cluster {state.cluster_id:016x}, the directory of {identity.cluster_id:016x}"
@@ -211,7 +211,7 @@ def _check_markers(path: Path, report: Report) -> None:
             report.pending.append(what)
 
 
-def _check_log(data_file: Path, report: Report, tell: OnProgress) -> LogContent | None:
+def _check_log(data_file: Path, report: Report, on_progress: OnProgress) -> LogContent | None:
     try:
         newest, older = check_data_file(data_file)
         with mapped(data_file) as content:
@@ -227,7 +227,7 @@ def _check_log(data_file: Path, report: Report, tell: OnProgress) -> LogContent 
                 transaction_id=newest.transaction_id,
                 rows=tree.count,
             )
-            terms, damaged = _read_records(tree, meta, tell)
+            terms, damaged = _read_records(tree, meta, on_progress)
             if (last_term := terms.get(meta.last_index)) is not None:
                 check_last_term(meta, last_term)
     except DataLossError as error:
@@ -247,7 +247,9 @@ def _check_log(data_file: Path, report: Report, tell: OnProgress) -> LogContent 
     return LogContent(meta, saved, damaged, term_of)
 
 
-def _read_records(tree: PageTree, meta: MetaRow, tell: OnProgress) -> tuple[dict[int, int | None], list[int]]:
+def _read_records(
+    tree: PageTree, meta: MetaRow, on_progress: OnProgress
+) -> tuple[dict[int, int | None], list[int]]:
     """Return the term of each entry, and the damaged ones."""
     terms: dict[int, int | None] = {}
     damaged = []
@@ -264,7 +266,7 @@ def _read_records(tree: PageTree, meta: MetaRow, tell: OnProgress) -> tuple[dict
             terms[index] = None
             damaged.append(index)
         if index % _PROGRESS_ENTRIES == 0:
-            tell(f"the log: entry {index} of {meta.last_index}")
+            on_progress(f"the log: entry {index} of {meta.last_index}")
     return terms, damaged
 
 
@@ -311,8 +313,8 @@ def _report_records(log: LogContent, state: Meta | None, report: Report) -> None
 
 def _check_fit(log: LogContent, state: Meta, report: Report) -> None:
     index, term = state.applied_index, state.applied_term
-    held = log.term_of(index)
-    if held is None or held == term:
+    log_term = log.term_of(index)
+    if log_term is None or log_term == term:
         report.fine.append("log and state fit together")
     elif index > max(log.hard_state.commit, log.meta.boundary_index):
         report.pending.append(
@@ -320,8 +322,8 @@ def _check_fit(log: LogContent, state: Meta, report: Report) -> None:
         )
     else:
         what = (
-            f"that index in term {held}"
-            if held
+            f"that index in term {log_term}"
+            if log_term
             else f"entries {log.meta.boundary_index + 1} to {log.meta.last_index}"
         )
         problem = f"the state has applied entry {index} of term {term}, the log holds {what}"

@@ -33,6 +33,7 @@ import msgspec
 from raftstate._util.permissions import leave_to_owner
 from raftstate._util.tomlfile import dump_toml, read_toml
 from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.joiner_folder import member_config
 from raftstate.admin.offline.check import Examination, LogContent, examine, unused
 from raftstate.admin.offline.find import find
 from raftstate.admin.offline.salvage import report
@@ -83,11 +84,11 @@ class Recovery:
     losses: tuple[str, ...]
     """Sentences that say which data the recovery may lose."""
     lost_identity: Identity | None = None
-    """The identity of the data, if its file is damaged and the settings and the state still tell it."""
+    """The identity of the data, from the settings and the state, if its own file is damaged."""
     member: MemberConfig | None = None
     """The new cluster's only member, once the recovery is done."""
     salvage: tuple[Salvage, Member] | None = None
-    """What can be saved of damaged files, and the new cluster's member."""
+    """The data that can be saved from damaged files, and the new cluster's member."""
 
 
 def look(folder: Path, backup: Catalog | None = None) -> Recovery:
@@ -104,8 +105,10 @@ def look(folder: Path, backup: Catalog | None = None) -> Recovery:
         ConfigError, StorageError: a file is unreadable.
     """
     plan = _plan(folder, backup)
-    damage = () if plan.salvage is None else plan.salvage[0].losses.preview(plan.data)
-    return dataclasses.replace(plan, losses=(*damage, *plan.losses))
+    if plan.salvage is None:
+        return plan
+    salvage, _ = plan.salvage
+    return dataclasses.replace(plan, losses=(*salvage.losses.preview(plan.data), *plan.losses))
 
 
 def _plan(folder: Path, backup: Catalog | None) -> Recovery:
@@ -116,18 +119,18 @@ def _plan(folder: Path, backup: Catalog | None) -> Recovery:
     is_renewed = resumed is not None and state is not None and state.cluster_id == resumed.cluster_id
     if _needs_salvage(found) and not is_renewed:
         with unused(data):
-            return _look_at_damage(data, settings, found, resumed, backup)
+            return _plan_salvage(data, settings, found, resumed, backup)
     if resumed is not None:
         _check_settings(settings, resumed, None)
         losses = ("this recovery was begun earlier, with the losses shown then; it is now completed",)
         return Recovery(data, settings, resumed, True, losses)
-    lost = None if found.identity is not None or state is None else _identity_by(settings, state)
-    old = found.identity or lost
+    rebuilt = _guess_identity(found, settings, state)
+    old = found.identity or rebuilt
     if old is None or state is None or not state.members:  # without members: it waits for a snapshot
-        raise _nothing_left(found)
+        raise _nothing_left_error(found)
     _check_settings(settings, old, old.cluster_id)
     all_losses = (*_log_losses(found.log, state), *_losses(old, found.log, state.members))
-    return Recovery(data, settings, _successor(old), False, all_losses, lost)
+    return Recovery(data, settings, _successor(old), False, all_losses, rebuilt)
 
 
 def _needs_salvage(found: Examination) -> bool:
@@ -137,7 +140,7 @@ def _needs_salvage(found: Examination) -> bool:
     return len(found.state.members) == 1 and (found.log is None or bool(found.log.damaged))
 
 
-def _look_at_damage(
+def _plan_salvage(
     data: Path,
     settings: NodeSettings | None,
     found: Examination,
@@ -145,10 +148,10 @@ def _look_at_damage(
     backup: Catalog | None,
 ) -> Recovery:
     state = FoundState(data)
-    lost = None if found.identity is not None or not state.metas else _identity_by(settings, state.metas[-1])
-    old = found.identity or lost
+    rebuilt = _guess_identity(found, settings, state.metas[-1] if state.metas else None)
+    old = found.identity or rebuilt
     if old is None:
-        raise _nothing_left(found)
+        raise _nothing_left_error(found)
     _check_settings(settings, old, old.cluster_id)
     if backup is not None and backup.cluster_id() != old.cluster_id:
         raise WrongClusterError(
@@ -156,32 +159,34 @@ def _look_at_damage(
         )
     identity = resumed or _successor(old)
     members = state.metas[-1].members if state.metas else noted_members(data, old.cluster_id)
-    member = _own_record(members, identity, settings)
+    member = _new_member(members, identity, settings)
     saved = gather(data, state, found.log, old.cluster_id, members or [member], backup)
     losses = tuple(_losses(old, found.log, members))
-    return Recovery(data, settings, identity, resumed is not None, losses, lost, salvage=(saved, member))
+    return Recovery(data, settings, identity, resumed is not None, losses, rebuilt, salvage=(saved, member))
 
 
 def _successor(old: Identity) -> Identity:
     return msgspec.structs.replace(old, cluster_id=new_cluster_id(), incarnation=old.incarnation + 1)
 
 
-def _nothing_left(found: Examination) -> DataLossError:
+def _nothing_left_error(found: Examination) -> DataLossError:
     problems = [each.problem for each in found.report.findings if each.part in ("identity", "state")]
     what = problems[0] if problems else "this node never held any data"
     return DataLossError(f"nothing can be recovered: {what}. Restore a backup (`raftstate restore`)")
 
 
-def _identity_by(settings: NodeSettings | None, state: Meta) -> Identity | None:
-    """Return the identity of data whose own file is damaged; None: the settings are not of this cluster."""
-    if settings is None or settings.cluster.cluster_id != state.cluster_id:
+def _guess_identity(found: Examination, settings: NodeSettings | None, state: Meta | None) -> Identity | None:
+    """Rebuild a damaged identity; None: it is intact, or there are no settings and state of one cluster."""
+    if found.identity is not None or settings is None or state is None:
         return None
-    own = settings.member
+    if settings.cluster.cluster_id != state.cluster_id:
+        return None
+    own_member = settings.member
     return Identity(
         cluster_id=state.cluster_id,
-        node_id=own.id,
-        incarnation=own.incarnation,
-        name=own.name,
+        node_id=own_member.id,
+        incarnation=own_member.incarnation,
+        name=own_member.name,
         format_version=FORMAT_VERSION,
     )
 
@@ -267,8 +272,8 @@ def recover(folder: Path, backup: Catalog | None = None) -> Recovery:
             durable_write(data / RECOVERING, encode_identity(identity))
         durable_remove(data / REPLACING)  # otherwise the next start would give up the recovered data
         if recovery.salvage is not None:
-            saved, own = recovery.salvage
-            install(saved, data, identity.cluster_id, own, recovery.settings)
+            saved, own_member = recovery.salvage
+            install(saved, data, identity.cluster_id, own_member, recovery.settings)
         state = _renew_state(data, identity, recovery.settings)
         _renew_log(data, recovery.settings, state.applied_index, state.applied_term)
         # The founding members of the old cluster have no place in the new one.
@@ -286,14 +291,7 @@ def recover(folder: Path, backup: Catalog | None = None) -> Recovery:
         durable_remove(data / RECOVERING)
     finally:
         directory.close()
-    own = state.members[0]
-    member = MemberConfig(
-        id=own.id,
-        name=own.name,
-        incarnation=own.incarnation,
-        peer_address=own.peer_address,
-        client_address=own.client_address,
-    )
+    member = member_config(state.members[0])
     try:
         damage = tuple(report.finish(data, identity.cluster_id, member))
     finally:
@@ -310,8 +308,8 @@ def _renew_state(data: Path, identity: Identity, settings: NodeSettings | None) 
         with state.read() as tables:
             machine = Machine(tables, partial(raise_format, data))
         if machine.cluster_id != identity.cluster_id:
-            member = _own_record(machine.members, identity, settings)
-            _apply_tail(state, machine, _tail(data, settings, machine.applied_index))
+            member = _new_member(machine.members, identity, settings)
+            _apply_tail(state, machine, _read_tail(data, settings, machine.applied_index))
             _sweep(state, machine)
             with state.write() as tables:
                 begin_new_cluster(tables, identity.cluster_id, [member])
@@ -348,7 +346,7 @@ def _sweep(state: StateStore, machine: Machine) -> None:
             state.checkpoint(machine.applied_index)
 
 
-def _tail(data: Path, settings: NodeSettings | None, applied_index: int) -> list[Entry]:
+def _read_tail(data: Path, settings: NodeSettings | None, applied_index: int) -> list[Entry]:
     """Return the entries after the applied one, up to the first that is damaged or missing."""
     try:
         # Earlier entries may be damaged, because the state contains them.
@@ -368,7 +366,7 @@ def _log_map_bytes(settings: NodeSettings | None) -> int:
     return LOG_MAP_BYTES if settings is None else settings.log_map_bytes
 
 
-def _own_record(members: Sequence[Member], identity: Identity, settings: NodeSettings | None) -> Member:
+def _new_member(members: Sequence[Member], identity: Identity, settings: NodeSettings | None) -> Member:
     """Return the node as a voter of the new cluster, with its last recorded addresses."""
     known = next((member for member in members if member.id == identity.node_id), None)
     if known is not None:
@@ -379,8 +377,8 @@ def _own_record(members: Sequence[Member], identity: Identity, settings: NodeSet
             "give the node's folder",
             field="dir",
         )
-    own = settings.member
-    return Member(own.id, identity.incarnation, own.name, own.peer_address, own.client_address)
+    node = settings.member
+    return Member(node.id, identity.incarnation, node.name, node.peer_address, node.client_address)
 
 
 def _renew_log(data: Path, settings: NodeSettings | None, index: int, term: int) -> None:
@@ -411,8 +409,8 @@ def _renew_settings(settings: NodeSettings, identity: Identity) -> list[Path]:
     if settings.cluster.cluster_id != identity.cluster_id:
         durable_write(kept, old)
     values = read_toml(file)
-    own = settings.member.model_dump() | {"incarnation": identity.incarnation}
-    values["cluster"] = values.get("cluster", {}) | {"cluster_id": identity.cluster_id, "members": [own]}
+    member = settings.member.model_dump() | {"incarnation": identity.incarnation}
+    values["cluster"] = values.get("cluster", {}) | {"cluster_id": identity.cluster_id, "members": [member]}
     values.pop("join", None)
     values.pop("peer_addresses", None)
     durable_write(file, dump_toml(values).encode())

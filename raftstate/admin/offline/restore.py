@@ -121,13 +121,13 @@ def restore(
     """
     for _ in read_parts(catalog, selection, done):
         pass
-    own, *others = config.members
-    home = node_folder(folder, config, own.name)
+    first, *others = config.members
+    home = node_folder(folder, config, first.name)
     identity = Identity(
         cluster_id=config.cluster_id,
-        node_id=own.id,
-        incarnation=own.incarnation,
-        name=own.name,
+        node_id=first.id,
+        incarnation=first.incarnation,
+        name=first.name,
         format_version=FORMAT_VERSION,
     )
     staging = home / RESTORING
@@ -144,12 +144,12 @@ def restore(
             check_target(folder, config)  # again, because another restore may have finished meanwhile
             for member in others:
                 write_joinable(node_folder(folder, config, member.name), member.name, config)
-            for leftover in (home / "data", staging):  # staging last: it tells that the data are no node's
+            for leftover in (home / "data", staging):  # staging last: it marks the data as unfinished
                 if leftover.exists():
                     shutil.rmtree(leftover)
             make_folder(staging)
             DataDirectory.create(staging / "data", identity, populate).close()
-            write_node_file(staging, own.name, config, listen_metrics=any_port, listen_streams=any_port)
+            write_node_file(staging, first.name, config, listen_metrics=any_port, listen_streams=any_port)
             os.rename(staging / "data", home / "data")
             fsync_directory(home)
             os.rename(staging / "node.toml", home / "node.toml")
@@ -165,7 +165,7 @@ def _last_given_out(last: int) -> int:
         last: the last revision in the backup.
     """
     now = _GENERATION + int(max(0.0, time.time() - _EPOCH_S) * REVISIONS_PER_S_MAX)
-    if last < now + REVISION_STEP:  # by which `BulkLoad.finish` goes on
+    if last < now + REVISION_STEP:  # `BulkLoad.finish` adds this step
         return now
     # The cluster was itself recovered, or restored with a clock that was ahead of this one.
     return now + last // _GENERATION * _GENERATION
@@ -181,13 +181,9 @@ def _map_bytes(selection: Selection) -> int:
 
 
 def _make_state(
-    data: Path,
-    config: ClusterConfig,
-    catalog: Catalog,
-    selection: Selection,
-    done: Callable[[int], None],
+    data: Path, config: ClusterConfig, catalog: Catalog, selection: Selection, done: Callable[[int], None]
 ) -> None:
-    own, *others = (
+    first, *others = (
         Member(each.id, each.incarnation, each.name, each.peer_address, each.client_address)
         for each in config.members
     )
@@ -196,7 +192,7 @@ def _make_state(
     clean = False
     try:
         with state.write() as tables:
-            Machine.bootstrap(tables, config.cluster_id, [own])
+            Machine.bootstrap(tables, config.cluster_id, [first])
         with state.read() as tables:
             load = BulkLoad(tables)
         for part in read_parts(catalog, selection, done):
@@ -209,7 +205,7 @@ def _make_state(
             if selection.keys is not None:
                 load.add(tables, selection.keys.records, {})
                 last = max(last, selection.keys.revision)
-            load.finish(tables, _last_given_out(last), [own, *learners])
+            load.finish(tables, _last_given_out(last), [first, *learners])
         state.checkpoint(_FIRST_INDEX)
         clean = True
     finally:

@@ -16,18 +16,18 @@ from raftstate.server.storage.files import durable_remove
 from raftstate.server.storage.state.generation import current_generation
 
 
-def trust(folder: Path, tell: Callable[[str], None] = lambda _: None) -> tuple[Report, bool]:
+def trust(folder: Path, on_progress: Callable[[str], None] = lambda _: None) -> tuple[Report, bool]:
     """Check a stopped node, and lift the quarantine of its state if nothing is damaged.
 
     Args:
         folder: the node's folder or its data directory.
-        tell: called from time to time with what is being checked.
+        on_progress: called from time to time with what is being checked.
 
     Returns the findings, and whether there was a quarantine that is lifted now.
 
     Raises the errors of `check`, and `StorageError` if the disk failed.
     """
-    report = check(folder, tell)
+    report = check(folder, on_progress)
     if report.findings:
         return report, False
     data, _ = find(folder)

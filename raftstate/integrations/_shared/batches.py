@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TypeVar
 
 from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.change import batches
 
 T = TypeVar("T")
 
@@ -34,17 +35,4 @@ def parts(items: Sequence[T], size: Callable[[T], int]) -> Iterator[list[T]]:
             " stored. Keep large data elsewhere, and its address here",
             field="items",
         )
-    return _parts(items, size)
-
-
-def _parts(items: Sequence[T], size: Callable[[T], int]) -> Iterator[list[T]]:
-    part: list[T] = []
-    size_bytes = 0
-    for item in items:
-        if part and (len(part) == PART_ITEMS or size_bytes + size(item) > PART_BYTES):
-            yield part
-            part, size_bytes = [], 0
-        part.append(item)
-        size_bytes += size(item)
-    if part:
-        yield part
+    return batches(items, PART_ITEMS, PART_BYTES, size)

@@ -1,4 +1,4 @@
-"""The clients of integrations: the right kind, for threads or for asyncio; and opened for a URL."""
+"""Checks that an integration got the right kind of client (threads or asyncio), or opens one for a URL."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ def for_threads(store: raftstate.Client) -> raftstate.Client:
 
 
 def for_asyncio(store: raftstate.AsyncClient) -> Store:
-    """Return the client as a `Store` that waits for silent nodes. Raises `InvalidArgumentError` if it is for
+    """Return the client as a `Store` that retries in an outage. Raises `InvalidArgumentError` if it is for
     threads, or no client.
     """
     _check(store, raftstate.Client, "a client for asyncio, as raftstate.connect_async returns it")
     return RetryingStore(store)
 
 
-def _check(store: object, other: type, wanted: str) -> None:
-    if isinstance(store, other) or not hasattr(store, "txn"):
-        got = (other if isinstance(store, other) else type(store)).__name__
+def _check(store: object, wrong_class: type, wanted: str) -> None:
+    if isinstance(store, wrong_class) or not hasattr(store, "txn"):
+        got = (wrong_class if isinstance(store, wrong_class) else type(store)).__name__
         raise InvalidArgumentError(f"store must be {wanted}; got {got}", field="store")
 
 

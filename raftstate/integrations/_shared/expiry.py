@@ -49,7 +49,7 @@ class Sweeper:
 
     @property
     def runs(self) -> bool:
-        """Whether it has neither ended nor been told to."""
+        """Whether the sweeper is running, and has not been asked to stop."""
         return not self._stopping.is_set()
 
     def stop(self, timeout: float | None) -> bool:

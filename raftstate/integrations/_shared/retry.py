@@ -16,7 +16,7 @@ from raftstate.protocol.types import PutResult, RangeResult
 T = TypeVar("T")
 
 RETRY_S = 60.0
-"""How long to wait for a silent store."""
+"""How long to retry while the store does not answer."""
 _PAUSE_S = 0.1
 """Time between two attempts, for reads that fail at once."""
 
@@ -35,7 +35,7 @@ class RetryingStore(MiddlewareStore):
     def __init__(self, store: Store) -> None:
         super().__init__(store, self._commit)
         self._retry_s = retry_s(store.timeout_s)
-        self.encryption = store.encryption and _RetryingKeys(store.encryption, self)
+        self.encryption = None if store.encryption is None else _RetryingKeys(store.encryption, self)
 
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
         """See `Store.get`."""
@@ -74,7 +74,7 @@ class RetryingStore(MiddlewareStore):
 
 
 class _RetryingKeys:
-    """A client's `Encryption`. Models ask it before they write, and it asks the store now and then."""
+    """Adds the same retries to a client's `Encryption`, which may read the store before a model writes."""
 
     def __init__(self, keys: Encryption, store: RetryingStore) -> None:
         self._keys = keys

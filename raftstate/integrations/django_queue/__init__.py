@@ -40,7 +40,7 @@ else:
 
 _OPTIONS = ("RETRIES", "WAIT", "TIMEOUT", "KEEP", "KEEP_DEAD", "LIMIT", "RATE")
 _STATUS = {"waiting": "READY", "running": "RUNNING", "done": "SUCCESSFUL"}
-"""All others have failed."""
+"""Django's status for each status of a job. All others count as FAILED."""
 
 
 class RaftBackend(BaseTaskBackend):
@@ -116,7 +116,7 @@ class RaftBackend(BaseTaskBackend):
         return _plain(result.task.call(*context, *result.args, **result.kwargs))
 
     def _signal_finished(self, job: raftstate.Job) -> None:
-        """Tell the end of a task as it was recorded. Django logs the errors of receivers."""
+        """Send `task_finished` with the recorded outcome. Django logs the errors of receivers."""
         try:
             result = self._result(job, self._existing_task(job))
         except (exceptions.TaskResultDoesNotExist, exceptions.TaskResultMismatch):
@@ -138,7 +138,7 @@ class RaftBackend(BaseTaskBackend):
 
     def _task(self, job: raftstate.Job) -> Any:
         task = import_string(job.data["task"])
-        if not isinstance(task, base.Task):  # otherwise whoever may add jobs could call any function
+        if not isinstance(task, base.Task):  # otherwise the right to add jobs could call any function
             raise exceptions.TaskResultMismatch(f"{job.data['task']} is not a task")
         name, run_after = job.id.rpartition(":")[0], job.data["run_after"]
         return task.using(priority=job.priority, queue_name=name, run_after=run_after, backend=self.alias)
@@ -146,8 +146,9 @@ class RaftBackend(BaseTaskBackend):
     def _result(self, job: raftstate.Job, task: Any) -> Any:
         errors = []
         if job.error is not None or job.status == "cancelled":
-            path, told = job.error_type or "raftstate.JobFailedError", job.traceback or job.error
-            errors.append(base.TaskError(exception_class_path=path, traceback=told or "it was cancelled"))
+            path = job.error_type or "raftstate.JobFailedError"
+            traceback = job.traceback or job.error or "it was cancelled"
+            errors.append(base.TaskError(exception_class_path=path, traceback=traceback))
         result = base.TaskResult(
             task=task,
             id=job.id,
@@ -162,7 +163,9 @@ class RaftBackend(BaseTaskBackend):
             errors=errors,
             worker_ids=[f"try {number + 1}" for number in range(job.tries)],  # Django counts them
         )
-        return _with_value(result, job.result(timeout=0) if job.status == "done" else None)
+        value = job.result(timeout=0) if job.status == "done" else None
+        object.__setattr__(result, "_return_value", value)  # a back end has no other way
+        return result
 
 
 class _TaskQueue(raftstate.Queue):
@@ -196,11 +199,6 @@ def _close_connections() -> None:
 def _plain(value: object) -> Any:
     """Return a value as Django's own back ends store it. `normalize_json` leaves subclasses."""
     return without_subclasses(normalize_json(without_subclasses(value)))
-
-
-def _with_value(result: Any, value: object) -> Any:
-    object.__setattr__(result, "_return_value", value)  # a back end has no other way
-    return result
 
 
 def _time(time: datetime | None) -> datetime | None:

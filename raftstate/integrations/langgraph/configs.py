@@ -31,7 +31,7 @@ def place_of(config: Config) -> Namespace:
 
 
 def is_run(config: Config) -> bool:
-    """Whether LangGraph calls for a run: it completes the config of one.
+    """Whether the call belongs to a run of a graph. LangGraph fills in these keys for each run.
 
     A graph may be bound to some of these keys. Then `get_state` passes them, too.
     """
@@ -49,7 +49,7 @@ def worker_of(names: dict[str, Any]) -> Worker:
 
 
 def is_replay(config: Config | None) -> bool:
-    """Whether a subgraph calls whose parent runs again from an earlier checkpoint."""
+    """Whether the caller is a subgraph, and its parent is running again from an earlier checkpoint."""
     return config is not None and config["configurable"].get(_REPLAY) is not None
 
 
@@ -60,8 +60,8 @@ def may_writes_wait(config: Config) -> bool:
 
 def within_of(names: dict[str, Any]) -> Within:
     """Return the checkpoints of the graphs that contain a subgraph."""
-    around = names.get("checkpoint_map") or {}
-    return [(namespace_of(names["thread_id"], namespace), each) for namespace, each in around.items()]
+    parents = names.get("checkpoint_map") or {}
+    return [(namespace_of(names["thread_id"], namespace), each) for namespace, each in parents.items()]
 
 
 def config_of(place: Namespace, checkpoint_id: str) -> Config:

@@ -19,18 +19,18 @@ from raftstate.integrations.langgraph.rows import CHECKPOINT, checkpoint_of, nam
 from raftstate.integrations.langgraph.saver import RaftSaver
 from raftstate.integrations.langgraph.task_writes import NO_TASK
 
-_Written = dict[tuple[str, str], list[Any]]
+_Writes = dict[tuple[str, str], list[Any]]
 """What tasks wrote after a checkpoint, by task and channel."""
 _PROGRESS_S = 5
 """Time between two calls of `progress`."""
-_TO_COMPARE = JsonPlusSerializer(pickle_fallback=True)
+_COMPARE_SERDE = JsonPlusSerializer(pickle_fallback=True)
 """Serializes values only to compare them, and loads nothing that it has pickled. The savers' own serializers
 can't be used: encrypted values have other bytes each time.
 """
 
 
 def print_progress(done: int, found: int) -> None:
-    """Print to stderr how far a copy is."""
+    """Print the progress of a copy to stderr."""
     sys.stderr.write(f"{done:,} of {found:,} checkpoints copied\n")
 
 
@@ -58,31 +58,31 @@ def copy_threads(
     """
     threads: dict[Any, list[_Checkpoint]] = {}
     done = found = 0
-    told_at = time.monotonic()
+    reported_at = time.monotonic()
 
-    def tell() -> None:
-        nonlocal told_at
-        if progress is not None and time.monotonic() - told_at >= _PROGRESS_S:
+    def report_progress() -> None:
+        nonlocal reported_at
+        if progress is not None and time.monotonic() - reported_at >= _PROGRESS_S:
             progress(done, found)
-            told_at = time.monotonic()
+            reported_at = time.monotonic()
 
     for each in source.list(None):
         checkpoint = _without_content(each)
         threads.setdefault(checkpoint.thread, []).append(checkpoint)
         found += 1
-        tell()
+        report_progress()
     refused: list[str] = []
     for thread, checkpoints in threads.items():
         try:
-            changed, new = _missing(checkpoints, source, target)
+            changed, new = _plan_copy(checkpoints, source, target)
             for checkpoint in changed:
                 _copy_writes_again(checkpoint, source, target)
             done += len(checkpoints) - len(new)
-            tell()
+            report_progress()
             for checkpoint in new:
                 _copy(checkpoint, source, target)
                 done += 1
-                tell()
+                report_progress()
         except (ConflictError, InvalidArgumentError) as error:
             refused.append(f"{thread!r}: {error}")
     if refused:
@@ -123,16 +123,16 @@ def _without_content(found: Any) -> _Checkpoint:
     )
 
 
-def _missing(
+def _plan_copy(
     checkpoints: list[_Checkpoint], source: Any, target: Any
 ) -> tuple[list[_Checkpoint], list[_Checkpoint]]:
-    """Return what is to be copied of a thread: checkpoints whose writes have changed, and new ones by age.
+    """Return two lists of checkpoints to copy: those whose writes have changed, and new ones, oldest first.
 
     Raises ConflictError if graphs have gone on with the thread in both savers.
     """
     thread = str(checkpoints[0].thread)
-    there = _stored(target, thread)
-    copied = [each for each in checkpoints if (each.namespace, each.id) in there]
+    in_target = _stored_ids(target, thread)
+    copied = [each for each in checkpoints if (each.namespace, each.id) in in_target]
     # The oldest are copied first. So if an older one is not there, it was deleted from the target.
     oldest = min((each.id for each in copied), default="")
     newest = max((each.id for each in copied), default="")
@@ -141,11 +141,11 @@ def _missing(
     forked = {(each.namespace, each.parent) for each in new}
     followed = {(each.namespace, each.parent) for each in copied} - forked
     last = [each for each in copied if each.has_writes and (each.namespace, each.id) not in followed]
-    written = [[_written(saver.get_tuple(each.config)) for saver in (source, target)] for each in last]
+    written = [[_pending_writes(saver.get_tuple(each.config)) for saver in (source, target)] for each in last]
     changed = [each for each, (old, copy) in zip(last, written, strict=True) if _has_more(old, copy)]
     if not changed and not new:
         return [], []
-    if len(there) > len(copied) or any(_has_more(copy, old) for old, copy in written):
+    if len(in_target) > len(copied) or any(_has_more(copy, old) for old, copy in written):
         raise ConflictError(
             "graphs have gone on with this thread in both savers, so it was left as it is. If you want what"
             f" the source has, call target.delete_thread({thread!r}), and copy again"
@@ -156,20 +156,20 @@ def _missing(
     return changed, new
 
 
-def _stored(saver: Any, thread: str) -> set[tuple[str, str]]:
+def _stored_ids(saver: Any, thread: str) -> set[tuple[str, str]]:
     """Return namespace and id of each checkpoint of a thread."""
-    if isinstance(saver, RaftSaver):  # the keys tell them
+    if isinstance(saver, RaftSaver):  # both are in the keys
         rows = saver.client.scan(*span(namespace_of(thread, "").thread, CHECKPOINT), keys_only=True)
         return {(place.namespace, checkpoint_id) for place, checkpoint_id in map(checkpoint_of, rows)}
     found = map(_without_content, saver.list({"configurable": {"thread_id": thread}}))
     return {(each.namespace, each.id) for each in found}
 
 
-def _has_more(written: _Written, other: _Written) -> bool:
+def _has_more(written: _Writes, other: _Writes) -> bool:
     """Return whether tasks wrote something after a checkpoint that the other saver does not have.
 
-    A task that runs again may ask or fail in other words. That alone is nothing new. Neither is what changes
-    outside of tasks, which is the last answer: the task that gets it keeps all of them.
+    A task that runs again may interrupt or fail with another text, which doesn't count. Neither do changed
+    writes from outside of tasks: they hold only the last answer, and the answered task keeps all answers.
     """
     return any(
         (task, channel) not in other
@@ -182,13 +182,15 @@ def _has_more(written: _Written, other: _Written) -> bool:
     )
 
 
-def _written(found: Any) -> _Written:
+def _pending_writes(found: Any) -> _Writes:
     """Return what tasks wrote after a checkpoint. `found`: None if it was deleted."""
-    written: _Written = {}
-    for task, channel, value in (found and found.pending_writes) or ():
+    written: _Writes = {}
+    if found is None:
+        return written
+    for task, channel, value in found.pending_writes or ():
         # A task has one list of all answers to its questions, which grows.
         values = value if channel == RESUME and isinstance(value, list) else [value]
-        written.setdefault((task, channel), []).extend(map(_TO_COMPARE.dumps_typed, values))
+        written.setdefault((task, channel), []).extend(map(_COMPARE_SERDE.dumps_typed, values))
     return written
 
 
@@ -202,7 +204,8 @@ def _copy(checkpoint: _Checkpoint, source: Any, target: Any) -> None:
         names["checkpoint_id"] = checkpoint.parent
     parent = {"configurable": names}
     values = found.checkpoint["channel_values"]
-    content = {**found.checkpoint, "channel_values": values | _transcripts(found, source, target, parent)}
+    transcripts = _copy_transcripts(found, source, target, parent)
+    content = {**found.checkpoint, "channel_values": values | transcripts}
     if not isinstance(target, RaftSaver):
         content |= _versions_as_text(content, None if checkpoint.parent is None else target.get_tuple(parent))
     target.put(parent, content, found.metadata, content["channel_versions"])
@@ -238,7 +241,7 @@ def _versions_as_text(checkpoint: Any, before: Any) -> dict[str, Any]:
 
 
 def _copy_writes_again(checkpoint: _Checkpoint, source: Any, target: RaftSaver) -> None:
-    """Copy what tasks wrote after a checkpoint in place of what the target has of it."""
+    """Replace the target's writes after a checkpoint with those of the source."""
     found = source.get_tuple(checkpoint.config)
     if found is not None:
         start, end = namespace_of(checkpoint.thread, checkpoint.namespace).writes_span(checkpoint.id)
@@ -254,10 +257,10 @@ def _copy_writes(found: Any, target: Any) -> None:
         target.put_writes(found.config, writes, task, f"{number:06}")  # a path that keeps their order
 
 
-def _transcripts(found: Any, source: Any, target: Any, parent: dict[str, Any]) -> dict[str, Any]:
-    """Return the values of channels that are transcripts as the copy of a checkpoint needs them.
+def _copy_transcripts(found: Any, source: Any, target: Any, parent: dict[str, Any]) -> dict[str, Any]:
+    """Return the values that store a checkpoint's transcript channels in the target.
 
-    The source tells only the messages of each checkpoint. So a copy goes on from the one before it, or forks.
+    The source only has each checkpoint's messages. So a copy appends to its parent's transcript, or forks.
     """
     values = found.checkpoint["channel_values"]
     pointers = {name: value for name, value in values.items() if _is_pointer(value)}
@@ -273,7 +276,7 @@ def _transcripts(found: Any, source: Any, target: Any, parent: dict[str, Any]) -
         entries = source.get_transcript(config=found.config, ref=pointer).entries
         old = None if before is None else before.checkpoint["channel_values"].get(name)
         known = target.get_transcript(config=parent, ref=old) if _is_pointer(old) else None
-        made[name] = _write(entries, known, target.serde)
+        made[name] = _transcript_write(entries, known, target.serde)
     return made
 
 
@@ -281,8 +284,8 @@ def _is_pointer(value: Any) -> bool:
     return type(value).__name__ == "_TranscriptRef"  # older releases have no such class
 
 
-def _write(entries: list[Any], known: Any, serde: Any) -> Any:
-    """Return what stores messages. `known`: the transcript of the checkpoint before, if it has one."""
+def _transcript_write(entries: list[Any], known: Any, serde: Any) -> Any:
+    """Return LangGraph's write that stores these messages. `known`: the parent's transcript, if any."""
     count = len(entries)
     if known is None:
         return types._TranscriptWrite(str(uuid4()), 0, count, entries)

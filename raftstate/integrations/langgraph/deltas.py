@@ -16,10 +16,10 @@ from raftstate.integrations.langgraph.values import Tree, unpack_tree
 
 
 def has_deltas(parent: str | None, metadata: Mapping[str, Any], values: Mapping[str, Any]) -> bool:
-    """Return whether a checkpoint belongs to a graph with delta channels, as far as it tells.
+    """Return whether a checkpoint belongs to a graph with delta channels.
 
-    Two kinds do not tell, and count: the first one of a thread that `update_state` has made, and those with
-    step -2, which LangGraph stores only for the writes after them.
+    Two kinds of checkpoints don't show that, and count as True: a thread's first one if `update_state` made
+    it, and those with step -2, which LangGraph stores only for the writes after them.
     """
     # Imported here, because `inspection` reads histories without LangGraph.
     from langgraph.checkpoint.serde import types
@@ -32,18 +32,19 @@ def has_deltas(parent: str | None, metadata: Mapping[str, Any], values: Mapping[
     )
 
 
-async def needed(reader: Reader, place: Namespace, checkpoint_id: str, serde: Any) -> set[str]:
-    """Return a checkpoint, and the earlier ones that its delta channels are made of."""
+async def needed_ids(reader: Reader, place: Namespace, checkpoint_id: str, serde: Any) -> set[str]:
+    """Return the ids of a checkpoint and of the earlier ones that its delta channels are computed from."""
     found: set[str] = set()
-    left: set[str] | None = None
-    async for loaded in reader.line(place, checkpoint_id):
+    open_channels: set[str] | None = None
+    async for loaded in reader.ancestry(place, checkpoint_id):
         content = content_of(loaded)
-        if left is None:
+        if open_channels is None:
             counters = unpack_tree(content.metadata, serde).get("counters_since_delta_snapshot") or {}
-            left = counters.keys() & unpack_tree(content.checkpoint, serde)["channel_versions"].keys()
+            versions = unpack_tree(content.checkpoint, serde)["channel_versions"]
+            open_channels = counters.keys() & versions.keys()
         found.add(loaded.id)
-        left -= _channels(content, serde)
-        if not left:
+        open_channels -= _channels(content, serde)
+        if not open_channels:
             break
     return found
 
@@ -56,19 +57,19 @@ async def history(
 
     Raises DataLossError.
     """
-    left = set(channels)
+    open_channels = set(channels)
     wanted: dict[str, set[str]] = {}
-    wholes: dict[str, Tree] = {}
-    async for loaded in reader.line(place, checkpoint_id):
+    seeds: dict[str, Tree] = {}
+    async for loaded in reader.ancestry(place, checkpoint_id):
         if loaded.id == checkpoint_id:
             continue  # its own writes belong to the next checkpoint
-        wanted[loaded.id] = set(left)
+        wanted[loaded.id] = set(open_channels)
         content = content_of(loaded)
         values = content.values
-        for channel in left & _channels(content, serde):
-            wholes[channel] = {channel: values[channel]} if isinstance(values, dict) else values
-            left.remove(channel)
-        if not left:
+        for channel in open_channels & _channels(content, serde):
+            seeds[channel] = {channel: values[channel]} if isinstance(values, dict) else values
+            open_channels.remove(channel)
+        if not open_channels:
             break
     written = await reader.writes(place, wanted) if wanted else {}
     found = [
@@ -78,16 +79,16 @@ async def history(
         if write.channel in wanted[each]
     ]
     try:
-        trees = await reader.filled(place, [*wholes.values(), *(write.value for _, write in found)])
+        trees = await reader.fill_chunks(place, [*seeds.values(), *(write.value for _, write in found)])
     except DataLossError:
         if await reader.store.get(place.checkpoint_key(checkpoint_id)) is not None:
             raise
-        trees, wholes, found = [], {}, []  # it was removed just now
+        trees, seeds, found = [], {}, []  # it was removed just now
     values = [unpack_tree(tree, serde) for tree in trees]
     histories: dict[str, Any] = {channel: {"writes": []} for channel in channels}
-    for channel, whole in zip(wholes, values, strict=False):
-        histories[channel]["seed"] = whole[channel]
-    for (task, write), value in zip(found, values[len(wholes) :], strict=True):
+    for channel, seed in zip(seeds, values, strict=False):
+        histories[channel]["seed"] = seed[channel]
+    for (task, write), value in zip(found, values[len(seeds) :], strict=True):
         histories[write.channel]["writes"].append((task, write.channel, value))
     return histories
 

@@ -1,8 +1,8 @@
 """Threads of LangGraph in `raftstate export` and `import`. Like `inspection`, this needs no LangGraph, and
 runs nothing that a value names.
 
-A message that many checkpoints share stands once, as a "thread value", and they refer to it by its number. So
-one edit changes it everywhere. Within values, an object with one of these keys is special:
+A message that many checkpoints share is written once, as a "thread value", and they refer to it by number.
+So one edit changes it everywhere. Within values, an object with one of these keys is special:
 
     $langgraph.value     the number of a thread value
     $langgraph.object    an instance: the code of LangGraph's serializer, and its module, class and content
@@ -18,21 +18,10 @@ from typing import Any
 import msgspec
 from msgspec.msgpack import Ext
 
-from raftstate.admin.export.lines import (
-    Count,
-    Fields,
-    Found,
-    Line,
-    Moment,
-    Name,
-    Part,
-    Seconds,
-    Thing,
-    Wanted,
-    named,
-    require_new,
-)
-from raftstate.admin.export.staging import Stamped, apply, batches, sealed_for, stamp_fields
+from raftstate.admin.export.checks import require_new
+from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, Thing, Wanted, named
+from raftstate.admin.export.staging import BATCH_BYTES, Stamped, apply, sealed_for, stamp_fields
+from raftstate.admin.export.times import Moment, Seconds
 from raftstate.admin.export.values import Data
 from raftstate.errors import InvalidArgumentError
 from raftstate.integrations.langgraph import rows
@@ -42,7 +31,7 @@ from raftstate.integrations.langgraph.transcript_rows import Part as TranscriptP
 from raftstate.integrations.langgraph.transcript_rows import read_part
 from raftstate.integrations.langgraph.values import Tree, chunk_reference, grow, shrink
 from raftstate.models.base import chain
-from raftstate.models.base.change import Change
+from raftstate.models.base.change import Change, batches_with_last
 from raftstate.models.base.names import map_in_batches, names
 from raftstate.models.base.ownership import hash_key, owned
 from raftstate.models.base.scan import scan
@@ -133,7 +122,7 @@ class ThreadLine(Thing, frozen=True, kw_only=True, tag="thread"):
         if wanted.owner is not None and store.encryption is None:
             return  # only encrypted threads have owners
         async for name, found in map_in_batches(
-            named(wanted, names(store, KIND)), lambda name: _found(store, name)
+            named(wanted, names(store, KIND)), lambda name: _find_thread(store, name)
         ):
             if found is None or wanted.owner not in (None, found.owner):
                 continue
@@ -142,11 +131,12 @@ class ThreadLine(Thing, frozen=True, kw_only=True, tag="thread"):
                 str(place[0]): rows.newest_in(id, name) for place, id in heads.items() if len(place) == 1
             }
             runs: list[Any] = [unpack(row.key)[-1] async for row in scan(store, *rows.span(name, RUN))]
-            await (expiry := ThreadExpiry(store, name)).refresh(None)
+            expiry = ThreadExpiry(store, name)
+            await expiry.refresh(None)
             yield cls(
                 name=name, owner=found.owner, newest=newest, runs=tuple(runs), **stamp_fields(expiry.seen)
             )
-            async for part in _parts(store, name):
+            async for part in _export_parts(store, name):
                 yield part
 
     def check(self, parts: Iterable[ThreadPart], store: Store) -> None:
@@ -154,16 +144,15 @@ class ThreadLine(Thing, frozen=True, kw_only=True, tag="thread"):
         encoder, keys = _Encoder(self.name, b""), set[bytes]()
         for part in parts:
             key, _ = encoder.row(part)
-            require_new(
-                keys, key if not isinstance(part, ValueLine) else b"%d" % part.number, f"this {part.kind()}"
-            )
+            identity = b"%d" % part.number if isinstance(part, ValueLine) else key
+            require_new(keys, identity, f"this {part.kind()}")
         for namespace, id in self.newest.items():
             if rows.namespace_of(self.name, namespace).checkpoint_key(id) not in keys:
                 raise InvalidArgumentError(f'"newest" names the checkpoint {id!r:.80}, which has no line')
 
     async def find(self, store: Store) -> Found | None:
         """See `Thing.find`."""
-        return await _found(store, self.name)
+        return await _find_thread(store, self.name)
 
     async def write(self, parts: Iterable[ThreadPart], store: Store, *, replaces: bool) -> bool:
         """See `Thing.write`. A store without encryption can't keep the owner."""
@@ -171,68 +160,71 @@ class ThreadLine(Thing, frozen=True, kw_only=True, tag="thread"):
         if replaces:
             await delete_thread(store, self.name)
         await expiry.clear(None)
-        own = owned(store, rows.span(self.name), await sealed_for(store, self.owner), what=self.label)
-        staged, encoder = Stamped(own, (KIND, self.name), self.name), _Encoder(self.name, await hash_key(own))
+        owner = await sealed_for(store, self.owner)
+        thread_store = owned(store, rows.span(self.name), owner, what=self.label)
+        staged = Stamped(thread_store, (KIND, self.name), self.name)
+        encoder = _Encoder(self.name, await hash_key(thread_store))
         # The index finds the owner in the head.
         heads = {
             Namespace(self.name, namespace).head_key(): id.encode() for namespace, id in self.newest.items()
         }
         await staged.begin(expiry, *(Put(key, heads.pop(key)) for key in sorted(heads)[:1]))
-        for batch, _ in batches(parts, 50, lambda part: len(encoder.row(part)[1])):
+        for batch, _ in batches_with_last(parts, 50, BATCH_BYTES, lambda part: len(encoder.row(part)[1])):
             found = {each.key: each for part in batch for each in await encoder.operations(part)}
             await apply(staged.store, Change((), tuple(found.values())))
-        rest = [*heads.items(), *((key, b"") for run in self.runs for key in run_keys(run, self.name))]
-        for pairs, _ in batches(rest, 100, lambda _: 0):
+        last_rows = [*heads.items(), *((key, b"") for run in self.runs for key in run_keys(run, self.name))]
+        for pairs, _ in batches_with_last(last_rows, 100, BATCH_BYTES, lambda _: 0):
             await apply(staged.store, Change((), tuple(Put(*pair) for pair in pairs)))
         await staged.finish(expiry, self)
         return True
 
 
-async def _found(store: Store, name: str) -> Found | None:
+async def _find_thread(store: Store, name: str) -> Found | None:
     first = await store.range(*rows.span(rows.namespace_of(name, "").thread), limit=1, skip_count=True)
     if not first.kvs or await ThreadExpiry(store, name).has_expired(None):
         return None
     return Found(str(first.kvs[0].owner) if first.kvs[0].owner else None)
 
 
-async def _parts(store: Store, name: str) -> AsyncIterator[Part]:
+async def _export_parts(store: Store, name: str) -> AsyncIterator[Part]:
     numbers: dict[tuple[str, bytes], int] = {}
     async for row in scan(store, *rows.span(name, rows.CHUNK)):
-        namespace = str(unpack(row.key)[3])
+        namespace = _namespace_in(row.key)
         number = numbers[namespace, rows.chunk_name(row)] = len(numbers) + 1
-        value = Data(codec.encode(_leaf_shown(grow(row.value))))
+        value = Data(codec.encode(_leaf_to_plain(grow(row.value))))
         yield ValueLine(of=name, namespace=namespace, number=number, value=value)
 
-    def shown(namespace: str, tree: Tree) -> Data:
-        return Data(codec.encode(_tree_shown(tree, lambda chunk: numbers[namespace, chunk])))
+    def to_data(namespace: str, tree: Tree) -> Data:
+        return Data(codec.encode(_tree_to_plain(tree, lambda chunk: numbers[namespace, chunk])))
 
     async for row in scan(store, *rows.span(name, rows.TRANSCRIPT)):
-        namespace, (part, _), last = str(unpack(row.key)[3]), read_part(row), unpack(row.key)[-1]
-        entries = tuple((id, shown(namespace, tree)) for id, tree in part.entries)
+        namespace, last = _namespace_in(row.key), unpack(row.key)[-1]
+        part, _ = read_part(row)
+        entries = tuple((id, to_data(namespace, tree)) for id, tree in part.entries)
         place: dict[str, Any] = {"of": name, "namespace": namespace, "last": last}
         yield TranscriptLine(name=rows.transcript_name(row), fork=part.fork, entries=entries, **place)
     reader = Reader(store)
     for (_, namespace), links in (await reader.links(name)).items():
         for id in reversed(links):
             loaded = await reader.read(Namespace(name, namespace), id, links)
-            assert loaded is not None  # it stands in `links`
+            assert loaded is not None  # it is in `links`
             content = rows.content_of(loaded)
-            trees = {
-                field: shown(namespace, getattr(content, field))
-                for field in ("values", "metadata", "checkpoint")
-            }
+
             yield CheckpointLine(
                 of=name,
                 namespace=namespace,
                 id=id,
                 parent=links[id].parent,
                 transcripts=content.transcripts,
-                **trees,
+                values=to_data(namespace, content.values),
+                metadata=to_data(namespace, content.metadata),
+                checkpoint=to_data(namespace, content.checkpoint),
             )
     async for row in scan(store, *rows.span(name, rows.WRITE)):
-        namespace, (task, stored) = str(unpack(row.key)[3]), rows.read_writes(row)
+        namespace = _namespace_in(row.key)
+        task, stored = rows.read_writes(row)
         writes = tuple(
-            WriteFields(number=each.number, channel=each.channel, value=shown(namespace, each.value))
+            WriteFields(number=each.number, channel=each.channel, value=to_data(namespace, each.value))
             for each in stored.writes
         )
         after = rows.written_after(row)
@@ -241,60 +233,67 @@ async def _parts(store: Store, name: str) -> AsyncIterator[Part]:
         )
 
 
+def _namespace_in(key: bytes) -> str:
+    return str(unpack(key)[3])
+
+
 # ---- from trees to plain data
 
 
-def _tree_shown(tree: Tree, number_of: Callable[[bytes], int]) -> Any:
+def _tree_to_plain(tree: Tree, number_of: Callable[[bytes], int]) -> Any:
     if isinstance(tree, Ext):
         return {_VALUE: number_of(bytes(tree.data))}
     if isinstance(tree, dict):
-        return {key: _tree_shown(item, number_of) for key, item in tree.items()}
-    return [_tree_shown(item, number_of) for item in tree] if isinstance(tree, list) else _leaf_shown(tree)
+        return {key: _tree_to_plain(item, number_of) for key, item in tree.items()}
+    if isinstance(tree, list):
+        return [_tree_to_plain(item, number_of) for item in tree]
+    return _leaf_to_plain(tree)
 
 
-def _leaf_shown(leaf: bytes) -> Any:
+def _leaf_to_plain(leaf: bytes) -> Any:
     """Return a serialized value as plain data if that gives the same bytes again, and else as these bytes."""
     if leaf == _NULL or leaf.startswith(_RAW):
         return None if leaf == _NULL else leaf.removeprefix(_RAW)
     with suppress(ValueError, TypeError, OverflowError, RecursionError, msgspec.DecodeError):
-        value = codec.decode(codec.encode(_decoded(leaf[1:]))) if leaf.startswith(b"\x00") else None
-        if _leaf(value) == leaf:
+        value = codec.decode(codec.encode(_decode(leaf[1:]))) if leaf.startswith(b"\x00") else None
+        if _plain_to_leaf(value) == leaf:
             return value
     return {_BYTES: leaf}
 
 
-def _decoded(raw: bytes | memoryview) -> Any:
-    return msgspec.msgpack.decode(raw, ext_hook=lambda code, content: {_OBJECT: [code, _decoded(content)]})
+def _decode(raw: bytes | memoryview) -> Any:
+    return msgspec.msgpack.decode(raw, ext_hook=lambda code, content: {_OBJECT: [code, _decode(content)]})
 
 
 # ---- and back
 
 
-def _is(value: Any, tag: str) -> bool:
+def _has_tag(value: Any, tag: str) -> bool:
     return isinstance(value, dict) and [*value] == [tag]
 
 
-def _leaf(value: Any) -> bytes:
-    if _is(value, _BYTES):
-        if not isinstance(leaf := value[_BYTES], bytes) or b"\x00" not in leaf:
+def _plain_to_leaf(value: Any) -> bytes:
+    if _has_tag(value, _BYTES):
+        leaf = value[_BYTES]
+        if not isinstance(leaf, bytes) or b"\x00" not in leaf:
             raise InvalidArgumentError(f"{_BYTES} is damaged; it can't be edited")
         return leaf
     if value is None or isinstance(value, bytes):
         return _NULL if value is None else _RAW + value
-    return b"\x00" + msgspec.msgpack.encode(_with_objects(value))
+    return b"\x00" + msgspec.msgpack.encode(_restore_objects(value))
 
 
-def _with_objects(value: Any) -> Any:
-    if _is(value, _OBJECT):
+def _restore_objects(value: Any) -> Any:
+    if _has_tag(value, _OBJECT):
         match value[_OBJECT]:
             case [int(code), content] if 0 <= code < 128:
-                return Ext(code, msgspec.msgpack.encode(_with_objects(content)))
+                return Ext(code, msgspec.msgpack.encode(_restore_objects(content)))
         raise InvalidArgumentError(f"{_OBJECT} must be [code, content], got {value[_OBJECT]!r:.80}")
-    if _is(value, _VALUE) or _is(value, _BYTES):
+    if _has_tag(value, _VALUE) or _has_tag(value, _BYTES):
         raise InvalidArgumentError(f"{next(iter(value))} can't stand within another value")
     if isinstance(value, dict):
-        return {key: _with_objects(item) for key, item in value.items()}
-    return [_with_objects(item) for item in value] if isinstance(value, list) else value
+        return {key: _restore_objects(item) for key, item in value.items()}
+    return [_restore_objects(item) for item in value] if isinstance(value, list) else value
 
 
 class _Encoder:
@@ -304,14 +303,14 @@ class _Encoder:
         self._thread = thread
         self._secret = secret
         self._chunks: dict[tuple[str, int], Ext] = {}
-        self._last: tuple[Namespace, chain.Loaded] | None = None
+        self._last: dict[tuple[Namespace, str | None], chain.Loaded] = {}  # only the previous checkpoint
 
     def row(self, part: ThreadPart) -> tuple[bytes, bytes]:
         """Return the key and the value of a part, or a checkpoint's content. Raises InvalidArgumentError."""
         place = rows.namespace_of(self._thread, part.namespace)
         match part:
             case ValueLine():
-                leaf = _leaf(codec.decode(part.value.raw))
+                leaf = _plain_to_leaf(codec.decode(part.value.raw))
                 reference = self._chunks[part.namespace, part.number] = chunk_reference(leaf, self._secret)
                 return place.chunk_key(bytes(reference.data)), shrink(leaf)
             case TranscriptLine():
@@ -322,7 +321,8 @@ class _Encoder:
                 return place.transcript_key(part.name, part.last), row
             case CheckpointLine():
                 place.checkpoint_key(part.parent or part.id)
-                frame, metadata = (_leaf(codec.decode(each.raw)) for each in (part.checkpoint, part.metadata))
+                frame = _plain_to_leaf(codec.decode(part.checkpoint.raw))
+                metadata = _plain_to_leaf(codec.decode(part.metadata.raw))
                 values = self._tree(place, codec.decode(part.values.raw))
                 content = Content(frame, metadata, values, part.transcripts)
                 return place.checkpoint_key(part.id), msgspec.msgpack.encode(content)
@@ -340,32 +340,25 @@ class _Encoder:
         if not isinstance(part, CheckpointLine):
             return [Put(key, value)]
         place = Namespace(self._thread, part.namespace)
-        last = (
-            self._last[1]
-            if self._last and (self._last[0], self._last[1].id) == (place, part.parent)
-            else None
+        packed = await rows.pack_checkpoint(
+            place, part.id, part.parent, value, self._last.get((place, part.parent))
         )
-        packed = await chain.pack(value, last)
-        sums = len(value), chain.checksum(value)
-        link = chain.Link(
-            part.id, self._thread, part.parent, packed.base, packed.position, *sums, packed.payload
-        )
-        self._last = place, chain.Loaded(value, (*packed.chain, link), whole_size=packed.whole_size)
-        # A delete of the thread has left a row that forbids to go on from its newest checkpoint.
-        return [Put(key, rows.write_checkpoint(link)), Delete(place.ended_key(part.id))]
+        self._last = {(place, part.id): packed}
+        # Deleting the thread has left a row that forbids continuing from its newest checkpoint.
+        return [Put(key, rows.write_checkpoint(packed.chain[-1])), Delete(place.ended_key(part.id))]
 
     def _tree(self, place: Namespace, value: Any) -> Tree:
         """Return a tree as `values.pack_tree` makes it."""
         if isinstance(value, list) and not all(isinstance(item, _PLAIN) for item in value):
             return [self._item(place, item) for item in value]
-        is_special = any(_is(value, tag) for tag in (_VALUE, _OBJECT, _BYTES))
+        is_special = any(_has_tag(value, tag) for tag in (_VALUE, _OBJECT, _BYTES))
         if isinstance(value, dict) and not is_special and all(isinstance(key, str) for key in value):
             return {key: self._tree(place, item) for key, item in value.items()}
         return self._item(place, value)
 
     def _item(self, place: Namespace, value: Any) -> Tree:
-        if not _is(value, _VALUE):
-            return _leaf(value)
+        if not _has_tag(value, _VALUE):
+            return _plain_to_leaf(value)
         number = value[_VALUE]
         if not isinstance(number, int) or (place.namespace, number) not in self._chunks:
             raise InvalidArgumentError(f"no thread value above this line has the number {number!r:.80}")

@@ -10,18 +10,8 @@ from datetime import UTC, datetime
 import msgspec
 
 from raftstate.admin.export.keys import RowThing
-from raftstate.admin.export.lines import (
-    SECONDS_MAX,
-    Fields,
-    Line,
-    Moment,
-    Name,
-    Part,
-    Seconds,
-    Wanted,
-    at_ms,
-    deadline_of,
-)
+from raftstate.admin.export.lines import Fields, Line, Name, Part, Wanted
+from raftstate.admin.export.times import SECONDS_MAX, Moment, Seconds, at_ms, deadline_of
 from raftstate.admin.export.values import Data, to_json
 from raftstate.errors import InvalidArgumentError
 from raftstate.integrations.langgraph import items

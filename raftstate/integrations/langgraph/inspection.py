@@ -15,13 +15,8 @@ import msgspec
 from raftstate.errors import NotFoundError
 from raftstate.integrations.langgraph.deltas import history
 from raftstate.integrations.langgraph.plain import PlainSerializer
-from raftstate.integrations.langgraph.reading import Reader, Written
-from raftstate.integrations.langgraph.rows import (
-    CheckpointEntry,
-    Namespace,
-    namespace_of,
-    unpack_time,
-)
+from raftstate.integrations.langgraph.reading import Reader, StoredWrites
+from raftstate.integrations.langgraph.rows import CheckpointEntry, Namespace, namespace_of, unpack_time
 from raftstate.integrations.langgraph.values import Tree, unpack_tree
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import prefix_range, unpack
@@ -97,11 +92,11 @@ async def state_of(store: Store, thread: str, namespace: str = "", checkpoint: s
     reader, place = Reader(store), namespace_of(thread, namespace)
     entry = await reader.get(place, checkpoint or None)
     if entry is None:
-        raise _missing(place, checkpoint)
-    values, shown = await _values(reader, entry), _checkpoint(entry)
+        raise _not_found(place, checkpoint)
+    values, shown = await _channel_values(reader, entry), _describe_checkpoint(entry)
     waiting = [each for each in shown.nodes if each.changes is None and (each.interrupts or each.error)]
-    following = _following(values)
-    status: ThreadStatus = _stop(entry.writes) or ("unfinished" if following else "done")
+    following = _next_nodes(values)
+    status: ThreadStatus = _stop_reason(entry.writes) or ("unfinished" if following else "done")
     messages = values.pop(_MESSAGES) if isinstance(values.get(_MESSAGES), list) else []
     return ThreadState(
         *(thread, namespace, shown, status, waiting, following),
@@ -116,21 +111,23 @@ async def checkpoints_of(
 ) -> list[ThreadCheckpoint]:
     """Return the checkpoints of a thread from before one of them, the newest first. Raises DataLossError."""
     place = namespace_of(thread, namespace)
-    return [*map(_checkpoint, await Reader(store).checkpoints(*place, before or None, limit, None))]
+    return [*map(_describe_checkpoint, await Reader(store).checkpoints(*place, before or None, limit, None))]
 
 
 async def stop_at(store: Store, place: Namespace, checkpoint: str) -> Stop | None:
     """Return whether a node has failed or was interrupted after a checkpoint. This takes one read."""
-    return _stop((await Reader(store).writes(place, [checkpoint]))[checkpoint])
+    return _stop_reason((await Reader(store).writes(place, [checkpoint]))[checkpoint])
 
 
-def _stop(written: Written) -> Stop | None:
+def _stop_reason(written: StoredWrites) -> Stop | None:
     finished = {task for task, _, write in written if write.number >= 0}
     channels = {write.channel for task, _, write in written if task not in finished}
-    return "failed" if "__error__" in channels else "interrupted" if "__interrupt__" in channels else None
+    if "__error__" in channels:
+        return "failed"
+    return "interrupted" if "__interrupt__" in channels else None
 
 
-def _missing(place: Namespace, checkpoint: str) -> NotFoundError:
+def _not_found(place: Namespace, checkpoint: str) -> NotFoundError:
     if checkpoint:
         return NotFoundError(
             f"thread {place.thread!r:.80} has no checkpoint {checkpoint!r:.80}", field="checkpoint"
@@ -143,7 +140,7 @@ def _plain(tree: Tree) -> Any:
     return unpack_tree(tree, _PLAIN)
 
 
-def _dict(tree: Tree) -> dict[str, Any]:
+def _plain_dict(tree: Tree) -> dict[str, Any]:
     """Return a dict. If the program has encrypted it, only a text can be shown."""
     value = _plain(tree)
     return value if isinstance(value, dict) else {"all": value}
@@ -154,8 +151,8 @@ def _is_state(channel: str) -> bool:
     return not channel.startswith(("__", "branch:", "join:", "start:"))
 
 
-def _checkpoint(entry: CheckpointEntry) -> ThreadCheckpoint:
-    metadata, values = _dict(entry.content.metadata), entry.content.values
+def _describe_checkpoint(entry: CheckpointEntry) -> ThreadCheckpoint:
+    metadata, values = _plain_dict(entry.content.metadata), entry.content.values
     sends = _plain(values.get(_SENDS, [])) if isinstance(values, dict) else []
     nodes = []
     for (_, path), written in groupby(entry.writes, lambda each: each[:2]):
@@ -172,7 +169,7 @@ def _checkpoint(entry: CheckpointEntry) -> ThreadCheckpoint:
 
 def _time_of(entry: CheckpointEntry) -> datetime | None:
     with suppress(ValueError, TypeError, OverflowError):
-        return datetime.fromisoformat(unpack_time(entry.id, _dict(entry.content.checkpoint).get("ts")))
+        return datetime.fromisoformat(unpack_time(entry.id, _plain_dict(entry.content.checkpoint).get("ts")))
     return made_at(entry.id)
 
 
@@ -187,46 +184,49 @@ def _node_of(path: str, sends: Any) -> str:
 
 
 def _node_run(node: str, writes: list[tuple[int, str, Any]]) -> NodeRun:
-    """Return a task by its writes. LangGraph gives those that are no result negative numbers."""
+    """Describe a task from its writes. LangGraph gives negative numbers to writes that aren't results."""
     special = {channel: value for number, channel, value in writes if number < 0}
     changes: dict[str, Any] | None = {} if len(special) < len(writes) else None
     for number, channel, value in writes:
         if changes is not None and number >= 0 and (_is_state(channel) or channel == "__return__"):
-            changes[channel] = [*_listed(changes[channel]), *_listed(value)] if channel in changes else value
+            changes[channel] = _as_list(changes[channel]) + _as_list(value) if channel in changes else value
     if node == FROM_OUTSIDE and "__resume__" in special:
         changes = (changes or {}) | {"resume": special["__resume__"]}
-    raised = _listed(special.get("__interrupt__", []))
+    raised = _as_list(special.get("__interrupt__", []))
     interrupts = [each.get("value") if isinstance(each, dict) else each for each in raised]
     error = special.get("__error__")
     return NodeRun(node, changes, interrupts, None if error is None else str(error))
 
 
-def _listed(value: Any) -> list[Any]:
+def _as_list(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
-def _following(values: dict[str, Any]) -> list[str]:
-    sent = [str(each[0]) for each in _listed(values.get(_SENDS, [])) if isinstance(each, list) and each]
+def _next_nodes(values: dict[str, Any]) -> list[str]:
+    sent = [str(each[0]) for each in _as_list(values.get(_SENDS, [])) if isinstance(each, list) and each]
     pulled = [name.removeprefix(_BRANCH) for name in values if name.startswith(_BRANCH) or name == _START]
     return [*dict.fromkeys([*pulled, *sent])]
 
 
-async def _values(reader: Reader, entry: CheckpointEntry) -> dict[str, Any]:
+async def _channel_values(reader: Reader, entry: CheckpointEntry) -> dict[str, Any]:
     """Return the values of all channels, also of those that a checkpoint does not hold itself."""
     stored = entry.content.values
     if isinstance(stored, dict) and stored and all(map(_is_encrypted, stored.values())):
-        stored = b"".join(stored.values())  # one note says so, with their size
-    values = _dict(stored)
+        stored = b"".join(stored.values())  # shown as one note, with their total size
+    values = _plain_dict(stored)
     for channel, pointer in entry.content.transcripts.items():
         entries, _ = await reader.transcript(entry.place, pointer)
         values[channel] = [_plain(value) for _, value in entries]
-    counters = _dict(entry.content.metadata).get("counters_since_delta_snapshot")
-    if isinstance(counters, dict) and (deltas := [name for name in counters if name not in values]):
+    counters = _plain_dict(entry.content.metadata).get("counters_since_delta_snapshot")
+    deltas = [name for name in counters if name not in values] if isinstance(counters, dict) else []
+    if deltas:
         for channel, found in (await history(reader, entry.place, entry.id, deltas, _PLAIN)).items():
             seed, writes = found.get("seed"), [value for _, _, value in found["writes"]]
             # Only the graph's reducer knows what the writes add up to. That of messages is well known.
             values[channel] = (
-                _merged(seed, writes) if channel == _MESSAGES else {"snapshot": seed, "writes since": writes}
+                _merge_messages(seed, writes)
+                if channel == _MESSAGES
+                else {"snapshot": seed, "writes since": writes}
             )
     return values
 
@@ -236,7 +236,7 @@ def _is_encrypted(tree: Tree) -> bool:
     return isinstance(tree, bytes) and b"+" in tree.partition(b"\x00")[0]
 
 
-def _merged(seed: Any, writes: list[Any]) -> list[Any]:
+def _merge_messages(seed: Any, writes: list[Any]) -> list[Any]:
     """Return messages as LangGraph merges them: one with a known id replaces or removes the earlier one."""
     merged: dict[object, Any] = {}
     for message in (each for write in [seed or [], *writes] for each in _messages_in(write)):
@@ -252,7 +252,7 @@ def _merged(seed: Any, writes: list[Any]) -> list[Any]:
 
 
 def _messages_in(write: Any) -> list[Any]:
-    return [write] if _is_pair(write) else _listed(write)
+    return [write] if _is_pair(write) else _as_list(write)
 
 
 def _is_pair(value: Any) -> bool:
@@ -268,7 +268,7 @@ def message_of(value: Any) -> ThreadMessage:
         fields = {"role": "user" if isinstance(value, str) else "", "content": value}
     role, name = str(fields.get("role") or fields.get("type") or ""), fields.get("name")
     texts, others = [], []
-    for block in _listed(fields.get("content", [] if role else fields)):
+    for block in _as_list(fields.get("content", [] if role else fields)):
         text = block.get("text") if isinstance(block, dict) else block
         if isinstance(text, str):
             texts.append(text)

@@ -64,8 +64,8 @@ def value_in(row: Row) -> ItemValue:
     """Decode the row of an item. Raises DataLossError."""
     try:
         return _VALUE.decode(row.value)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:  # a search reads many, so their names wait
-        namespace, key = names_in(row)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        namespace, key = names_in(row)  # only now, because a search decodes many rows
         raise DataLossError(f"item {key!r} of {namespace} is not readable: {error}") from error
 
 

@@ -1,4 +1,7 @@
-"""Moves a thread's entry in the index together with each checkpoint of its graph; see `base.index`."""
+"""Keeps the index of LangGraph's threads up to date; see `base.index`.
+
+A thread's entry moves in the same transaction that stores a checkpoint of its top-level graph.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ _THREADS_KEPT = 10_000
 
 
 class Listings:
-    """The entries of recently used threads. A run reads its entry when it begins, beside its other reads."""
+    """Caches the index entries of recently used threads. A run reads its entry with its first reads."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -31,7 +34,7 @@ class Listings:
             self._recent.popitem(last=False)
         return expiry
 
-    def storing(self, store: Store, place: Namespace, checkpoint_id: str) -> Store:
+    def with_index_update(self, store: Store, place: Namespace, checkpoint_id: str) -> Store:
         """Return the store for the transaction that makes a checkpoint the newest."""
         if place.namespace:
             return store

@@ -28,24 +28,24 @@ class PlainSerializer:
             return raw
         if kind not in ("msgpack", "json"):
             # An encrypting serializer puts "+" and its cipher behind the kind.
-            return _unread("encrypted by the program" if "+" in kind else kind, raw)
+            return _placeholder("encrypted by the program" if "+" in kind else kind, raw)
         try:
-            return _keyed(msgspec.json.decode(raw) if kind == "json" else _decode(raw))
+            return _text_keys(msgspec.json.decode(raw) if kind == "json" else _decode(raw))
         except (ValueError, TypeError, OverflowError, RecursionError, msgspec.DecodeError):
-            return _unread("not readable", raw)
+            return _placeholder("not readable", raw)
 
 
-def _unread(why: str, raw: bytes | memoryview) -> str:
+def _placeholder(why: str, raw: bytes | memoryview) -> str:
     return f"<{why:.40}, {len(raw):,} bytes>"
 
 
 def _decode(raw: bytes | memoryview) -> Any:
-    return msgspec.msgpack.decode(raw, ext_hook=_object)
+    return msgspec.msgpack.decode(raw, ext_hook=_decode_object)
 
 
-def _object(code: int, raw: memoryview) -> Any:
+def _decode_object(code: int, raw: memoryview) -> Any:
     if code >= _NUMPY and code not in (_SNAPSHOT, _TRANSCRIPT):
-        return _unread("array" if code == _NUMPY else f"extension {code}", raw)
+        return _placeholder("array" if code == _NUMPY else f"extension {code}", raw)
     if code in (_SNAPSHOT, _TRANSCRIPT):
         return _decode(raw)
     module, name, content, *_ = _decode(raw)
@@ -56,8 +56,8 @@ def _object(code: int, raw: memoryview) -> Any:
     return content
 
 
-def _keyed(value: Any) -> Any:
+def _text_keys(value: Any) -> Any:
     """Return a value with text as the keys of its dicts, which JSON needs."""
     if isinstance(value, dict):
-        return {key if isinstance(key, str) else str(key): _keyed(item) for key, item in value.items()}
-    return [_keyed(item) for item in value] if isinstance(value, list | tuple) else value
+        return {key if isinstance(key, str) else str(key): _text_keys(item) for key, item in value.items()}
+    return [_text_keys(item) for item in value] if isinstance(value, list | tuple) else value

@@ -1,7 +1,7 @@
-"""Keeps later steps out of a checkpoint that had to wait.
+"""Undoes the changes that later steps have made to a checkpoint while it waited to be stored.
 
 LangGraph queues a checkpoint and goes on with the run. Both share their objects, so the saver may get values
-that later steps have changed. The checkpoint's versions are copies, and tell what its own step has done.
+that later steps have changed. The checkpoint's versions are copies, and show what its own step has done.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from raftstate.integrations.langgraph.rows import Content
 from raftstate.integrations.langgraph.values import Tree, pack_leaf, unpack_tree
 
 _JOIN = "join:"
-"""Begins the name of a channel with the set of nodes that have arrived at a join."""
+"""Prefix of the channels that hold the set of nodes that have arrived at a join."""
 _SENDS = "__pregel_tasks"
 _RESUMED = "__interrupt__"
-"""Under this name, a checkpoint has the versions with which a run has resumed."""
+"""The key in `versions_seen` for the versions with which a run has resumed."""
 
 
 class Queued:
-    """A checkpoint of a run.
+    """A checkpoint that a run has queued.
 
     Args:
         checkpoint: as LangGraph gives it.
@@ -81,10 +81,10 @@ class Queued:
                 if channel.endswith(f":{node}")
             )
             if not was_emptied and channel in parent.values:
-                allowed |= _arrived(unpack_tree(parent.values[channel], self._serde))
+                allowed |= _arrived_nodes(unpack_tree(parent.values[channel], self._serde))
             value = unpack_tree(values[channel], self._serde)
-            if not _arrived(value) <= allowed:
-                _arrived(value).intersection_update(allowed)
+            if not _arrived_nodes(value) <= allowed:
+                _arrived_nodes(value).intersection_update(allowed)
                 joins[channel] = pack_leaf(value, self._serde)
         return joins
 
@@ -104,7 +104,7 @@ def _type_of(leaf: bytes) -> bytes:
     return leaf.partition(b"\x00")[0]
 
 
-def _arrived(join: Any) -> set[str]:
-    """Return the set in the value of a join. That of a deferred node has a flag beside it."""
+def _arrived_nodes(join: Any) -> set[str]:
+    """Return the set in the value of a join. For a deferred node, the value also has a flag."""
     nodes = join[0] if isinstance(join, list | tuple) and join else join
     return nodes if isinstance(nodes, set) else set()

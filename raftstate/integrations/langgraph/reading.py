@@ -1,4 +1,7 @@
-"""Reads threads of LangGraph from a store. `threads` writes them."""
+"""Reads threads of LangGraph from a store. `threads` writes them, and `rows` has their format.
+
+A "place" is a thread and one of its namespaces. Its "head" is the row with the id of its newest checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -44,20 +47,18 @@ to it.
 """
 _KEPT_BYTES_MAX = 64 << 10
 """Larger chunks, such as images, are not kept in memory."""
-_GOT_MAX = 100
+_SINGLE_READS_MAX = 100
 """At most this many chunks are read one by one. If more are missing, all of the namespace's are read."""
 _READ_AHEAD = 32
 """Checkpoints that are read at once, since each is a difference to some of those just before it."""
-_LINE_READ_AHEAD = 200
-"""The same if those before it are wanted, too."""
+_ANCESTRY_READ_AHEAD = 200
+"""The same for `ancestry`, which also returns the earlier checkpoints."""
 _WRITES_AHEAD = 100
 """Rows of writes that are read together with the head."""
 
 
 class ThreadHead(NamedTuple):
-    """The newest checkpoint of a place, and whose turn it is; see `CheckpointEntry.head` and
-    `CheckpointEntry.turn`. `revision`: at which it became the newest.
-    """
+    """The newest checkpoint of a place. `turn`: see `CheckpointEntry`. `revision`: of the head's row."""
 
     id: str | None
     turn: int
@@ -79,15 +80,15 @@ class ThreadSummary(NamedTuple):
     updated_at: datetime | None
 
 
-Written = list[tuple[str, str, Write]]
+StoredWrites = list[tuple[str, str, Write]]
 """Task, its path, and what it wrote, in the order in which a graph applies it."""
 
 
-class Look(NamedTuple):
-    """The head of a place. `known`: its checkpoint and the writes after it, if these need no more reads."""
+class HeadRead(NamedTuple):
+    """The result of `read_head`. `known`: the checkpoint and its writes, if no more reads are needed."""
 
     head: ThreadHead
-    known: tuple[Loaded, Written] | None = None
+    known: tuple[Loaded, StoredWrites] | None = None
 
 
 class Reader:
@@ -103,7 +104,7 @@ class Reader:
         self._chunks: dict[Namespace, Chunks] = {}
 
     async def head(self, place: Namespace, through: Store | None = None) -> ThreadHead:
-        """Return the newest checkpoint of a place, and whose turn it is there. `through`: what reads it."""
+        """Return the head of a place. `through`: read it through this store instead of `self.store`."""
         page = await (through or self.store).range(*place.head_span(), limit=2, skip_count=True)
         rows = {row.key: row for row in page.kvs}
         newest, last = rows.get(place.head_key()), rows.get(place.worker_key())
@@ -112,13 +113,15 @@ class Reader:
             return ThreadHead(None, turn, 0)
         return ThreadHead(newest_in(newest.value, place.thread), turn, newest.mod_revision)
 
-    async def look(self, place: Namespace, checkpoint_id: str | None, through: Store | None = None) -> Look:
-        """Read the head of a place. Mostly the checkpoint in memory is still the newest, and is the one that
-        is wanted. So the same round of reads asks for the writes after it.
+    async def read_head(
+        self, place: Namespace, checkpoint_id: str | None, through: Store | None = None
+    ) -> HeadRead:
+        """Read the head of a place. Usually the cached checkpoint is still the newest, and is the wanted one.
+        So the writes after it are read at the same time.
         """
         recent = self._recent.get(place)
         if recent is None or checkpoint_id not in (None, recent.loaded.id):
-            return Look(await self.head(place, through))
+            return HeadRead(await self.head(place, through))
         loaded = recent.loaded
         head, page = await asyncio.gather(
             self.head(place, through),
@@ -127,29 +130,31 @@ class Reader:
         # The writes must be as new as the head, whichever read was answered first.
         is_whole = not page.more and page.revision >= max(head.revision, head.turn)
         if is_whole and (head.id, head.revision) == (loaded.id, recent.revision):
-            return Look(head, (loaded, _written(page.kvs)))
+            return HeadRead(head, (loaded, _sorted_writes(page.kvs)))
         if head.id == loaded.id and head.revision != recent.revision:  # an import may have replaced it
             self._recent.pop(place, None)
             self._chunks.pop(place, None)
-        return Look(head)
+        return HeadRead(head)
 
     async def get(
         self, place: Namespace, checkpoint_id: str | None, through: Store | None = None
     ) -> CheckpointEntry | None:
         """Return a checkpoint (None: the newest), or None if there is none, or the thread has expired."""
-        look, has_expired = await asyncio.gather(
-            self.look(place, checkpoint_id, through), self.has_expired(place.thread)
+        head_read, has_expired = await asyncio.gather(
+            self.read_head(place, checkpoint_id, through), self.has_expired(place.thread)
         )
-        return None if has_expired else await self._at(place, checkpoint_id, look)
+        return None if has_expired else await self._entry_at(place, checkpoint_id, head_read)
 
     async def has_expired(self, thread: str) -> bool:
         """Return whether a thread has outlived its `keep`."""
         return await ThreadExpiry(self.store, thread).has_expired(None)
 
-    async def _at(self, place: Namespace, checkpoint_id: str | None, look: Look) -> CheckpointEntry | None:
-        head = look.head
-        if look.known is not None:
-            return await self._completed(place, *look.known, head, None)
+    async def _entry_at(
+        self, place: Namespace, checkpoint_id: str | None, head_read: HeadRead
+    ) -> CheckpointEntry | None:
+        head, known = head_read
+        if known is not None:
+            return await self._complete_entry(place, *known, head, None)
         wanted = checkpoint_id or head.id
         return None if wanted is None else await self._entry(place, wanted, {}, head, None)
 
@@ -185,17 +190,17 @@ class Reader:
                 found.append((link.id, place))
         found.sort(key=lambda each: each[0], reverse=True)
         if wanted is not None:
-            found = await self._wanted(found, known, limit, wanted)
+            found = await self._filter_by_metadata(found, known, limit, wanted)
         found = found[:limit]
         places = {place for _, place in found}
         heads = {place: await self.head(place) for place in places}
-        chunks = {place: await self._chunks_of(place) for place in places}
+        chunks = {place: await self._read_all_chunks(place) for place in places}
         entries = await asyncio.gather(
             *(self._entry(place, each, known[place], heads[place], chunks[place]) for each, place in found)
         )
         return [entry for entry in entries if entry is not None]
 
-    async def _wanted(
+    async def _filter_by_metadata(
         self,
         found: list[tuple[str, Namespace]],
         known: dict[Namespace, dict[str, Link]],
@@ -223,7 +228,7 @@ class Reader:
         if owner is not None and self.store.encryption is None:
             raise owner_needs_keys(checked_owner(owner))
 
-        async def look(thread: str) -> ThreadSummary | None:
+        async def summarize(thread: str) -> ThreadSummary | None:
             key = Namespace(thread, "").head_key()
             head, has_expired = await asyncio.gather(self.store.get(key), self.has_expired(thread))
             if head is None or has_expired or owner not in (None, head.owner):
@@ -238,7 +243,7 @@ class Reader:
             if not selection.newest_first:
                 named = as_async(sorted([name async for name in named], key=lambda name: pack((name,))))
             selection = Selection(selection.period)  # they are in order
-        found = ((each, each.updated_at) async for _, each in map_in_batches(named, look) if each is not None)
+        found = ((each, each.updated_at) async for _, each in map_in_batches(named, summarize) if each)
         async for summary in selection.among(found):
             yield summary
 
@@ -265,46 +270,46 @@ class Reader:
         """
         entries, has_later = await read_transcript(self.store, place, pointer)
         try:
-            values = await self.filled(place, [value for _, value in entries])
+            values = await self.fill_chunks(place, [value for _, value in entries])
             return tuple(zip((message_id for message_id, _ in entries), values, strict=True)), has_later
         except DataLossError:
             await read_transcript(self.store, place, pointer)  # raises if it was removed just now
             raise
 
-    async def line(self, place: Namespace, checkpoint_id: str) -> AsyncGenerator[Loaded]:
-        """Yield a checkpoint, and then those that it goes back to, the newest first. Raises DataLossError."""
+    async def ancestry(self, place: Namespace, checkpoint_id: str) -> AsyncGenerator[Loaded]:
+        """Yield a checkpoint, and then its ancestors, the newest first. Raises DataLossError."""
         known: dict[str, Link] = {}
         seen: set[str] = set()
-        following: str | None = checkpoint_id
-        while following is not None:
-            if following in seen:  # a program has put it with its own config, not with that of its parent
+        next_id: str | None = checkpoint_id
+        while next_id is not None:
+            if next_id in seen:  # a program has put it with its own config, not with that of its parent
                 raise DataLossError(
-                    f"checkpoint {following} of thread {place.thread!r} names itself as an earlier one, so"
+                    f"checkpoint {next_id} of thread {place.thread!r} names itself as an earlier one, so"
                     " nobody knows what its delta channels are made of; if the thread was copied, delete it,"
                     " and copy it again with copy_threads"
                 )
-            seen.add(following)
-            if following not in known:
-                known |= await self._read_ahead(place, following, _LINE_READ_AHEAD)
-            loaded = await self.read(place, following, known)
+            seen.add(next_id)
+            if next_id not in known:
+                known |= await self._read_ahead(place, next_id, _ANCESTRY_READ_AHEAD)
+            loaded = await self.read(place, next_id, known)
             if loaded is None:
                 return
             yield loaded
             known |= {link.id: link for link in loaded.chain}  # earlier ones are differences to the same
-            following = loaded.chain[-1].parent
+            next_id = loaded.chain[-1].parent
 
-    async def writes(self, place: Namespace, ids: Collection[str]) -> dict[str, Written]:
+    async def writes(self, place: Namespace, ids: Collection[str]) -> dict[str, StoredWrites]:
         """Return what tasks wrote after some checkpoints, without its chunks."""
         found: dict[str, list[Row]] = {each: [] for each in ids}
         starts, ends = zip(*map(place.writes_span, ids), strict=True)
         async for row in scan(self.store, min(starts), max(ends)):
             if (checkpoint_id := written_after(row)) in found:
                 found[checkpoint_id].append(row)
-        return {each: _written(rows) for each, rows in found.items()}
+        return {each: _sorted_writes(rows) for each, rows in found.items()}
 
-    async def filled(self, place: Namespace, trees: Sequence[Tree]) -> list[Tree]:
+    async def fill_chunks(self, place: Namespace, trees: Sequence[Tree]) -> list[Tree]:
         """Return trees with their chunks. Raises DataLossError if one is missing."""
-        chunks = await self._with_chunks(place, {name for tree in trees for name in names_in(tree)})
+        chunks = await self._read_chunks(place, {name for tree in trees for name in names_in(tree)})
         return [fill(tree, chunks) for tree in trees]
 
     async def _entry(
@@ -324,18 +329,18 @@ class Reader:
         )
         if loaded is None:
             return None
-        return await self._completed(place, loaded, written[checkpoint_id], head, chunks)
+        return await self._complete_entry(place, loaded, written[checkpoint_id], head, chunks)
 
-    async def _completed(
-        self, place: Namespace, loaded: Loaded, writes: Written, head: ThreadHead, chunks: Chunks | None
+    async def _complete_entry(
+        self, place: Namespace, loaded: Loaded, writes: StoredWrites, head: ThreadHead, chunks: Chunks | None
     ) -> CheckpointEntry | None:
         """Return a checkpoint and its writes with their chunks; None: it was removed just now."""
         content = content_of(loaded)
         if chunks is None:
             trees = (content.values, *(write.value for _, _, write in writes))
-            chunks = await self._with_chunks(place, {name for tree in trees for name in names_in(tree)})
+            chunks = await self._read_chunks(place, {name for tree in trees for name in names_in(tree)})
         try:
-            filled = [
+            writes = [
                 (task, path, each._replace(value=fill(each.value, chunks))) for task, path, each in writes
             ]
             content = msgspec.structs.replace(content, values=fill(content.values, chunks))
@@ -345,7 +350,7 @@ class Reader:
             return None
         if loaded.id == head.id:
             self._remember(place, loaded, head.revision, {})
-        return CheckpointEntry(place, loaded.id, loaded.chain[-1].parent, content, filled, head.id, head.turn)
+        return CheckpointEntry(place, loaded.id, loaded.chain[-1].parent, content, writes, head.id, head.turn)
 
     async def _load(self, place: Namespace, checkpoint_id: str) -> Loaded | None:
         """Return a checkpoint's content, from memory if possible; None: there is no such checkpoint."""
@@ -377,38 +382,38 @@ class Reader:
         rows = await self.store.range(place.checkpoint_key(checkpoint_id), end, limit=count, skip_count=True)
         return {link.id: link for _, link in map(read_checkpoint, rows.kvs)}
 
-    async def _with_chunks(self, place: Namespace, names: set[bytes]) -> Chunks:
-        """Return chunks of a place, these among them. The content behind a name never changes."""
+    async def _read_chunks(self, place: Namespace, names: set[bytes]) -> Chunks:
+        """Return at least these chunks of a place. The content behind a name never changes."""
         known = self._chunks.get(place, {})
         missing = names - known.keys()
-        if len(missing) > _GOT_MAX:
-            found = await self._chunks_of(place)
+        if len(missing) > _SINGLE_READS_MAX:
+            found = await self._read_all_chunks(place)
         else:
             rows = await asyncio.gather(*(self.store.get(place.chunk_key(name)) for name in missing))
             found = {chunk_name(row): grow(row.value) for row in rows if row is not None}
         if place in self._recent:
-            self._keep(place, found)
+            self._cache_chunks(place, found)
         return known | found
 
-    async def _chunks_of(self, place: Namespace) -> Chunks:
+    async def _read_all_chunks(self, place: Namespace) -> Chunks:
         rows = scan(self.store, *span(place.thread, CHUNK, place.namespace))
         return {chunk_name(row): grow(row.value) async for row in rows}
 
-    def _keep(self, place: Namespace, chunks: Chunks) -> None:
+    def _cache_chunks(self, place: Namespace, chunks: Chunks) -> None:
         small = {name: chunk for name, chunk in chunks.items() if len(chunk) <= _KEPT_BYTES_MAX}
         self._chunks.setdefault(place, {}).update(small)
 
     def _remember(self, place: Namespace, loaded: Loaded, revision: int, chunks: Chunks) -> None:
         self._recent.pop(place, None)
         self._recent[place] = Recent(loaded, revision)
-        self._keep(place, chunks)
+        self._cache_chunks(place, chunks)
         if len(self._recent) > _RECENT_MAX:
             oldest = next(iter(self._recent))
             del self._recent[oldest]
             self._chunks.pop(oldest, None)
 
 
-def _written(rows: Iterable[Row]) -> Written:
+def _sorted_writes(rows: Iterable[Row]) -> StoredWrites:
     """Return the writes in the rows of one checkpoint."""
     found = [(task, stored.path, write) for task, stored in map(read_writes, rows) for write in stored.writes]
     return sorted(found, key=lambda each: (each[1], each[0], each[2].number))

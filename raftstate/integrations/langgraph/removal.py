@@ -8,11 +8,12 @@ the step was planned.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import cast
+from typing import Any, cast
 
 import raftstate
-from raftstate.errors import ConflictError
+from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.batches import PART_BYTES, PART_ITEMS
+from raftstate.integrations.langgraph.deltas import needed_ids
 from raftstate.integrations.langgraph.reading import Reader
 from raftstate.integrations.langgraph.rows import (
     CHUNK,
@@ -22,15 +23,16 @@ from raftstate.integrations.langgraph.rows import (
     chunk_name,
     content_of,
     namespace_of,
+    pack_checkpoint,
     read_writes,
     run_digest,
     run_span,
     span,
     write_checkpoint,
 )
-from raftstate.integrations.langgraph.threads import Threads, chained
-from raftstate.integrations.langgraph.transcripts import unread
-from raftstate.integrations.langgraph.values import names_in
+from raftstate.integrations.langgraph.threads import Threads
+from raftstate.integrations.langgraph.transcripts import find_unused
+from raftstate.integrations.langgraph.values import names_in, unpack_tree
 from raftstate.models.base.chain import Link
 from raftstate.models.base.change import Change, commit_all, unmoved
 from raftstate.models.base.ownership import owned
@@ -38,27 +40,67 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.ttl import WRITTEN
 from raftstate.models.base.tuples import pack, unpack
-from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, RUN, ThreadExpiry, run_keys
+from raftstate.models.maintenance.langgraph_expiry import (
+    HEAD,
+    KIND,
+    RUN,
+    ThreadExpiry,
+    delete_thread,
+    run_keys,
+)
 
 
-async def threads_of(threads: Threads, runs: Collection[str]) -> dict[str, list[Row]]:
-    """Return the threads of some runs, each with its index rows."""
-    found: dict[str, list[Row]] = {}
+async def delete(threads: Threads, thread: str) -> None:
+    """Delete a whole thread."""
+    await delete_thread(threads.store, namespace_of(thread, "").thread)
+
+
+async def prune(threads: Threads, names: Sequence[str], strategy: str, serde: Any) -> None:
+    """Remove old checkpoints; see `AsyncRaftSaver.aprune`."""
+    if strategy not in ("keep_latest", "delete"):
+        raise InvalidArgumentError(
+            f"strategy must be 'keep_latest' or 'delete', got {strategy!r:.80}", field="strategy"
+        )
+    for thread in map(str, names):
+        if strategy == "delete":
+            await delete(threads, thread)
+            continue
+        for place, stored in (await threads.metadata(thread)).items():
+            newest = (await threads.head(place)).id
+            if newest in stored:
+                await _remove(threads, place, stored.keys() - await needed_ids(threads, place, newest, serde))
+
+
+async def delete_runs(threads: Threads, run_ids: Collection[str], serde: Any) -> None:
+    """Remove the checkpoints of some runs; see `AsyncRaftSaver.adelete_for_runs`."""
+    runs = set(map(str, run_ids))
+    index_rows: dict[str, list[Row]] = {}
     for run in runs:
         async for row in scan(threads.store, *run_span(run_digest(run)), keys_only=True):
-            found.setdefault(cast(str, unpack(row.key)[-1]), []).append(row)
-    return found
+            index_rows.setdefault(cast(str, unpack(row.key)[-1]), []).append(row)
+    for thread in index_rows:
+        for place, stored in (await threads.metadata(thread)).items():
+            ids = {each for each, metadata in stored.items() if _run_id(metadata, serde) in runs}
+            newest = next((each for each in stored if each not in ids), None)
+            if ids and newest is not None and ids & await needed_ids(threads, place, newest, serde):
+                raise FailedPreconditionError(
+                    f"can't delete these runs of thread {thread!r}: later checkpoints have delta channels"
+                    " that are made of what the runs wrote; delete the thread, or the later runs, too"
+                )
+            await _remove(threads, place, ids)
+    for thread, rows in index_rows.items():
+        for row in rows:  # a run that has continued since keeps its index rows
+            keys = run_keys(unpack(row.key)[1], thread)
+            await threads.store.txn().when(unmoved(row.key, row)).then(*map(raftstate.Delete, keys)).commit()
+        await ThreadExpiry(threads.store, thread).update_entry(None)  # these may have been its last rows
 
 
-async def forget_runs(threads: Threads, thread: str, rows: Sequence[Row]) -> None:
-    """Delete the index rows of a thread's runs, except of runs that have gone on since."""
-    for row in rows:
-        keys = run_keys(unpack(row.key)[1], thread)
-        await threads.store.txn().when(unmoved(row.key, row)).then(*map(raftstate.Delete, keys)).commit()
-    await ThreadExpiry(threads.store, thread).update_entry(None)  # these may have been its last rows
+def _run_id(metadata: bytes, serde: Any) -> str | None:
+    run = unpack_tree(metadata, serde).get("run_id")
+    return None if run is None else str(run)
 
 
-async def remove(threads: Threads, place: Namespace, ids: Collection[str]) -> None:
+async def _remove(threads: Threads, place: Namespace, ids: Collection[str]) -> None:
     """Remove checkpoints of one place, and what tasks wrote after them."""
     # In a thread that has expired, the rows that are stored again would pass for new writes.
     if ids and not await ThreadExpiry(threads.store, place.thread).clear(None):
@@ -70,7 +112,7 @@ async def remove(threads: Threads, place: Namespace, ids: Collection[str]) -> No
         await ThreadExpiry(threads.store, place.thread).update_entry(None)
 
 
-async def _unchanged(store: Store, place: Namespace) -> tuple[str | None, raftstate.Compare]:
+async def _read_head(store: Store, place: Namespace) -> tuple[str | None, raftstate.Compare]:
     """Return the newest checkpoint, and a compare that holds until another one is stored."""
     row = await store.get(place.head_key())
     return None if row is None else row.value.decode(), unmoved(place.head_key(), row)
@@ -80,7 +122,7 @@ async def _try_sweep(store: Store, place: Namespace) -> bool:
     """Delete the chunks and messages that no checkpoint or write refers to. A write that refers to a chunk
     later stores it again, unless an existing checkpoint has it.
     """
-    _, unchanged = await _unchanged(store, place)
+    _, unchanged = await _read_head(store, place)
     chunks = scan(store, *span(place.thread, CHUNK, place.namespace), keys_only=True)
     found = {chunk_name(row): row async for row in chunks}
     reader = Reader(store)
@@ -98,16 +140,16 @@ async def _try_sweep(store: Store, place: Namespace) -> bool:
         for write in read_writes(row)[1].writes:
             for name in names_in(write.value):
                 found.pop(name, None)
-    messages, used = await unread(store, place, pointers)
+    messages, used = await find_unused(store, place, pointers)
     # Messages first, so that every remaining one has its chunk.
-    gone = [*messages, *(row for name, row in found.items() if name not in used)]
-    changes = [Change((unmoved(row.key, row),), (raftstate.Delete(row.key),)) for row in gone]
+    unused = [*messages, *(row for name, row in found.items() if name not in used)]
+    changes = [Change((unmoved(row.key, row),), (raftstate.Delete(row.key),)) for row in unused]
     return await commit_all(store, changes, unchanged)
 
 
 async def _try_remove(store: Store, place: Namespace, ids: Collection[str]) -> bool:
-    head, unchanged = await _unchanged(store, place)
-    reader = Reader(store)  # one that remembers nothing: all that it says stands in `links`
+    head, unchanged = await _read_head(store, place)
+    reader = Reader(store)  # a new one has no cache, so its results agree with `links`
     links = (await reader.links(*place)).get(place, {})
     if head in ids:
         newest = next((each for each in links if each not in ids), None)
@@ -118,32 +160,30 @@ async def _try_remove(store: Store, place: Namespace, ids: Collection[str]) -> b
             else raftstate.Put(start, newest.encode())
         )
         await store.txn().when(unchanged).then(change).commit()
-        return False  # go on from there
+        return False  # try again with the new head
     for link in sorted(links.values(), key=lambda each: each.position):
         if link.id not in ids and link.base in ids:
-            links[link.id] = anew = await _stored_again(reader, place, link, links, ids)
-            put = raftstate.Put(place.checkpoint_key(link.id), write_checkpoint(anew))
+            links[link.id] = rebased = await _rebase(reader, place, link, links, ids)
+            put = raftstate.Put(place.checkpoint_key(link.id), write_checkpoint(rebased))
             if not (await store.txn().when(unchanged).then(put).commit()).succeeded:
                 return False
     changes = []
-    for each in (each for each in links if each in ids):
+    for each in [each for each in links if each in ids]:
         start, end = place.writes_span(each)
         deletes = raftstate.Delete(place.checkpoint_key(each)), raftstate.Delete(start, range_end=end)
         changes.append(Change((), deletes))
     return await commit_all(store, changes, unchanged)
 
 
-async def _stored_again(
+async def _rebase(
     reader: Reader, place: Namespace, link: Link, links: dict[str, Link], ids: Collection[str]
 ) -> Link:
-    """Return a checkpoint as it is stored again: as the difference to the nearest earlier one that stays, or
-    whole.
-    """
+    """Pack a checkpoint again: as the difference to the nearest earlier one that stays, or whole."""
     loaded = await reader.read(place, link.id, links)
-    assert loaded is not None  # it stands in `links`
+    assert loaded is not None  # it is in `links`
     base = next((each for each in reversed(loaded.chain[:-1]) if each.id not in ids), None)
     last = None if base is None else await reader.read(place, base.id, links)
-    return (await chained(place, link.id, link.parent, loaded.state, last)).chain[-1]
+    return (await pack_checkpoint(place, link.id, link.parent, loaded.state, last)).chain[-1]
 
 
 async def copy_thread(threads: Threads, source: str, target: str) -> None:

@@ -29,7 +29,8 @@ import msgspec
 
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.integrations.langgraph.values import FRAME, Tree, grow, shrink
-from raftstate.models.base.chain import Link, Loaded
+from raftstate.models.base.chain import Link, Loaded, checksum
+from raftstate.models.base.chain import pack as pack_state
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import Element, pack, prefix_range, span_behind, unpack
 from raftstate.models.codec.codec import decode_row
@@ -50,7 +51,9 @@ Pointer = tuple[str, int]
 
 
 class Namespace(NamedTuple):
-    """A namespace of a thread. "" is that of the graph itself, others are those of its subgraphs."""
+    """A thread and one of its namespaces, called a "place" in this package. The namespace "" belongs to the
+    graph itself, and others to its subgraphs.
+    """
 
     thread: str
     namespace: str
@@ -73,7 +76,7 @@ class Namespace(NamedTuple):
 
     def write_key(self, checkpoint_id: str, task: str) -> bytes:
         """Return the key of what a task wrote."""
-        return _prefix(self, WRITE, checkpoint_id) + pack((_short(task),))
+        return _prefix(self, WRITE, checkpoint_id) + pack((_pack_id(task),))
 
     def chunk_key(self, name: bytes) -> bytes:
         """Return the key of a chunk."""
@@ -89,17 +92,17 @@ class Namespace(NamedTuple):
 
     def transcript_key(self, name: str, last: int) -> bytes:
         """Return the key of entries of a transcript, up to the last of them."""
-        return pack((KIND, self.thread, TRANSCRIPT, self.namespace, _short(name), last))
+        return pack((KIND, self.thread, TRANSCRIPT, self.namespace, _pack_id(name), last))
 
     def transcript_span(self, name: str) -> tuple[bytes, bytes]:
         """Return [start, end) of all entries of a transcript."""
-        return prefix_range((KIND, self.thread, TRANSCRIPT, self.namespace, _short(name)))
+        return prefix_range((KIND, self.thread, TRANSCRIPT, self.namespace, _pack_id(name)))
 
 
 @lru_cache(maxsize=1_024)
 def _prefix(place: Namespace, kind: str, *checkpoint_id: str) -> bytes:
-    """Return how the keys of a kind begin. A turn needs the same few some fifty times."""
-    return pack((KIND, place.thread, kind, place.namespace, *map(_descending, checkpoint_id)))
+    """Return the prefix of the keys of a kind. It is cached: a turn needs the same few about fifty times."""
+    return pack((KIND, place.thread, kind, place.namespace, *map(_pack_descending, checkpoint_id)))
 
 
 def namespace_of(thread: object, namespace: object) -> Namespace:
@@ -136,7 +139,7 @@ def span(thread: str | None = None, *more: Element) -> tuple[bytes, bytes]:
 
 
 class CheckpointRow(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The value of a checkpoint's row: what `Link` says of it, in fewer bytes. `base` b"": the parent."""
+    """The value of a checkpoint's row: the fields of its `Link`, in fewer bytes. `base` b"": the parent."""
 
     parent: Any
     base: Any
@@ -148,13 +151,25 @@ class CheckpointRow(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 def write_checkpoint(link: Link) -> bytes:
     """Return the value of a checkpoint's row. Raises InvalidArgumentError if it is too large."""
-    parent, base = (None if each is None else _short(each) for each in (link.parent, link.base))
+    parent, base = (None if each is None else _pack_id(each) for each in (link.parent, link.base))
     base = b"" if base is not None and base == parent else base
     payload = link.payload.removeprefix(FRAME)
     row = CheckpointRow(parent, base, link.position, link.size, link.checksum, payload)
     value = msgspec.msgpack.encode(row)
     _check_size(len(value), "a checkpoint", "checkpoint")
     return value
+
+
+async def pack_checkpoint(
+    place: Namespace, checkpoint_id: str, parent: str | None, state: bytes, last: Loaded | None
+) -> Loaded:
+    """Pack a checkpoint's encoded content: as a difference to `last` or to one of its bases, or whole."""
+    packed = await pack_state(state, last)
+    size, state_sum = len(state), checksum(state)
+    link = Link(
+        checkpoint_id, place.thread, parent, packed.base, packed.position, size, state_sum, packed.payload
+    )
+    return Loaded(state, (*packed.chain, link), whole_size=packed.whole_size)
 
 
 def newest_in(head: bytes, thread: str) -> str:
@@ -166,9 +181,9 @@ def newest_in(head: bytes, thread: str) -> str:
 
 
 def checkpoint_of(row: Row) -> tuple[Namespace, str]:
-    """Return place and id of a checkpoint, which its key tells."""
+    """Return the place and id of a checkpoint, from its key."""
     _, thread, _, namespace, element = unpack(row.key)
-    return Namespace(cast(str, thread), cast(str, namespace)), _ascending(element)
+    return Namespace(cast(str, thread), cast(str, namespace)), _unpack_descending(element)
 
 
 def read_checkpoint(row: Row) -> tuple[Namespace, Link]:
@@ -176,8 +191,10 @@ def read_checkpoint(row: Row) -> tuple[Namespace, Link]:
     place, checkpoint_id = checkpoint_of(row)
     try:
         found = msgspec.msgpack.decode(row.value, type=CheckpointRow)
-        parent = None if found.parent is None else _long(found.parent)
-        base = None if found.base is None else parent if found.base == b"" else _long(found.base)
+        parent = None if found.parent is None else _unpack_id(found.parent)
+        base = None
+        if found.base is not None:
+            base = parent if found.base == b"" else _unpack_id(found.base)
     except (msgspec.DecodeError, ValueError) as error:
         raise DataLossError(
             f"checkpoint {checkpoint_id} of {place.thread!r} is not readable: {error}"
@@ -236,13 +253,13 @@ class CheckpointEntry(NamedTuple):
     """A checkpoint with all that belongs to it.
 
     Attributes:
-        place: where it stands.
+        place: its thread and namespace.
         id: of the checkpoint.
         parent: id of the one before it; None: it is the first.
         content: without names of chunks.
         writes: (task, path, write), in the order in which the graph applies them.
         head: id of the newest checkpoint of its place when this one was read.
-        turn: revision of the row that says who stored something last, as it was then; 0: there was none.
+        turn: revision of the place's "worker" row at that time; 0: there was none.
     """
 
     place: Namespace
@@ -261,7 +278,7 @@ def content_of(loaded: Loaded) -> Content:
 
 def transcript_name(row: Row) -> str:
     """Return the transcript that a row belongs to."""
-    return _long(unpack(row.key)[-2])
+    return _unpack_id(unpack(row.key)[-2])
 
 
 def chunk_name(row: Row) -> bytes:
@@ -273,8 +290,8 @@ def write_row(content: msgspec.Struct, what: str, chunks_bytes: int = 0) -> byte
     """Return the value of a row. Raises InvalidArgumentError when that is too large.
 
     Args:
-        content: of the row.
-        what: what that is.
+        content: the struct to encode.
+        what: describes it in the error message.
         chunks_bytes: the size of its chunks that are stored in the same transaction.
     """
     value = shrink(msgspec.msgpack.encode(content))
@@ -294,16 +311,16 @@ def _check_size(size_bytes: int, what: str, field: str) -> None:
 def read_writes(row: Row) -> tuple[str, TaskWrites]:
     """Return a task and what it wrote. Raises DataLossError."""
     *_, task = unpack(row.key)
-    return _long(task), decode_row(grow(row.value), TaskWrites, f"what task {task!r} wrote")
+    return _unpack_id(task), decode_row(grow(row.value), TaskWrites, f"what task {task!r} wrote")
 
 
 def written_after(row: Row) -> str:
     """Return the checkpoint after which a task wrote the content of a row."""
-    return _ascending(unpack(row.key)[-2])
+    return _unpack_descending(unpack(row.key)[-2])
 
 
 @lru_cache(maxsize=256)
-def _short(name: str) -> Element:
+def _pack_id(name: str) -> Element:
     """Return an id as it is stored in rows. Nearly all ids are UUIDs, which take 16 bytes."""
     if _UUID.fullmatch(name):
         return bytes.fromhex(name.replace("-", ""))
@@ -314,25 +331,25 @@ def _short(name: str) -> Element:
     return name
 
 
-def _long(element: Any) -> str:
+def _unpack_id(element: Any) -> str:
     return element if isinstance(element, str) else str(UUID(bytes=element))
 
 
-def _descending(checkpoint_id: str) -> Element:
+def _pack_descending(checkpoint_id: str) -> Element:
     """Return an id in a form that sorts in reverse order: ids grow with time, and the newest must come
     first.
     """
-    short = _short(checkpoint_id)
+    short = _pack_id(checkpoint_id)
     if isinstance(short, bytes):
-        return _inverted(short)
-    return (_inverted(checkpoint_id.encode()) + b"\xff",)
+        return _invert(short)
+    return (_invert(checkpoint_id.encode()) + b"\xff",)
 
 
-def _ascending(element: Any) -> str:
+def _unpack_descending(element: Any) -> str:
     if isinstance(element, bytes):
-        return _long(_inverted(element))
-    return _inverted(element[0][:-1]).decode()
+        return _unpack_id(_invert(element))
+    return _invert(element[0][:-1]).decode()
 
 
-def _inverted(raw: bytes) -> bytes:
+def _invert(raw: bytes) -> bytes:
     return raw.translate(_INVERSES)

@@ -13,30 +13,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextvars import copy_context
 from datetime import datetime
 from functools import partial
 from secrets import token_hex
 from types import TracebackType
 from typing import Any, Self, TypeVar
-from uuid import uuid4
 
-from langgraph.checkpoint.base import (
-    WRITES_IDX_MAP,
-    BaseCheckpointSaver,
-    CheckpointTuple,
-    get_checkpoint_metadata,
-)
-from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.checkpoint.base import BaseCheckpointSaver
 
 from raftstate._connect import connect_async
 from raftstate._util.threads import to_thread
 from raftstate.client import AsyncClient, Client
-from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.clients import WithClient
+from raftstate.integrations.langgraph import removal
 from raftstate.integrations.langgraph.configs import (
-    WORKER,
     Config,
     config_of,
     is_replay,
@@ -44,48 +36,23 @@ from raftstate.integrations.langgraph.configs import (
     may_writes_wait,
     owner_of,
     place_of,
-    within_of,
-    worker_of,
 )
-from raftstate.integrations.langgraph.deltas import has_deltas, history, needed
-from raftstate.integrations.langgraph.queued import Queued
+from raftstate.integrations.langgraph.conversion import check_same, to_draft, to_tuple, to_written
+from raftstate.integrations.langgraph.deltas import history
 from raftstate.integrations.langgraph.reading import ThreadSummary
-from raftstate.integrations.langgraph.removal import copy_thread, forget_runs, remove, threads_of
-from raftstate.integrations.langgraph.rows import (
-    CheckpointEntry,
-    Content,
-    Namespace,
-    TaskWrites,
-    Write,
-    namespace_of,
-    pack_time,
-    unpack_time,
-)
-from raftstate.integrations.langgraph.task_writes import Written
+from raftstate.integrations.langgraph.rows import CheckpointEntry, Namespace
 from raftstate.integrations.langgraph.threads import Draft, Threads
-from raftstate.integrations.langgraph.transcripts import additions_of, pointers_of, transcript_of
-from raftstate.integrations.langgraph.turns import Worker
-from raftstate.integrations.langgraph.values import (
-    Tree,
-    detached,
-    pack_channels,
-    pack_leaf,
-    pack_tree,
-    plain_name,
-    rough_size,
-    size_of,
-    unpack_tree,
-)
+from raftstate.integrations.langgraph.transcripts import transcript_of
+from raftstate.integrations.langgraph.values import detached, rough_size, size_of, unpack_tree
 from raftstate.models.base.delta import THREAD_BYTES_MIN, in_thread
 from raftstate.models.base.filters import Selection
 from raftstate.models.base.ttl import Keep, keep_ms_of
-from raftstate.models.maintenance.langgraph_expiry import delete_thread
 
 T = TypeVar("T")
 
-_TURNS = 20
-"""Within so many turns of the event loop, a run that was left or cancelled begins to store its next step, if
-there is one. LangGraph 1.3 needs up to 7.
+_LOOP_TURNS_MAX = 20
+"""A run that was abandoned or cancelled begins to store its next step, if it has one, within this many turns
+of the event loop. LangGraph 1.3 needs up to 7.
 """
 
 
@@ -173,15 +140,15 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         """
         is_storing = is_run(config)
         while is_storing:
-            for _ in range(_TURNS):
+            for _ in range(_LOOP_TURNS_MAX):
                 await asyncio.sleep(0)
             is_storing = await self._do(self._threads.unfinished.finish(place_of(config)))
         entry = await self._do(self._get(config))
         if entry is None:
             return None
-        return await _serializing(
-            size_of(entry.content.values), partial(self._tuple, entry, begins=is_run(config))
-        )
+        # The program's serializer may read context variables.
+        convert = partial(copy_context().run, to_tuple, self.serde, entry, begins=is_run(config))
+        return await in_thread(size_of(entry.content.values), convert)
 
     async def alist(
         self,
@@ -204,7 +171,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
                 return
             entries = await self._do(self._list(each, filter, before, limit))
             for entry in entries:
-                yield self._tuple(entry, begins=is_replay(config))
+                yield to_tuple(self.serde, entry, begins=is_replay(config))
             limit = None if limit is None else limit - len(entries)
 
     async def athreads(
@@ -236,14 +203,14 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         """
         # The graph goes on meanwhile, and a node may append to a list of its state.
         checkpoint = {**checkpoint, "channel_values": detached(checkpoint["channel_values"])}
-        make = partial(self._draft, config, checkpoint, metadata, new_versions)
+        make = partial(to_draft, self.serde, config, checkpoint, metadata, new_versions)
         if rough_size(checkpoint["channel_values"]) < THREAD_BYTES_MIN:
             place, draft = make()
             stored = await self._do(self._threads.put(place, draft))
         else:
             place = place_of(config)
             draft, stored = await self._do(self._put_large(place, partial(copy_context().run, make)))
-        self._check_same(draft, stored)
+        check_same(self.serde, draft, stored)
         return config_of(place, draft.id)
 
     async def _put_large(
@@ -274,18 +241,18 @@ class AsyncRaftSaver(BaseCheckpointSaver):
 
     async def adelete_thread(self, thread_id: str) -> None:
         """Delete a thread. A run that works on it can't store anything from then on, and raises."""
-        await self._do(self._delete(thread_id))
+        await self._do(removal.delete(self._threads, thread_id))
 
     async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
         """Delete the checkpoints of some runs, and what tasks wrote after them.
 
         Raises `raftstate.FailedPreconditionError` if a delta channel of later checkpoints needs them.
         """
-        await self._do(self._delete_for_runs(run_ids))
+        await self._do(removal.delete_runs(self._threads, run_ids, self.serde))
 
     async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         """Copy a thread. Raises `raftstate.ConflictError` if the target exists."""
-        await self._do(copy_thread(self._threads, str(source_thread_id), str(target_thread_id)))
+        await self._do(removal.copy_thread(self._threads, str(source_thread_id), str(target_thread_id)))
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         """Remove old checkpoints.
@@ -295,7 +262,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
             strategy: "keep_latest" keeps the newest of each namespace, and what its delta channels need;
                 "delete" deletes the threads.
         """
-        await self._do(self._prune(thread_ids, strategy))
+        await self._do(removal.prune(self._threads, thread_ids, strategy, self.serde))
 
     def get_next_version(self, current: Any, channel: None) -> Any:
         """Return the version of a channel after `current`: text, as in other savers, which can then go on.
@@ -308,123 +275,18 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         number = 0 if current is None else int(current.partition(".")[0])
         return f"{number + 1:032}.{token_hex(4)}"
 
-    # ---- between LangGraph's values and what is stored
-
-    def _draft(
-        self, config: Config, checkpoint: Any, metadata: Any, new_versions: Any
-    ) -> tuple[Namespace, Draft]:
-        place, names = place_of(config), config["configurable"]
-        parent = names.get("checkpoint_id") or None
-        worker = worker_of(names)
-        heads: tuple[str | None, ...] = (parent,)
-        if worker.newest != worker.first:
-            heads += (worker.newest,)
-        # Tools that copy threads name the place of each checkpoint.
-        if not is_run(config) or (parent is None and is_replay(config)):
-            heads = ()
-        additions = additions_of(checkpoint["channel_values"], new_versions, self.serde)
-        pointers = {each.channel: each.pointer for each in additions}
-        values = {
-            channel: value
-            for channel, value in checkpoint["channel_values"].items()
-            if channel not in pointers
-        }
-        metadata = get_checkpoint_metadata(config, metadata)
-        frame = {key: value for key, value in checkpoint.items() if key not in ("id", "channel_values")}
-        frame["ts"] = pack_time(checkpoint["id"], frame.get("ts"))
-        content = Content(
-            pack_leaf(frame, self.serde),
-            pack_leaf(metadata, self.serde),
-            pack_channels(values, self.serde, whole=self._is_encrypted()),
-            pointers,
-        )
-        run = metadata.get("run_id")
-        run = None if run is None else str(run)
-        is_queued = is_run(config) and metadata.get("source") in ("input", "loop", "fork")
-        return place, Draft(
-            checkpoint["id"],
-            parent,
-            heads,
-            within_of(names),
-            run,
-            worker,
-            has_deltas(parent, metadata, values),
-            content,
-            additions,
-            owner_of(names),
-            Queued(checkpoint, metadata, new_versions, self.serde) if is_queued else None,
-        )
-
-    def _check_same(self, draft: Draft, stored: CheckpointEntry | None) -> None:
-        """Raise ConflictError unless the checkpoint stored under the draft's id is the same one."""
-        if stored is None:
-            return
-        # Equal values may have different bytes: sets, and everything encrypted.
-        new, old = draft.content, stored.content
-        values = new.values
-        if draft.queued is not None and isinstance(old.values, dict):
-            values = values | {each: old.values[each] for each in draft.queued.channels & old.values.keys()}
-        pairs = [(new.checkpoint, old.checkpoint), (new.metadata, old.metadata), (values, old.values)]
-        if any(a != b and unpack_tree(a, self.serde) != unpack_tree(b, self.serde) for a, b in pairs):
-            raise ConflictError(
-                f"checkpoint {draft.id} of thread {stored.place.thread!r} is stored already, with another"
-                " content or metadata; give the new one an id of its own"
-            )
-
-    def _pack(self, value: Any) -> Tree:
-        # Encrypted values have different bytes each time, so cutting them into chunks saves nothing.
-        return pack_leaf(value, self.serde) if self._is_encrypted() else pack_tree(value, self.serde)
-
-    def _is_encrypted(self) -> bool:
-        # `isinstance` would take longer than packing, because the class is a protocol.
-        return EncryptedSerializer in type(self.serde).__mro__
-
-    def _tuple(self, entry: CheckpointEntry, *, begins: bool = False) -> Any:
-        """Return a checkpoint. `begins`: a run starts from the result."""
-        config = config_of(entry.place, entry.id)
-        content = entry.content
-        frame, metadata, values = (
-            unpack_tree(tree, self.serde) for tree in (content.checkpoint, content.metadata, content.values)
-        )
-        if begins:
-            config["configurable"][WORKER] = Worker(
-                uuid4().hex,
-                entry.id,
-                entry.head or entry.id,
-                entry.turn,
-                has_deltas(entry.parent, metadata, values),
-            )
-        frame |= {"id": entry.id, "ts": unpack_time(entry.id, frame["ts"]), "channel_values": values}
-        values |= pointers_of(content.transcripts)
-        return CheckpointTuple(
-            config=config,
-            checkpoint=frame,
-            metadata=metadata,
-            parent_config=None if entry.parent is None else config_of(entry.place, entry.parent),
-            pending_writes=[
-                (task, write.channel, unpack_tree(write.value, self.serde)) for task, _, write in entry.writes
-            ],
-        )
+    # ---- shared by the async and the sync calls
 
     def _get(self, config: Config) -> Coroutine[Any, Any, CheckpointEntry | None]:
         place, checkpoint_id = place_of(config), config["configurable"].get("checkpoint_id") or None
-        return self._threads.found(
+        return self._threads.load_entry(
             place, checkpoint_id, owner_of(config["configurable"]), begins=is_run(config)
         )
 
     def _put_writes(
         self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str
     ) -> Coroutine[Any, Any, None]:
-        packed = tuple(
-            Write(WRITES_IDX_MAP.get(channel, index), plain_name(channel), self._pack(value))
-            for index, (channel, value) in enumerate(writes)
-        )
-        place, names = place_of(config), config["configurable"]
-        new = TaskWrites(task_path, packed)
-        worker = worker_of(names) if is_run(config) else None
-        written = Written(
-            place, names["checkpoint_id"], within_of(names), task_id, new, worker, owner_of(names)
-        )
+        written = to_written(self.serde, config, writes, task_id, task_path)
         return self._threads.put_writes(written, may_wait=may_writes_wait(config))
 
     async def _configs(self) -> list[Config]:
@@ -432,74 +294,22 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         return [{"configurable": {"thread_id": thread}} for thread in await self._threads.names()]
 
     async def _list(
-        self,
-        config: Config,
-        filter: dict[str, Any] | None,
-        before: Config | None,
-        limit: int | None,
+        self, config: Config, filter: dict[str, Any] | None, before: Config | None, limit: int | None
     ) -> list[CheckpointEntry]:
-        wanted = self._matches(filter) if filter else None
+        wanted = partial(self._matches, filter) if filter else None
         older_than = before["configurable"].get("checkpoint_id") if before else None
         place, names = place_of(config), config["configurable"]
         if names.get("checkpoint_id"):
             entry = await self._get(config)
-            is_wanted = entry is not None and (wanted is None or wanted(entry.content.metadata))
-            is_older = entry is not None and (older_than is None or entry.id < older_than)
-            return [entry] if entry is not None and is_wanted and is_older and limit != 0 else []
+            if entry is None or (wanted is not None and not wanted(entry.content.metadata)):
+                return []
+            return [entry] if (older_than is None or entry.id < older_than) and limit != 0 else []
         namespace = place.namespace if names.get("checkpoint_ns") is not None else None
         return await self._threads.checkpoints(place.thread, namespace, older_than, limit, wanted)
 
-    def _matches(self, filter: dict[str, Any]) -> Callable[[bytes], bool]:
-        def matches(packed: bytes) -> bool:
-            metadata = unpack_tree(packed, self.serde)
-            return all(metadata.get(key) == value for key, value in filter.items())
-
-        return matches
-
-    async def _delete(self, thread_id: str) -> None:
-        await delete_thread(self._threads.store, namespace_of(thread_id, "").thread)
-
-    async def _delete_for_runs(self, run_ids: Collection[str]) -> None:
-        runs = set(map(str, run_ids))
-        found = await threads_of(self._threads, runs)
-        for thread in found:
-            for place, stored in (await self._threads.metadata(thread)).items():
-                gone = {each for each, packed in stored.items() if self._run(packed) in runs}
-                newest = next((each for each in stored if each not in gone), None)
-                if (
-                    gone
-                    and newest is not None
-                    and not gone.isdisjoint(await needed(self._threads, place, newest, self.serde))
-                ):
-                    raise FailedPreconditionError(
-                        f"can't delete these runs of thread {thread!r}: later checkpoints have delta channels"
-                        " that are made of what the runs wrote; delete the thread, or the later runs, too"
-                    )
-                await remove(self._threads, place, gone)
-        for thread, rows in found.items():
-            await forget_runs(self._threads, thread, rows)
-
-    def _run(self, packed: bytes) -> str | None:
-        run = unpack_tree(packed, self.serde).get("run_id")
-        return None if run is None else str(run)
-
-    async def _prune(self, thread_ids: Sequence[str], strategy: str) -> None:
-        if strategy not in ("keep_latest", "delete"):
-            raise InvalidArgumentError(
-                f"strategy must be 'keep_latest' or 'delete', got {strategy!r:.80}", field="strategy"
-            )
-        for thread in map(str, thread_ids):
-            if strategy == "delete":
-                await self._delete(thread)
-                continue
-            for place, stored in (await self._threads.metadata(thread)).items():
-                newest = (await self._threads.head(place)).id
-                if newest in stored:
-                    await remove(
-                        self._threads,
-                        place,
-                        stored.keys() - await needed(self._threads, place, newest, self.serde),
-                    )
+    def _matches(self, filter: dict[str, Any], packed: bytes) -> bool:
+        metadata = unpack_tree(packed, self.serde)
+        return all(metadata.get(key) == value for key, value in filter.items())
 
     async def _history(self, config: Config, channels: Sequence[str]) -> dict[str, Any]:
         place = place_of(config)
@@ -513,7 +323,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
     def get_tuple(self, config: Config) -> Any:
         """See `AsyncRaftSaver.aget_tuple`."""
         entry = self._wait(self._get(config))
-        return None if entry is None else self._tuple(entry, begins=is_run(config))
+        return None if entry is None else to_tuple(self.serde, entry, begins=is_run(config))
 
     def list(
         self,
@@ -529,7 +339,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
                 return
             entries = self._wait(self._list(each, filter, before, limit))
             for entry in entries:
-                yield self._tuple(entry, begins=is_replay(config))
+                yield to_tuple(self.serde, entry, begins=is_replay(config))
             limit = None if limit is None else limit - len(entries)
 
     def threads(
@@ -547,8 +357,8 @@ class AsyncRaftSaver(BaseCheckpointSaver):
 
     def put(self, config: Config, checkpoint: Any, metadata: Any, new_versions: Any) -> Config:
         """See `AsyncRaftSaver.aput`."""
-        place, draft = self._draft(config, checkpoint, metadata, new_versions)
-        self._check_same(draft, self._wait(self._threads.put(place, draft)))
+        place, draft = to_draft(self.serde, config, checkpoint, metadata, new_versions)
+        check_same(self.serde, draft, self._wait(self._threads.put(place, draft)))
         return config_of(place, draft.id)
 
     def put_writes(
@@ -568,19 +378,19 @@ class AsyncRaftSaver(BaseCheckpointSaver):
 
     def delete_thread(self, thread_id: str) -> None:
         """See `AsyncRaftSaver.adelete_thread`."""
-        self._wait(self._delete(thread_id))
+        self._wait(removal.delete(self._threads, thread_id))
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
         """See `AsyncRaftSaver.adelete_for_runs`."""
-        self._wait(self._delete_for_runs(run_ids))
+        self._wait(removal.delete_runs(self._threads, run_ids, self.serde))
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         """See `AsyncRaftSaver.acopy_thread`."""
-        self._wait(copy_thread(self._threads, str(source_thread_id), str(target_thread_id)))
+        self._wait(removal.copy_thread(self._threads, str(source_thread_id), str(target_thread_id)))
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         """See `AsyncRaftSaver.aprune`."""
-        self._wait(self._prune(thread_ids, strategy))
+        self._wait(removal.prune(self._threads, thread_ids, strategy, self.serde))
 
 
 class RaftSaver(WithClient, AsyncRaftSaver):
@@ -614,11 +424,6 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
         return asyncio.get_running_loop()
     except RuntimeError:
         return None
-
-
-async def _serializing(size_bytes: int, function: Callable[..., T], *args: Any) -> T:
-    """Call a function that uses the program's serializer, which may read context variables."""
-    return await in_thread(size_bytes, partial(copy_context().run, function), *args)
 
 
 async def _next(items: AsyncIterator[T]) -> T | None:

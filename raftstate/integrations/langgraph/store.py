@@ -43,7 +43,7 @@ from raftstate.models.codec import codec
 from raftstate.models.codec.codec import encode_row
 
 _RANKED_TOGETHER = 1_000
-"""As many as a scan reads at once."""
+"""A search ranks rows in batches of this size, which is what a scan reads at once."""
 
 
 class RaftStore(WithClient, BaseStore):
@@ -182,7 +182,7 @@ class RaftStore(WithClient, BaseStore):
         return results
 
     async def _try_puts(self, puts: dict[bytes, Any], embeddings: dict[str, bytes]) -> dict[bytes, Any]:
-        """Store items. Return those to try again, because another worker has changed what they take over."""
+        """Store items. Return those to try again, because another worker has changed their rows."""
         keys = [key for key, put in puts.items() if put.value is not None]
         rows = dict(zip(keys, await asyncio.gather(*map(self._store.get, keys)), strict=True))
         writes = [self._write_of(key, put, rows.get(key), embeddings) for key, put in puts.items()]
@@ -216,7 +216,7 @@ class RaftStore(WithClient, BaseStore):
                 for row in rows
                 if not self._is_expired(value := value_in(row)) and _matches(value, operation.filter)
             ]
-            return nlargest(count, best + _ranked(items, query, count))
+            return nlargest(count, best + _rank(items, query, count))
 
         # A thread ranks the rows that have come, while the store reads the next ones.
         ranking: asyncio.Future[list[_Ranked]] | None = None
@@ -294,17 +294,18 @@ class RaftStore(WithClient, BaseStore):
 _NO_SCORE = -2.0
 """The score of items without an embedding: less than any cosine."""
 _Ranked = tuple[float, datetime, bytes, Row, ItemValue]
+"""An item as it is sorted: its score, the time of its last put, its key, its row and its value."""
 
 
-def _ranked(items: list[tuple[Row, ItemValue]], query: bytes | None, count: int) -> list[_Ranked]:
-    """Return items in the form in which they are sorted. An item's score is that of its most similar text.
+def _rank(items: list[tuple[Row, ItemValue]], query: bytes | None, count: int) -> list[_Ranked]:
+    """Score the items. An item's score is that of its most similar text.
     Items that can't be among the best `count` may get none.
     """
     scores = [_NO_SCORE] * len(items)
     if query is not None and items:
-        of_items = [list(embeddings_of(value)) for _, value in items]
-        embeddings = [each for its in of_items for each in its]
-        numbers = [number for number, its in enumerate(of_items) for _ in its]
+        by_item = [list(embeddings_of(value)) for _, value in items]
+        embeddings = [each for item_embeddings in by_item for each in item_embeddings]
+        numbers = [number for number, item_embeddings in enumerate(by_item) for _ in item_embeddings]
         for other in set(map(len, embeddings)) - {len(query)}:
             raise InvalidArgumentError(
                 f"the query's embedding has {len(query) // NUMBER_BYTES} numbers, and an item's has"
@@ -312,7 +313,7 @@ def _ranked(items: list[tuple[Row, ItemValue]], query: bytes | None, count: int)
                 " get embeddings of the new one",
                 field="query",
             )
-        for position, score in nearest(query, embeddings, count * max(map(len, of_items))).items():
+        for position, score in nearest(query, embeddings, count * max(map(len, by_item))).items():
             scores[numbers[position]] = max(scores[numbers[position]], score)
     return [
         (score, value.updated_at, row.key, row, value)
@@ -353,9 +354,7 @@ def _by_text(texts: list[str], embeddings: Iterable[Any]) -> dict[str, bytes]:
 
 
 def _matches(value: ItemValue, filter: dict[str, Any] | None) -> bool:
-    if not filter:
-        return True
-    return matches_all(codec.decode(value.value), filter)
+    return not filter or matches_all(codec.decode(value.value), filter)
 
 
 def _fields(row: Row, value: ItemValue) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""What a task of a graph wrote, and how it shares a commit with the checkpoint that follows.
+"""Lets the writes of a LangGraph task share a commit with the checkpoint that follows them.
 
 LangGraph stores a task's writes in the background, and a moment later the checkpoint that they lead to. So
 the writes wait for that checkpoint, and its transaction stores both. Their call returns only then. If no
@@ -36,7 +36,7 @@ Step = tuple[str | None, Worker | None]
 
 
 class Written(NamedTuple):
-    """What a task wrote after a checkpoint.
+    """The writes of one task after a checkpoint.
 
     Attributes:
         place: of the checkpoint.
@@ -44,7 +44,7 @@ class Written(NamedTuple):
         within: checkpoints of the graphs that contain this one; these must not have ended.
         task: id of the task.
         new: its writes.
-        worker: who ran the task; None: nobody, so whose turn it is does not matter.
+        worker: the run that the task belongs to; None: there is none, so `Turn` is not checked.
         owner: of a new thread.
     """
 
@@ -64,20 +64,18 @@ class Written(NamedTuple):
     def puts(self, stored: TaskWrites | None, secret: bytes, known: Container[bytes] = ()) -> list[Put]:
         """Return the task's row and its chunks. Raises InvalidArgumentError.
 
-        `stored`: what the row has so far. `secret`, `known`: see `Splitter`.
+        `stored`: the row's content so far. `secret`, `known`: see `Splitter`.
         """
         merged = {} if stored is None else {write.number: write for write in stored.writes}
-        has_result = (
-            stored is not None and not self._may_add(stored) and any(number >= 0 for number in merged)
-        )
+        has_result = stored is not None and not self._may_add(stored) and any(each >= 0 for each in merged)
         merged |= {
             each.number: each
             for each in self.new.writes
             if each.number < 0 or not (has_result or each.number in merged)
         }
-        cutter = Splitter(known, bytes_max=PART_BYTES, secret=secret)
-        cut = tuple(Write(each.number, each.channel, cutter.cut(each.value)) for each in merged.values())
-        chunks = [Put(self.place.chunk_key(name), shrink(each)) for name, each in cutter.made.items()]
+        splitter = Splitter(known, bytes_max=PART_BYTES, secret=secret)
+        cut = tuple(Write(each.number, each.channel, splitter.cut(each.value)) for each in merged.values())
+        chunks = [Put(self.place.chunk_key(name), shrink(each)) for name, each in splitter.made.items()]
         row = TaskWrites((stored or self.new).path, cut)
         value = write_row(row, "what a task wrote", sum(put.size_bytes for put in chunks))
         return [Put(self.key, value), *chunks]
@@ -121,8 +119,10 @@ class Waiter:
 
 
 class _Place:
-    """`storing`: checkpoints on their way. `stored`: how many have ended. `closed`: steps whose further
-    writes don't wait.
+    """The waiting writes of one namespace of a thread.
+
+    `storing`: how many checkpoints are being stored. `stored`: how many such calls have ended. `closed`:
+    steps whose further writes don't wait.
     """
 
     def __init__(self) -> None:
@@ -163,12 +163,12 @@ class WaitingWrites:
 
     @contextmanager
     def storing(
-        self, namespace: Namespace, parent: Step, own: Step, *, has_deltas: bool
+        self, namespace: Namespace, parent: Step, step: Step, *, has_deltas: bool
     ) -> Iterator[Waiter | None]:
         """Within this block a checkpoint is stored. Yield the writes that wait for it."""
         place = self._place(namespace)
         waiter = place.waiters.pop(parent, None)
-        place.closed.extend((parent, own) if has_deltas else (parent,))
+        place.closed.extend((parent, step) if has_deltas else (parent,))
         place.storing += 1
         try:
             yield waiter
@@ -178,7 +178,7 @@ class WaitingWrites:
             if waiter is not None:
                 waiter.release()
             if has_deltas:
-                place.release(own)
+                place.release(step)
 
     def _place(self, namespace: Namespace) -> _Place:
         place = self._places.pop(namespace) if namespace in self._places else _Place()

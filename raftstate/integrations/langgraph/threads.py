@@ -3,8 +3,10 @@
 A run reads the newest checkpoint, and each one that it stores follows the last. So a transaction checks that
 no other worker has stored one since. If two workers run one thread, the second is refused with an error.
 
-LangGraph makes the value of a delta channel of what tasks wrote after the earlier checkpoints, whoever ran
-them. So in threads with such channels, these writes take part in that check, see `Turn`.
+LangGraph computes a delta channel from the writes of tasks after the earlier checkpoints, no matter which
+worker ran them. So in threads with such channels, these writes take part in that check; see `Turn`.
+
+A "place" is a thread and one of its namespaces. A "worker" is one run of a graph. `rows` has the format.
 """
 
 from __future__ import annotations
@@ -34,18 +36,19 @@ from raftstate.integrations.langgraph.rows import (
     Content,
     Namespace,
     content_of,
+    pack_checkpoint,
     read_writes,
     run_digest,
     span,
     write_checkpoint,
 )
 from raftstate.integrations.langgraph.task_writes import Waiter, WaitingWrites, Within, Written
-from raftstate.integrations.langgraph.transcripts import Addition, check_again, check_free, plan
+from raftstate.integrations.langgraph.transcripts import Addition, check_again, check_free, plan_additions
 from raftstate.integrations.langgraph.turns import Turn, Worker
 from raftstate.integrations.langgraph.unfinished import unfinished_of
 from raftstate.integrations.langgraph.values import PART_BYTES, Chunks, Splitter, names_in, shrink, size_of
 from raftstate.models.base import telemetry
-from raftstate.models.base.chain import Link, Loaded, checksum, pack
+from raftstate.models.base.chain import Loaded
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.delta import in_thread
 from raftstate.models.base.middleware import send
@@ -93,7 +96,7 @@ class Draft(NamedTuple):
 
 
 class EarlyWrites(NamedTuple):
-    """What a task wrote before the checkpoint that it belongs to was stored."""
+    """A task's writes that arrived before their checkpoint was stored."""
 
     since_s: float
     written: Written
@@ -109,10 +112,10 @@ class EarlyCheckpoint(NamedTuple):
 
 
 class ThreadChange(NamedTuple):
-    """What stores a checkpoint, if all compares hold.
+    """The compares and rows that store a checkpoint.
 
     Attributes:
-        compares: of what it stands on.
+        compares: that the checkpoints and transcripts it builds on are as expected.
         puts: rows, without those of the chunks.
         behind: [start, end) of keys with later entries of its transcripts, which must not be there.
         made: the checkpoint.
@@ -121,7 +124,7 @@ class ThreadChange(NamedTuple):
 
     compares: list[raftstate.Compare]
     puts: list[raftstate.Put]
-    behind: list[tuple[bytes, bytes]]
+    must_be_empty: list[tuple[bytes, bytes]]
     made: Loaded
     chunks: Chunks
 
@@ -130,14 +133,14 @@ E = TypeVar("E", EarlyWrites, EarlyCheckpoint)
 
 
 class Expected:
-    """What must be there for a checkpoint to be stored, as far as is known.
+    """The state that a checkpoint's transaction expects. `_check_refusal` updates it after a refusal.
 
     Attributes:
         place: its place.
         draft: the checkpoint.
         head: the newest one of the place, if the draft must follow that.
         turn: of the worker.
-        is_early: whether the graph around has not stored its own checkpoint yet.
+        is_early: whether the parent graph has not stored its own checkpoint yet.
     """
 
     def __init__(self, place: Namespace, draft: Draft) -> None:
@@ -148,13 +151,13 @@ class Expected:
         self.is_early = False
         self._key = place.checkpoint_key(draft.id)
         self._ends = [outer.ended_key(each) for outer, each in draft.within]
-        self._around = [outer.checkpoint_key(each) for outer, each in draft.within]
+        self._outer_keys = [outer.checkpoint_key(each) for outer, each in draft.within]
 
     def compares(self) -> list[raftstate.Compare]:
         """Return compares that hold if everything is as expected."""
         compares = [raftstate.where(each).missing() for each in (self._key, *self._ends)]
         if not self.is_early:
-            compares += (raftstate.where(each).exists() for each in self._around)
+            compares += (raftstate.where(each).exists() for each in self._outer_keys)
         if self.draft.heads:
             head = raftstate.where(self.place.head_key())
             compares += (
@@ -163,8 +166,8 @@ class Expected:
         return compares
 
     def reads(self) -> list[raftstate.Get]:
-        """Return what reads the rows that the compares are about."""
-        keys = (self._key, self.place.head_key(), self.place.worker_key(), *self._ends, *self._around)
+        """Return gets for the rows that `compares` checks."""
+        keys = (self._key, self.place.head_key(), self.place.worker_key(), *self._ends, *self._outer_keys)
         return [raftstate.Get(key) for key in keys]
 
 
@@ -191,35 +194,35 @@ class Threads(Reader):
     async def begin(
         self, place: Namespace, checkpoint_id: str | None, through: Store
     ) -> CheckpointEntry | None:
-        """Return the checkpoint at which a run begins, as `get` does, but after this client has stored what
-        earlier runs have left to it. A thread that has expired is deleted, and starts over.
+        """Return the checkpoint at which a run begins. Unlike `get`, wait for this client's unfinished writes
+        from earlier runs. A thread that has expired is deleted, and starts over.
         """
 
         async def get() -> CheckpointEntry | None:
-            if place.namespace:  # the graph around it has looked at the thread
-                return await self._at(place, checkpoint_id, await self.look(place, checkpoint_id))
+            if place.namespace:  # the parent graph has checked the thread's expiry
+                return await self._entry_at(place, checkpoint_id, await self.read_head(place, checkpoint_id))
             expiry = self._listings.of(place.thread)
             # An entry in memory is mostly right if the checkpoint in memory is, and a wrong one is repaired.
             is_listed = expiry.entry is not None and place in self._recent
-            look, has_expired = await asyncio.gather(
-                self.look(place, checkpoint_id, through),
+            head_read, has_expired = await asyncio.gather(
+                self.read_head(place, checkpoint_id, through),
                 (expiry.clear if is_listed else expiry.prepare_write)(None),
             )
-            if is_listed and look.known is None:
+            if is_listed and head_read.known is None:
                 await expiry.read_entry(None)
             if self._keep_ms is not None and expiry.seen is None:
                 await expiry.clear_others()
-            return None if has_expired else await self._at(place, checkpoint_id, look)
+            return None if has_expired else await self._entry_at(place, checkpoint_id, head_read)
 
-        return await self.unfinished.settled(place, get)
+        return await self.unfinished.read_when_idle(place, get)
 
-    async def found(
+    async def load_entry(
         self, place: Namespace, checkpoint_id: str | None, owner: str | None, *, begins: bool
     ) -> CheckpointEntry | None:
-        """Call `begin` or `get`. The thread's next writes keep to the key that this finds. If a run finds
-        nothing, they may start the thread again, also after a forget.
+        """Call `begin` or `get`. The thread's next writes use the encryption key that this finds. If a run
+        finds nothing, they may start the thread again, also after a forget.
         """
-        named = self._named(place, owner)
+        named = self._thing_and_owner(place, owner)
         thing = self.store if place.namespace else self._things.new(*named)
         with telemetry.checkpointing("restore", "thread", place.thread):
             entry = await (self.begin if begins else self.get)(place, checkpoint_id, thing)
@@ -227,8 +230,8 @@ class Threads(Reader):
             self._things.keep(*named, None if entry is None else thing)
         return entry
 
-    def _named(self, place: Namespace, owner: str | None) -> tuple[Prefix, str | None]:
-        """Return the arguments for `OwnedThings`. Without keys, a config's `owner` is the program's own."""
+    def _thing_and_owner(self, place: Namespace, owner: str | None) -> tuple[Prefix, str | None]:
+        """Return the arguments for `OwnedThings`. Without encryption, a config's `owner` is ignored."""
         return (KIND, place.thread), None if self.store.encryption is None else owner
 
     def stamp(self, thread: str) -> list[raftstate.Put]:
@@ -241,7 +244,7 @@ class Threads(Reader):
         Raises ConflictError, and stores nothing, if another worker has gone on, or the thread was deleted.
         Raises InvalidArgumentError or TranscriptConflictError when additions to transcripts don't fit.
         """
-        named = self._named(place, draft.owner)
+        named = self._thing_and_owner(place, draft.owner)
         with self.unfinished.storing(place), telemetry.checkpointing("save", "thread", place.thread):
             if not draft.heads and draft.parent is None:  # no run, so nobody has called `begin`
                 await self._listings.of(place.thread).prepare_write(None)
@@ -265,34 +268,36 @@ class Threads(Reader):
         """
         expected = Expected(place, draft)
         # Reads that explain a refusal cost every node time, and only subgraphs are refused often.
-        asks_why = bool(draft.within)
+        reads_on_refusal = bool(draft.within)
         while True:
             last = None if draft.parent is None else await self._load(place, draft.parent)
             try:
-                secret = await _secret(store, place)
-                change = await self._change(place, draft, last, secret)
+                secret = await _chunk_secret(store, place)
+                change = await self._prepare_change(place, draft, last, secret)
             except (InvalidArgumentError, DataLossError):  # perhaps because what it follows is gone
                 now = await self.store.txn().then(*expected.reads()).commit()
-                if await self._is_there(expected, last, now.responses):
+                if await self._check_refusal(expected, last, now.responses):
                     return False  # so are its additions
                 raise
-            stands = expected.compares()
-            there, beside = await self._put_chunks(store, place, change, stands)
+            expectations = expected.compares()
+            chunks_exist, chunk_puts = await self._put_chunks(store, place, change, expectations)
             operations = (
                 *change.puts,
-                *beside,
+                *chunk_puts,
                 raftstate.Put(place.head_key(), draft.id.encode()),
                 raftstate.Delete(place.ended_key(draft.id)),
                 *expected.turn.change(draft.has_deltas),
                 *self.stamp(place.thread),
             )
-            whole = Change((*stands, *change.compares, *there), operations)
-            shared = None if waiter is None else _shared(waiter.written, draft, change, beside, secret)
+            whole = Change((*expectations, *change.compares, *chunks_exist), operations)
+            shared = (
+                None if waiter is None else _add_writes(waiter.written, draft, change, chunk_puts, secret)
+            )
             done = await send(
-                self._listings.storing(store, place, draft.id),
+                self._listings.with_index_update(store, place, draft.id),
                 whole if shared is None else whole + shared,
                 None,
-                expected.reads() if asks_why else (),
+                expected.reads() if reads_on_refusal else (),
             )
             if waiter is not None:
                 waiter.release(is_stored=done.succeeded and shared is not None)
@@ -300,100 +305,103 @@ class Threads(Reader):
             if done.succeeded:
                 self._remember(place, change.made, done.revision, change.chunks)
                 return True
-            if not asks_why:
-                asks_why = True
+            if not reads_on_refusal:
+                reads_on_refusal = True
                 continue
-            if await self._is_there(expected, last, done.responses):
+            if await self._check_refusal(expected, last, done.responses):
                 return False
-            await check_free(self.store, change.behind)
+            await check_free(self.store, change.must_be_empty)
             self._recent.pop(place, None)  # the checkpoint that it is a difference to may have been removed
 
-    async def _is_there(self, expected: Expected, last: Loaded | None, rows: Sequence[Any]) -> bool:
-        """Return whether a checkpoint is stored already. If not, expect what is there now.
+    async def _check_refusal(self, expected: Expected, last: Loaded | None, rows: Sequence[Any]) -> bool:
+        """Return whether a refused checkpoint is stored already. If not, update `expected` for a retry.
 
         Raises ConflictError if it can't be stored any more.
 
         Args:
-            expected: what was expected.
+            expected: the state that the transaction expected.
             last: the checkpoint that it follows.
-            rows: what `Expected.reads` has found.
+            rows: the results of `Expected.reads`.
         """
         place, draft = expected.place, expected.draft
         same, head, worker, *others = rows
-        ends, around = others[: len(draft.within)], others[len(draft.within) :]
+        ends, outer_rows = others[: len(draft.within)], others[len(draft.within) :]
         newest = None if head is None else head.value.decode()
         if same is not None:
             return True
         if any(end is not None for end in ends):
-            raise await self._refuse(place, draft.id, _ended(place))
+            raise await self._refuse(place, draft.id, _ended_error(place))
         if draft.heads and newest not in draft.heads:
-            raise await self._refuse(place, draft.id, _gone_on(place, draft, last, newest))
-        if draft.heads and newest and expected.turn.is_over(worker):
-            raise await self._refuse(place, draft.id, _overtaken(place))
+            raise await self._refuse(place, draft.id, _behind_error(place, draft, last, newest))
+        if draft.heads and newest and expected.turn.is_overtaken(worker):
+            raise await self._refuse(place, draft.id, _overtaken_error(place))
         expected.head = newest
-        if not expected.is_early and None in around:
+        if not expected.is_early and None in outer_rows:
             expected.is_early = True
             early = EarlyCheckpoint(time.monotonic(), place, draft.id, draft.run)
             for _, outer in draft.within:
-                _keep(self._early_inner, outer, early)
+                _keep_early(self._early_inner, outer, early)
         return False
 
-    async def _change(
+    async def _prepare_change(
         self, place: Namespace, draft: Draft, last: Loaded | None, secret: bytes
     ) -> ThreadChange:
-        """Return what stores a checkpoint. `last`: the one that it follows."""
+        """Return the change that stores a checkpoint. `last`: the one that it follows."""
         before = None if last is None else content_of(last)
         known = () if before is None else set(names_in(before.values))
-        cutter = Splitter(known, secret=secret)
+        splitter = Splitter(known, secret=secret)
         values = draft.content.values
         if before is not None and draft.queued is not None:
-            values = await draft.queued.restore(draft.content, before, partial(self.filled, place))
-        values = await in_thread(size_of(draft.content.values), cutter.cut, values)
+            values = await draft.queued.restore(draft.content, before, partial(self.fill_chunks, place))
+        values = await in_thread(size_of(draft.content.values), splitter.cut, values)
         content = msgspec.structs.replace(draft.content, values=values)
         pointers = {} if before is None else before.transcripts
-        added = await plan(self.store, place, draft.additions, pointers, cutter)
-        made = await chained(place, draft.id, draft.parent, msgspec.msgpack.encode(content), last)
+        added = await plan_additions(self.store, place, draft.additions, pointers, splitter)
+        made = await pack_checkpoint(place, draft.id, draft.parent, msgspec.msgpack.encode(content), last)
         # The parent, too, since it keeps the chunks that it names, and its transcripts.
         bases = {*(link.id for link in made.chain[-2:-1]), *([] if last is None else [last.id])}
         compares = [raftstate.where(place.checkpoint_key(each)).exists() for each in bases]
         puts = [
             raftstate.Put(place.checkpoint_key(draft.id), write_checkpoint(made.chain[-1])),
-            *(raftstate.Put(key, b"") for key in _index(draft.run, place)),
+            *(raftstate.Put(key, b"") for key in _run_index_keys(draft.run, place)),
             *added.puts,
         ]
-        return ThreadChange([*compares, *added.compares], puts, added.behind, made, cutter.made)
+        return ThreadChange([*compares, *added.compares], puts, added.must_be_empty, made, splitter.made)
 
     async def _put_chunks(
-        self, store: Store, place: Namespace, change: ThreadChange, stands: Sequence[raftstate.Compare]
+        self, store: Store, place: Namespace, change: ThreadChange, expectations: Sequence[raftstate.Compare]
     ) -> tuple[list[raftstate.Compare], list[raftstate.Put]]:
         """Return the compares and puts that store the chunks of a checkpoint together with it.
 
-        What has no room there is stored now, if `stands` hold, and the checkpoint compares that it is there.
-        A sweep that takes it for unused either comes before the checkpoint, or is refused.
+        Chunks that don't fit are stored now, if `expectations` hold, and the checkpoint compares that they
+        exist. A sweep that takes them for unused either comes before the checkpoint, or is refused.
         """
         size_bytes = sum(put.size_bytes for put in change.puts)
-        beside: list[raftstate.Put] = []
+        chunk_puts: list[raftstate.Put] = []
         before: list[raftstate.Put] = []
         for name, chunk in change.chunks.items():
             put = raftstate.Put(place.chunk_key(name), await in_thread(len(chunk), shrink, chunk))
             size_bytes += put.size_bytes
-            (beside if size_bytes <= PART_BYTES else before).append(put)
+            if size_bytes <= PART_BYTES:
+                chunk_puts.append(put)
+            else:
+                before.append(put)
         for part in parts(before, lambda put: put.size_bytes):
-            await store.txn().when(*stands).then(*part).commit()
-        return [raftstate.where(put.key).exists() for put in before], beside
+            await store.txn().when(*expectations).then(*part).commit()
+        return [raftstate.where(put.key).exists() for put in before], chunk_puts
 
     async def _refuse(self, place: Namespace, checkpoint_id: str, error: ConflictError) -> ConflictError:
         """Delete what tasks wrote after a refused checkpoint, make sure that they write no more, and return
         the error.
         """
         start, end = place.writes_span(checkpoint_id)
-        left = raftstate.Delete(start, range_end=end)
-        await self.store.txn().then(raftstate.Put(place.ended_key(checkpoint_id), b""), left).commit()
+        mark_ended = raftstate.Put(place.ended_key(checkpoint_id), b"")
+        await self.store.txn().then(mark_ended, raftstate.Delete(start, range_end=end)).commit()
         # If the thread was deleted, subgraphs may have stored checkpoints since.
         for _, inner, inner_id, run in self._early_inner.pop(checkpoint_id, ()):
             is_deleted = raftstate.where(Namespace(place.thread, "").head_key()).missing()
             is_last = raftstate.where(inner.head_key()).value == inner_id.encode()
-            deletes = [raftstate.Delete(key) for key in (inner.head_key(), *_index(run, place))]
+            deletes = [raftstate.Delete(key) for key in (inner.head_key(), *_run_index_keys(run, place))]
             for kind in (CHECKPOINT, HEAD, CHUNK, TRANSCRIPT, WRITE):
                 start, end = span(place.thread, kind, inner.namespace)
                 deletes.append(raftstate.Delete(start, range_end=end))
@@ -418,7 +426,7 @@ class Threads(Reader):
 
     async def _put_writes(self, written: Written) -> None:
         place, checkpoint_id, within, _, new, worker, owner = written
-        store = self._things.of(*self._named(place, owner))
+        store = self._things.of(*self._thing_and_owner(place, owner))
         key = written.key
         ends = [outer.ended_key(each) for outer, each in ((place, checkpoint_id), *within)]
         checkpoint_key = place.checkpoint_key(checkpoint_id)
@@ -428,10 +436,11 @@ class Threads(Reader):
             turn = Turn(place, worker, worker.has_deltas and checkpoint_id != worker.first)
         while True:
             stored_count = self._stored_count
-            puts = written.puts(None if row is None else read_writes(row)[1], await _secret(store, place))
-            stands = [raftstate.where(end).missing() for end in ends]
-            stands += (raftstate.where(checkpoint_key).exists(), unmoved(key, row))
-            txn = store.txn().when(*stands).then(*puts, *self.stamp(place.thread))
+            stored = None if row is None else read_writes(row)[1]
+            puts = written.puts(stored, await _chunk_secret(store, place))
+            expectations = [raftstate.where(end).missing() for end in ends]
+            expectations += (raftstate.where(checkpoint_key).exists(), unmoved(key, row))
+            txn = store.txn().when(*expectations).then(*puts, *self.stamp(place.thread))
             if turn is not None:
                 txn = txn.when(turn.compare()).then(*turn.change())
             txn = txn.otherwise(*map(raftstate.Get, (key, checkpoint_key, place.worker_key(), *ends)))
@@ -440,78 +449,58 @@ class Threads(Reader):
                 return
             row, checkpoint, last, *ended = done.responses
             if any(end is not None for end in ended):
-                raise _ended(place)
+                raise _ended_error(place)
             if checkpoint is None:
                 if self._stored_count == stored_count:  # else it may have been stored just now
-                    _keep(self._early, (place, checkpoint_id), EarlyWrites(time.monotonic(), written))
+                    _keep_early(self._early, (place, checkpoint_id), EarlyWrites(time.monotonic(), written))
                     return
                 continue
-            if turn is not None and turn.is_over(last):
-                raise _overtaken(place)
+            if turn is not None and turn.is_overtaken(last):
+                raise _overtaken_error(place)
 
 
-def _shared(
-    written: Written, draft: Draft, change: ThreadChange, beside: Sequence[raftstate.Put], secret: bytes
+def _add_writes(
+    written: Written, draft: Draft, change: ThreadChange, chunk_puts: Sequence[raftstate.Put], secret: bytes
 ) -> Change | None:
-    """Return what lets a checkpoint's transaction store the writes that have led to it. None: it can't.
+    """Return the change that adds the waiting writes to a checkpoint's transaction; None: they don't fit.
 
-    The checkpoint itself compares that its parent is the newest, whose turn it is, and the graphs around it.
+    The checkpoint itself compares that its parent is the newest, the `Turn`, and the graphs that contain it.
     """
     is_alike = (written.within, written.owner) == (draft.within, draft.owner)
     if not is_alike or draft.has_deltas or written.id not in draft.heads[:1]:
         return None
     puts = written.puts(None, secret, change.chunks)
-    rows = [*change.puts, *beside, *puts]
+    rows = [*change.puts, *chunk_puts, *puts]
     if len(rows) > _SHARED_PUTS_MAX or sum(put.size_bytes for put in rows) > PART_BYTES:
         return None
     keys = (written.key, written.place.ended_key(written.id))
     return Change(tuple(raftstate.where(key).missing() for key in keys), tuple(puts))
 
 
-async def chained(
-    place: Namespace, checkpoint_id: str, parent: str | None, state: bytes, last: Loaded | None
-) -> Loaded:
-    """Return a checkpoint with this encoded content as it is to be stored: as a difference to `last`, to one
-    that `last` is stored on, or whole.
-    """
-    packed = await pack(state, last)
-    link = Link(
-        checkpoint_id,
-        place.thread,
-        parent,
-        packed.base,
-        packed.position,
-        len(state),
-        checksum(state),
-        packed.payload,
-    )
-    return Loaded(state, (*packed.chain, link), whole_size=packed.whole_size)
-
-
-async def _secret(store: Store, place: Namespace) -> bytes:
+async def _chunk_secret(store: Store, place: Namespace) -> bytes:
     """Return the key for the names of a thread's chunks."""
     key = await hash_key(store)
-    return key and key + digest(place.thread.encode())
+    return key + digest(place.thread.encode()) if key else b""
 
 
-def _keep(kept: dict[Any, list[E]], key: Any, new: E) -> None:
+def _keep_early(kept: dict[Any, list[E]], key: Any, new: E) -> None:
     """Keep something for a checkpoint that is not stored yet. Drop what has waited for too long: after one
     refused checkpoint, LangGraph does not store the next ones.
     """
-    while kept and kept[oldest := next(iter(kept))][-1].since_s < new.since_s - _EARLY_S_MAX:
-        del kept[oldest]
+    while kept and next(iter(kept.values()))[-1].since_s < new.since_s - _EARLY_S_MAX:
+        del kept[next(iter(kept))]
     kept.setdefault(key, []).append(new)
 
 
-def _index(run: str | None, place: Namespace) -> tuple[bytes, ...]:
+def _run_index_keys(run: str | None, place: Namespace) -> tuple[bytes, ...]:
     """Return the keys by which a run's threads are found."""
     return () if run is None else run_keys(run_digest(run), place.thread)
 
 
-def _gone_on(place: Namespace, draft: Draft, last: Loaded | None, newest: str | None) -> ConflictError:
+def _behind_error(place: Namespace, draft: Draft, last: Loaded | None, newest: str | None) -> ConflictError:
     """Return the error for a checkpoint that does not follow the newest. `last`: the one that it follows."""
     if newest is None:
-        return _ended(place)
+        return _ended_error(place)
     if draft.parent is not None and last is None:
         return ConflictError(
             f"thread {place.thread!r} has no checkpoint {draft.parent}, or not any more, so this run can't"
@@ -523,14 +512,14 @@ def _gone_on(place: Namespace, draft: Draft, last: Loaded | None, newest: str | 
     )
 
 
-def _ended(place: Namespace) -> ConflictError:
+def _ended_error(place: Namespace) -> ConflictError:
     return ConflictError(
         f"thread {place.thread!r} was deleted while this run worked on it, or another worker has gone on."
         " Nothing was stored; run again to go on from what is there"
     )
 
 
-def _overtaken(place: Namespace) -> ConflictError:
+def _overtaken_error(place: Namespace) -> ConflictError:
     return ConflictError(
         f"another worker has gone on with thread {place.thread!r}: it has stored something since this run"
         " began. Nothing was stored; run again to go on from there"

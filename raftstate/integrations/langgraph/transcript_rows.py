@@ -19,40 +19,41 @@ Entries = tuple[tuple[str, Tree], ...]
 
 
 class Part(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The value of a row: the entries that one checkpoint added. `fork`: stands in the first row."""
+    """The value of a row: the entries that one checkpoint added. `fork`: set only in the first row."""
 
     fork: Pointer | None
     entries: Entries
 
 
 async def read(store: Store, place: Namespace, pointer: Pointer) -> tuple[Entries, bool]:
-    """Return the entries that a pointer stands for, and whether the transcript has later ones.
+    """Return a transcript's entries up to a pointer, and whether the transcript has later ones.
 
     Raises InvalidArgumentError when they are not there.
     """
     found: dict[int, tuple[str, Tree]] = {}
     has_later = False
-    following: Pointer | None = pointer
-    while following is not None:
-        name, head = following
-        following = None
+    next_pointer: Pointer | None = pointer
+    while next_pointer is not None:
+        name, head = next_pointer
+        next_pointer = None
         async for row in scan(store, *place.transcript_span(name)):
             part, entries = read_part(row)
-            following = following or part.fork
+            next_pointer = next_pointer or part.fork
             found |= {position: entry for position, entry in entries.items() if position <= head}
             if any(position > head for position in entries):
                 has_later = has_later or name == pointer[0]
                 break
-        if following is not None:
-            shared = min(head, following[1])
-            following = (following[0], shared) if shared else None
+        if next_pointer is not None:
+            parent, fork_position = next_pointer
+            shared = min(head, fork_position)
+            next_pointer = (parent, shared) if shared else None
     if len(found) != pointer[1]:
         raise bad_transcript(pointer[0], f"{pointer[1]} entries are wanted, and {len(found)} are there")
     return tuple(found[position] for position in sorted(found)), has_later
 
 
 def read_part(row: Row) -> tuple[Part, dict[int, tuple[str, Tree]]]:
-    """Return what a row has, and its entries by their positions. Raises DataLossError."""
+    """Return the content of a row, and its entries by their positions. Raises DataLossError."""
     last = cast(int, unpack(row.key)[-1])
     part = decode_row(grow(row.value), Part, f"the row of messages up to number {last}")
     return part, dict(enumerate(part.entries, last - len(part.entries) + 1))

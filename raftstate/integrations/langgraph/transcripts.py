@@ -4,8 +4,8 @@ A checkpoint names a transcript, and how many of its entries are the list. The n
 change an entry, LangGraph forks: it begins a transcript that shares the entries before that one.
 
 Each checkpoint that adds entries stores one row. Its key has the position of the last of them, so that one
-compare tells whether anybody has appended behind a position. The first row of a transcript says where it
-forks off. LangGraph's rules stand on its class `_TranscriptWrite`.
+compare shows whether anybody has appended after a position. The first row of a transcript says where it
+forks off. LangGraph documents the rules in its class `_TranscriptWrite`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from raftstate.models.base.store import Row, Store
 
 
 class Addition(NamedTuple):
-    """What a checkpoint adds to a transcript, or its pointer to one that it leaves as it is.
+    """The entries that a checkpoint adds to a transcript, or its pointer to an unchanged transcript.
 
     Attributes:
         channel: of the graph, whose value the transcript is.
@@ -52,17 +52,17 @@ class Addition(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What stores additions, if all compares hold. `behind`: [start, end) of keys that must not be there."""
+    """The compares and puts that store additions. `must_be_empty`: ranges [start, end) without keys."""
 
     compares: list[raftstate.Compare]
     puts: list[raftstate.Put]
-    behind: list[tuple[bytes, bytes]]
+    must_be_empty: list[tuple[bytes, bytes]]
 
 
 def additions_of(values: Mapping[str, Any], new_versions: Mapping[str, Any], serde: Any) -> list[Addition]:
-    """Return what the values of a checkpoint's channels say of transcripts.
+    """Return the transcript additions in the values of a checkpoint's channels.
 
-    Raises InvalidArgumentError when that breaks a rule, whatever is stored.
+    Raises InvalidArgumentError if one breaks a rule that doesn't depend on stored data.
     """
     if not hasattr(types, "_TranscriptWrite"):  # older releases have no transcripts
         return []
@@ -94,18 +94,18 @@ def additions_of(values: Mapping[str, Any], new_versions: Mapping[str, Any], ser
     return found
 
 
-async def plan(
+async def plan_additions(
     store: Store,
     place: Namespace,
     additions: Iterable[Addition],
     before: Mapping[str, Pointer],
-    cutter: Splitter,
+    splitter: Splitter,
 ) -> Plan:
-    """Return what stores additions.
+    """Return the compares and puts that store additions.
 
     Args:
-        store: where the transcripts stand.
-        place: theirs.
+        store: has the transcripts.
+        place: their thread and namespace.
         additions: of a checkpoint.
         before: pointers of the checkpoint that it follows, by channels.
         cutter: cuts the entries.
@@ -113,48 +113,46 @@ async def plan(
     Raises:
         InvalidArgumentError: they don't fit to what is stored.
     """
-    made = Plan([], [], [])
+    plan = Plan([], [], [])
     heads = dict(before[each.channel] for each in additions if each.channel in before)
     for each in additions:
         name, head = each.pointer
-        pointed = heads.get(name)
-        first = await _first(store, place, name) if pointed is None or each.fork is not None else None
+        parent_head = heads.get(name)
+        needs_first = parent_head is None or each.fork is not None
+        first = await _read_first_part(store, place, name) if needs_first else None
         start, end = place.transcript_span(name)
-        is_new = pointed is None and first is None
+        is_new = parent_head is None and first is None
         if first is not None and each.fork not in (None, first.fork):
             raise bad_transcript(name, f"it forks off {first.fork}, not {each.fork}")
         if not each.is_written:
-            if head != pointed:
-                made.compares.append(await _is_stored(store, place, each.pointer))
+            if head != parent_head:
+                plan.compares.append(await _compare_exists(store, place, each.pointer))
             continue
         if is_new:
             if each.fork is not None and heads.get(each.fork[0], -1) < each.fork[1]:
                 raise bad_transcript(name, f"the checkpoint before has no {each.fork}, where it forks off")
-            pointed = 0 if each.fork is None else each.fork[1]
-        elif pointed is None:
+            parent_head = 0 if each.fork is None else each.fork[1]
+        elif parent_head is None:
             raise bad_transcript(name, "the checkpoint before does not have it, and it is there already")
-        if each.base != pointed:
-            raise bad_transcript(name, f"new entries must follow number {pointed}, got base {each.base}")
+        if each.base != parent_head:
+            raise bad_transcript(name, f"new entries must follow number {parent_head}, got base {each.base}")
         if not is_new:
             if not each.entries:
                 continue
-            start = place.transcript_key(name, pointed + 1)
-            made.behind.append((start, end))
-        made.compares.append(raftstate.where(start, range_end=end).missing())
-        values = cutter.cut([value for _, value in each.entries])
+            start = place.transcript_key(name, parent_head + 1)
+            plan.must_be_empty.append((start, end))
+        plan.compares.append(raftstate.where(start, range_end=end).missing())
+        values = splitter.cut([value for _, value in each.entries])
         ids = (message_id for message_id, _ in each.entries)
         part = Part(each.fork if is_new else None, tuple(zip(ids, values, strict=True)))
-        made.puts.append(
-            raftstate.Put(
-                place.transcript_key(name, head), write_row(part, "what a checkpoint adds to a transcript")
-            )
-        )
-    return made
+        key = place.transcript_key(name, head)
+        plan.puts.append(raftstate.Put(key, write_row(part, "what a checkpoint adds to a transcript")))
+    return plan
 
 
-async def check_free(store: Store, behind: Iterable[tuple[bytes, bytes]]) -> None:
+async def check_free(store: Store, must_be_empty: Iterable[tuple[bytes, bytes]]) -> None:
     """Raise LangGraph's TranscriptConflictError if there are keys. LangGraph then forks, and tries again."""
-    for start, end in behind:
+    for start, end in must_be_empty:
         rows = await store.range(start, end, limit=1, keys_only=True, skip_count=True)
         if rows.kvs:
             name = transcript_name(rows.kvs[0])
@@ -164,9 +162,9 @@ async def check_free(store: Store, behind: Iterable[tuple[bytes, bytes]]) -> Non
 async def check_again(
     store: Store, place: Namespace, additions: Iterable[Addition], stored: Mapping[str, Pointer]
 ) -> None:
-    """Check what is put again with a checkpoint that is there. `stored`: its pointers by channels.
+    """Check the additions of a checkpoint that is put a second time. `stored`: its pointers by channel.
 
-    Raises InvalidArgumentError when these are others, and TranscriptConflictError when messages are.
+    Raises InvalidArgumentError if the pointers differ, and TranscriptConflictError if the messages do.
     """
     for each in additions:
         name, _ = each.pointer
@@ -182,31 +180,33 @@ async def check_again(
                 )
 
 
-async def unread(store: Store, place: Namespace, pointers: Iterable[Pointer]) -> tuple[list[Row], set[bytes]]:
-    """Return the rows that no pointer needs, and the names of chunks in those that one does."""
+async def find_unused(
+    store: Store, place: Namespace, pointers: Iterable[Pointer]
+) -> tuple[list[Row], set[bytes]]:
+    """Return the rows that no pointer needs, and the names of the chunks in all other rows."""
     rows: dict[str, list[Row]] = {}
     async for row in scan(store, *span(place.thread, TRANSCRIPT, place.namespace)):
         rows.setdefault(transcript_name(row), []).append(row)
     needed: dict[str, int] = {}
-    left = list(pointers)
-    while left:
-        name, head = left.pop()
+    to_visit = list(pointers)
+    while to_visit:
+        name, head = to_visit.pop()
         if needed.get(name, -1) < head and name in rows:
             needed[name] = head
             fork = read_part(rows[name][0])[0].fork
             if fork is not None:
-                left.append((fork[0], min(head, fork[1])))
-    gone: list[Row] = []
+                to_visit.append((fork[0], min(head, fork[1])))
+    unused: list[Row] = []
     used: set[bytes] = set()
     for name, parts in rows.items():
         for row in parts:
             _, entries = read_part(row)
             is_first = row is parts[0]  # it says where the others are
             if name not in needed or (not is_first and min(entries) > needed[name]):
-                gone.append(row)
+                unused.append(row)
             else:
                 used.update(each for _, value in entries.values() for each in names_in(value))
-    return gone, used
+    return unused, used
 
 
 def transcript_of(pointer: Any, entries: Entries, has_later: bool, serde: Any) -> Any:
@@ -223,13 +223,13 @@ def pointers_of(stored: Mapping[str, Pointer]) -> dict[str, Any]:
     return {channel: types._TranscriptRef(*pointer) for channel, pointer in stored.items()}
 
 
-async def _first(store: Store, place: Namespace, name: str) -> Part | None:
+async def _read_first_part(store: Store, place: Namespace, name: str) -> Part | None:
     rows = await store.range(*place.transcript_span(name), limit=1, skip_count=True)
     return read_part(rows.kvs[0])[0] if rows.kvs else None
 
 
-async def _is_stored(store: Store, place: Namespace, pointer: Pointer) -> raftstate.Compare:
-    """Return a compare that holds while there are all entries that a pointer stands for."""
+async def _compare_exists(store: Store, place: Namespace, pointer: Pointer) -> raftstate.Compare:
+    """Return a compare that holds while all entries up to a pointer exist."""
     _, end = place.transcript_span(pointer[0])
     rows = await store.range(place.transcript_key(*pointer), end, limit=1, keys_only=True, skip_count=True)
     if not rows.kvs:

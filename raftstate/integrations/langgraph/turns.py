@@ -1,4 +1,7 @@
-"""Whose turn it is in a thread of LangGraph with delta channels; see `threads`."""
+"""Keeps two runs from writing in turns to a LangGraph thread with delta channels; see `threads`.
+
+A "place" is a thread and one of its namespaces.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ class Worker(NamedTuple):
         name: differs from run to run; "": there was no checkpoint when it began.
         first: the checkpoint at which it began.
         newest: the newest one then. If that was another, the run is a fork, and has not fallen behind.
-        turn: `Entry.turn` then.
+        turn: `CheckpointEntry.turn` at that time.
         has_deltas: whether the graph had delta channels then.
     """
 
@@ -30,8 +33,8 @@ class Worker(NamedTuple):
 class Turn:
     """Whether a worker may go on in a place with delta channels.
 
-    There a row names the worker that has stored something last. A worker is refused if another one has stored
-    something since it began. Other places have no such row, and all may go on.
+    Such a place has a row with the name of the worker that wrote last. A worker is refused if another one has
+    written since it began. Other places have no such row, and no worker is refused there.
 
     Args:
         place: the place.
@@ -41,7 +44,8 @@ class Turn:
 
     def __init__(self, place: Namespace, worker: Worker, is_last: bool) -> None:
         self._key, self._name = place.worker_key(), worker.name.encode()
-        self._worker, self._revision = worker, None if is_last else worker.turn
+        self._worker = worker
+        self._revision = None if is_last else worker.turn  # the row's; None: compare its value instead
 
     def compare(self) -> raftstate.Compare:
         """Return a compare that holds if the row is as expected."""
@@ -49,8 +53,7 @@ class Turn:
         return last.value == self._name if self._revision is None else last.mod_revision == self._revision
 
     def change(self, has_deltas: bool | None = None) -> list[raftstate.Put | raftstate.Delete]:
-        """Return what names this worker in the row, or removes the row when there are no delta channels any
-        more.
+        """Return the put that names this worker in the row, or its delete if the delta channels are gone.
 
         `has_deltas`: whether there are some; None: as before.
         """
@@ -59,8 +62,8 @@ class Turn:
             return [raftstate.Put(self._key, self._name)]
         return [raftstate.Delete(self._key)] if has_row else []
 
-    def is_over(self, row: Row | None) -> bool:
-        """Return whether the row tells that another worker has gone on. If not, expect it as it is."""
+    def is_overtaken(self, row: Row | None) -> bool:
+        """Return whether the row shows that another worker has written. If not, expect it unchanged."""
         self._revision = 0 if row is None else self._worker.turn
         if row is not None and row.value == self._name:
             self._revision = None

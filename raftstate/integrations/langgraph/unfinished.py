@@ -18,8 +18,8 @@ from raftstate.integrations.langgraph.rows import Namespace
 T = TypeVar("T")
 
 
-class _Stores:
-    """What is being stored in one place. `begun`: how many stores have begun."""
+class _Writes:
+    """The writes in flight to one namespace of a thread. `begun`: how many have begun so far."""
 
     def __init__(self) -> None:
         self.begun = 0
@@ -27,50 +27,50 @@ class _Stores:
 
 
 class Unfinished:
-    """What one client is still storing. Use it only on the client's event loop."""
+    """The writes that one client has in flight. Use it only on the client's event loop."""
 
     def __init__(self) -> None:
-        self._places: WeakValueDictionary[Namespace, _Stores] = WeakValueDictionary()
+        self._places: WeakValueDictionary[Namespace, _Writes] = WeakValueDictionary()
 
     @contextmanager
     def storing(self, place: Namespace) -> Iterator[None]:
         """Within this block, something is being stored in a place."""
-        stores = self._places.setdefault(place, _Stores())
-        stores.begun += 1
+        writes = self._places.setdefault(place, _Writes())
+        writes.begun += 1
         done = asyncio.get_running_loop().create_future()
-        stores.unfinished.add(done)
+        writes.unfinished.add(done)
         try:
             yield
         finally:
-            stores.unfinished.remove(done)
+            writes.unfinished.remove(done)
             done.set_result(None)
 
     async def finish(self, place: Namespace) -> bool:
         """Wait until nothing is being stored in a place. Return whether something was."""
-        stores = self._places.get(place)
-        was_storing = stores is not None and bool(stores.unfinished)
-        while stores is not None and stores.unfinished:
-            await asyncio.wait(stores.unfinished)
+        writes = self._places.get(place)
+        was_storing = writes is not None and bool(writes.unfinished)
+        while writes is not None and writes.unfinished:
+            await asyncio.wait(writes.unfinished)
         return was_storing
 
-    async def settled(self, place: Namespace, read: Callable[[], Awaitable[T]]) -> T:
-        """Return what `read` returns once nothing is stored in the place meanwhile.
+    async def read_when_idle(self, place: Namespace, read: Callable[[], Awaitable[T]]) -> T:
+        """Call `read` until no write to the place has overlapped it, and return its result.
 
-        LangGraph stores one step after the other, so the next store may begin only during the read.
+        LangGraph stores one step after the other, so the next write may begin only during the read.
         """
-        stores = self._places.setdefault(place, _Stores())
+        writes = self._places.setdefault(place, _Writes())
         while True:
             await self.finish(place)
-            begun = stores.begun
+            begun = writes.begun
             found = await read()
-            if stores.begun == begun:
+            if writes.begun == begun:
                 return found
 
 
-_of_clients: WeakKeyDictionary[AsyncClient, Unfinished] = WeakKeyDictionary()
+_by_client: WeakKeyDictionary[AsyncClient, Unfinished] = WeakKeyDictionary()
 """By client, since programs may make a saver for each request."""
 
 
 def unfinished_of(client: AsyncClient) -> Unfinished:
-    """Return what a client is still storing."""
-    return _of_clients.setdefault(client, Unfinished())
+    """Return the tracker of a client's writes."""
+    return _by_client.setdefault(client, Unfinished())

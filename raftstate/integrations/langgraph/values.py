@@ -118,9 +118,9 @@ class Splitter:
         """Return the tree with names in place of its chunks."""
         if isinstance(tree, dict):
             return {key: self.cut(item) for key, item in tree.items()}
-        return [self._named(item) for item in tree] if isinstance(tree, list) else tree
+        return [self._split_off(item) for item in tree] if isinstance(tree, list) else tree
 
-    def _named(self, item: Tree) -> Tree:
+    def _split_off(self, item: Tree) -> Tree:
         if not isinstance(item, bytes) or not _CHUNK_BYTES_MIN <= len(item) <= _CHUNK_BYTES_MAX:
             return item
         reference = chunk_reference(item, self._secret)
@@ -134,18 +134,18 @@ class Splitter:
 
 
 def chunk_reference(chunk: bytes, secret: bytes) -> msgspec.msgpack.Ext:
-    """Return what stands for a chunk in a tree. Its `data` is the chunk's name."""
+    """Return the reference that replaces a chunk in a tree. Its `data` is the chunk's name."""
     return msgspec.msgpack.Ext(_NAME, hashlib.blake2b(chunk, digest_size=_NAME_BYTES, key=secret).digest())
 
 
 def shrink(content: bytes) -> bytes:
-    """Return the value of a row with this content."""
+    """Compress the content of a row."""
     options = _SMALL if len(content) <= _SMALL_BYTES_MAX else _LARGE
     return zstd.compress(content, options=options, zstd_dict=_WORDS).removeprefix(FRAME)
 
 
 def grow(value: bytes) -> bytes:
-    """Return the content of a row. Raises DataLossError."""
+    """Decompress the value of a row. Raises DataLossError."""
     try:
         return zstd.decompress(FRAME + value, zstd_dict=_WORDS)
     except zstd.ZstdError as error:

@@ -55,19 +55,20 @@ class Service:
         hybrid: bool = False,
         neighbors: bool = False,
     ) -> None:
-        self._how: dict[str, Any] = {
+        self._memory_options: dict[str, Any] = {
             "embed": None if embed is None else partial(_on_thread, embed),
             "keep": keep,
             "hybrid": hybrid,
             "neighbors": neighbors,
         }
-        client.memory(DEFAULT_OWNER if owner is None else owner, **self._how)  # refuses bad arguments now
+        # This refuses bad arguments now.
+        client.memory(DEFAULT_OWNER if owner is None else owner, **self._memory_options)
         self._client = client
         self._connect = connect
         self._owner = owner
         self._wants_tokens = False
         self._server = FastMCP("raftstate", instructions=INSTRUCTIONS, version=raftstate.__version__)
-        Tools(self._opened).add_to(self._server)
+        Tools(self._open_memory).add_to(self._server)
 
     async def wants_tokens(self) -> bool:
         """Return whether the store is a cluster that has users."""
@@ -86,6 +87,9 @@ class Service:
         """
         self._wants_tokens = wants_tokens
         host, port = listener.getsockname()[:2]
+        middleware = [] if is_local else [Middleware(_SameOrigin)]
+        if wants_tokens:
+            middleware.append(Middleware(_TokenCheck, self._connect))
         await self._server.run_http_async(
             show_banner=False,  # it would also ask the package index for a newer version
             log_level="WARNING",
@@ -95,20 +99,19 @@ class Service:
             sockets=[listener],
             stateless_http=True,  # so no session can pass from one token to another
             host_origin_protection=is_local,
-            middleware=[Middleware(_SameOrigin)] * (not is_local)
-            + [Middleware(_Gate, self._connect)] * wants_tokens,
+            middleware=middleware,
         )
 
     @asynccontextmanager
-    async def _opened(self) -> AsyncIterator[AsyncMemory]:
+    async def _open_memory(self) -> AsyncIterator[AsyncMemory]:
         try:
             if self._wants_tokens:
                 token, user = get_http_request().scope[_CALLER]
                 async with self._connect(token=token) as client:
-                    yield client.memory(self._owner or user, **self._how)
+                    yield client.memory(self._owner or user, **self._memory_options)
             else:
                 self._owner = self._owner or await _user_of(self._client) or DEFAULT_OWNER
-                yield self._client.memory(self._owner, **self._how)
+                yield self._client.memory(self._owner, **self._memory_options)
         except RaftstateError as error:
             raise ToolError(error.message) from None
 
@@ -123,14 +126,16 @@ class _SameOrigin:
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         app = self._app
-        if scope["type"] != "lifespan" and (origin := (headers := Headers(scope=scope)).get("origin")):
+        if scope["type"] != "lifespan":
+            headers = Headers(scope=scope)
+            origin = headers.get("origin")
             hosts = (headers.get(name, "").lower() for name in ("host", "x-forwarded-host"))
-            if origin.lower().partition("://")[2] not in filter(None, hosts):
+            if origin and origin.lower().partition("://")[2] not in filter(None, hosts):
                 app = PlainTextResponse("a page of another site has sent this request", 403)
         await app(scope, receive, send)
 
 
-class _Gate:
+class _TokenCheck:
     """ASGI middleware that lets only requests with a user's token pass."""
 
     def __init__(self, app: Any, connect: Callable[..., AsyncClient]) -> None:

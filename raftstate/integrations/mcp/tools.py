@@ -28,23 +28,16 @@ Entry = dict[str, Any]
 
 
 class Tools:
-    """`opened` returns the memory of the present caller, for the time of one call."""
+    """The tools, as methods. `open_memory` opens the current caller's memory for one call."""
 
-    def __init__(self, opened: Callable[[], AbstractAsyncContextManager[AsyncMemory]]) -> None:
-        self._opened = opened
+    def __init__(self, open_memory: Callable[[], AbstractAsyncContextManager[AsyncMemory]]) -> None:
+        self._open_memory = open_memory
 
     def add_to(self, server: Any) -> None:
         """Offer the tools on a `FastMCP`. Hosts ask their user before they call a destructive one."""
         optional: dict[str, set[str]] = {}
-        for tool in (
-            self.remember,
-            self.recall,
-            self.recent,
-            self.read,
-            self.decide,
-            self.outcome,
-            self.forget,
-        ):
+        tools = self.remember, self.recall, self.recent, self.read, self.decide, self.outcome, self.forget
+        for tool in tools:
             only_reads = tool in (self.recall, self.recent, self.read)
             hints = {
                 "readOnlyHint": only_reads,
@@ -67,12 +60,12 @@ class Tools:
             kind: such as note, fact, preference or pattern.
             replaces: the id of an entry that is out of date. It gets this text, and keeps its kind.
         """
-        async with self._opened() as memory:
+        async with self._open_memory() as memory:
             if replaces is None:
-                return _added(await memory.add(text, kind=kind))
-            found = await _one(memory, replaces)
+                return _summarize_added(await memory.add(text, kind=kind))
+            found = await _get_or_raise(memory, replaces)
             await found.update(text)
-            return _listed(found)
+            return _summarize(found)
 
     async def recall(self, query: str, limit: Limit = 10, kind: str | None = None) -> list[Entry]:
         """Search all notes, facts and decisions. The best match comes first. If an entry has `cut`, use
@@ -83,8 +76,8 @@ class Tools:
             limit: the maximum number of entries.
             kind: only entries of this kind, such as decision.
         """
-        async with self._opened() as memory:
-            return [_listed(each) for each in await memory.search(query, limit, kind=kind)]
+        async with self._open_memory() as memory:
+            return [_summarize(each) for each in await memory.search(query, limit, kind=kind)]
 
     async def recent(
         self, limit: Limit = 10, kind: str | None = None, before: datetime | None = None
@@ -97,8 +90,8 @@ class Tools:
             before: only older entries. For the next page, give `updated_at` of the last entry.
         """
         until = before if before is None or before.tzinfo else before.replace(tzinfo=UTC)
-        async with self._opened() as memory:
-            return [_listed(each) for each in await memory.recent(limit, kind=kind, until=until)]
+        async with self._open_memory() as memory:
+            return [_summarize(each) for each in await memory.recent(limit, kind=kind, until=until)]
 
     async def read(self, id: str) -> Entry:
         """Return one entry in full, with its earlier versions.
@@ -106,10 +99,10 @@ class Tools:
         Args:
             id: the entry's id.
         """
-        async with self._opened() as memory:
-            found = await _one(memory, id)
+        async with self._open_memory() as memory:
+            found = await _get_or_raise(memory, id)
             earlier = msgspec.to_builtins((await found.history())[:-1])
-            return _filled({**found.to_dict(), "earlier": [_filled(each) for each in earlier]})
+            return _without_empty({**found.to_dict(), "earlier": [_without_empty(each) for each in earlier]})
 
     async def decide(self, decision: str, because: str) -> Entry:
         """Store a decision with its reason. Call `outcome` with its id when you know what came of it.
@@ -118,8 +111,8 @@ class Tools:
             decision: what was decided.
             because: why.
         """
-        async with self._opened() as memory:
-            return _added(await memory.add(decision, kind="decision", because=because))
+        async with self._open_memory() as memory:
+            return _summarize_added(await memory.add(decision, kind="decision", because=because))
 
     async def outcome(self, id: str, result: str, score: float | None = None) -> Entry:
         """Note what came of a decision, so that later sessions can learn from it.
@@ -129,10 +122,10 @@ class Tools:
             result: what happened.
             score: how good that was, from 0 (bad) to 1 (good).
         """
-        async with self._opened() as memory:
-            found = await _one(memory, id)
+        async with self._open_memory() as memory:
+            found = await _get_or_raise(memory, id)
             await found.outcome(result, score=score)
-            return _listed(found)
+            return _summarize(found)
 
     async def forget(self, id: str) -> Entry:
         """Delete an entry with its history, for good. To correct one, use `remember` with `replaces`.
@@ -140,7 +133,7 @@ class Tools:
         Args:
             id: the entry's id.
         """
-        async with self._opened() as memory:
+        async with self._open_memory() as memory:
             if not await memory.forget(id):
                 raise unknown(memory.owner, id)
             return {"forgotten": id}
@@ -169,29 +162,29 @@ def _with_one_type(schema: dict[str, Any]) -> dict[str, Any]:
     return dict(kind) | {field: value for field, value in schema.items() if field not in ("anyOf", "default")}
 
 
-async def _one(memory: AsyncMemory, id: str) -> AsyncRemembered:
+async def _get_or_raise(memory: AsyncMemory, id: str) -> AsyncRemembered:
     found = await memory.get(id)
     if found is None:
         raise unknown(memory.owner, id)
     return found
 
 
-def _added(added: AsyncRemembered) -> Entry:
-    return {**_listed(added), "new": added.new}
+def _summarize_added(added: AsyncRemembered) -> Entry:
+    return {**_summarize(added), "new": added.new}
 
 
-def _listed(found: AsyncRemembered) -> Entry:
+def _summarize(found: AsyncRemembered) -> Entry:
     """Return an entry in short, because each character takes room in the model's context."""
     fields = found.to_dict()
-    entry = _filled({name: fields[name] for name in _LISTED})
+    entry = _without_empty({name: fields[name] for name in _SUMMARY_FIELDS})
     for name, value in entry.copy().items():
         if isinstance(value, str) and len(value) > _LISTED_CHARACTERS_MAX:
             entry |= {name: value[:_LISTED_CHARACTERS_MAX], "cut": True}
     return entry
 
 
-_LISTED = "id", "text", "kind", "because", "result", "score", "times", "updated_at"
+_SUMMARY_FIELDS = "id", "text", "kind", "because", "result", "score", "times", "updated_at"
 
 
-def _filled(fields: Entry) -> Entry:
+def _without_empty(fields: Entry) -> Entry:
     return {name: value for name, value in fields.items() if value not in (None, {}, [])}

@@ -100,7 +100,7 @@ class RaftConversationStore(ConversationStore):
 
     async def read_entry(self, entry_id: str) -> Any:
         """Return an entry. Raises `LookupError` if there is none."""
-        return _plain(await self._read_entry(entry_id))
+        return _public_entry(await self._read_entry(entry_id))
 
     async def read_history(self, head_id: str | None, *, limit: int | None = None) -> list[Any]:
         """Return the entries up to this one, or the last of them. Raises `LookupError` if one is missing."""
@@ -110,7 +110,7 @@ class RaftConversationStore(ConversationStore):
             wanted = ids if limit is None else ids[: limit - len(entries)]
             entries += await asyncio.gather(*map(self._read_entry, wanted))
             ids = entries[-1].before()
-        return [_plain(entry) for entry in reversed(entries)]
+        return [_public_entry(entry) for entry in reversed(entries)]
 
     async def write_record(
         self, record: Any, *, new_entries: Sequence[Any] = (), expected_revision: str | None
@@ -121,7 +121,7 @@ class RaftConversationStore(ConversationStore):
     async def delete_record(self, conversation_id: str, *, expected_revision: str) -> None:
         """Delete a record that has the expected revision, and the entries that no other record needs."""
         await self._write(conversation_id, expected_revision, None, ())
-        await self._delete_left()
+        await self._delete_unreferenced()
 
     async def write_details(
         self,
@@ -161,27 +161,29 @@ class RaftConversationStore(ConversationStore):
             compares = [unmoved(key, row)]
             operations: list[Any] = []
             lists: dict[str, tuple[str, ...]] = {}
-            stands_on = [] if row is None else [row]
-            references = Counter([*_tips(record), *(entry.parent_id for entry in entries)])
-            references.subtract(_tips(old))
+            read_rows = [] if row is None else [row]
+            # Count how the references to stored entries change, and compare that these entries still exist.
+            references = Counter([*_branch_ends(record), *(entry.parent_id for entry in entries)])
+            references.subtract(_branch_ends(old))
             for entry_id in references.keys() - {None, *(entry.id for entry in entries)}:
-                there = _key("entry", entry_id)
-                found = await self._store.get(there)
+                entry_key = _key("entry", entry_id)
+                found = await self._store.get(entry_key)
                 if found is None:
                     raise ConversationConflict(id)
-                stands_on.append(found)
-                lists[entry_id] = _carried(_entry(found).earlier, found.value)
-                compares.append(raftstate.where(there).exists())
+                read_rows.append(found)
+                lists[entry_id] = _ids_to_carry(_entry(found).earlier, found.value)
+                compares.append(raftstate.where(entry_key).exists())
                 if references[entry_id]:
                     shared = _key("shared", entry_id)
                     count = await self._store.get(shared)
                     compares.append(unmoved(shared, count))
-                    operations.append(_count(entry_id, _number(count) + references[entry_id], str(revision)))
-            owner = self._owner_of(id, stands_on)
-            new = list(_puts(entries, lists))
-            groups = list(parts(new, lambda each: each[1].size_bytes))
-            operations += [put for _, put in new] if len(groups) == 1 else []
-            for group in groups if len(groups) > 1 else ():
+                    new_count = _count_in(count) + references[entry_id]
+                    operations.append(_set_count(entry_id, new_count, str(revision)))
+            owner = self._owner_of(id, read_rows)
+            groups = list(parts(list(_entry_puts(entries, lists)), lambda each: each[1].size_bytes))
+            if len(groups) == 1:  # they fit the record's transaction
+                operations += [put for _, put in groups.pop()]
+            for group in groups:  # otherwise they are stored first, each part with an "unsaved" note
                 ids, puts = zip(*group, strict=True)
                 note = raftstate.Put(_key("unsaved", ids[0]), json.dumps(ids).encode())
                 # Only while the record can still be written: a note of saved entries would delete them.
@@ -210,9 +212,9 @@ class RaftConversationStore(ConversationStore):
             )
         return owners[0] if owners else None
 
-    async def _delete_left(self) -> None:
+    async def _delete_unreferenced(self) -> None:
         """Delete entries without references, and those before them, up to one that is still shared. Delete
-        what interrupted saves have left; one that still runs begins again.
+        the entries of unfinished saves, too. A save that is still running then starts over.
         """
         async for row in scan(self._store, *prefix_range(("pydantic-ai unsaved",))):
             deletes = (raftstate.Delete(_key("entry", entry_id)) for entry_id in json.loads(row.value))
@@ -234,21 +236,23 @@ class RaftConversationStore(ConversationStore):
             for entry_id, key, count in zip(ids, keys[1:], counts, strict=True):
                 compares.append(unmoved(key, count))
                 if count is not None:
-                    operations.append(_count(entry_id, _number(count) - 1, ""))
+                    operations.append(_set_count(entry_id, _count_in(count) - 1, ""))
                     ids = ()
                     break
                 operations.append(raftstate.Delete(_key("entry", entry_id)))
             else:
                 # If the row is gone, another client has deleted the entry and moved the note on.
                 ids = () if last is None else _entry(last).before()
-        rest = raftstate.Put(note.key, ids[0].encode()) if ids else raftstate.Delete(note.key)
-        await send(self._store, Change(tuple(compares), (*operations, rest)).owned_by(note.owner), None)
+        move_note = raftstate.Put(note.key, ids[0].encode()) if ids else raftstate.Delete(note.key)
+        await send(self._store, Change(tuple(compares), (*operations, move_note)).owned_by(note.owner), None)
 
 
-def _puts(entries: Sequence[Any], lists: dict[str, tuple[str, ...]]) -> Iterator[tuple[str, raftstate.Put]]:
+def _entry_puts(
+    entries: Sequence[Any], lists: dict[str, tuple[str, ...]]
+) -> Iterator[tuple[str, raftstate.Put]]:
     """Return the operations that store new entries, with their ids.
 
-    `lists`: what `_carried` returns for the stored entries that new ones follow. The new ones are added.
+    `lists`: what `_ids_to_carry` returns for the stored entries that new ones follow. The new ones are added.
     """
     for entry in entries:
         parent = entry.parent_id
@@ -256,11 +260,11 @@ def _puts(entries: Sequence[Any], lists: dict[str, tuple[str, ...]]) -> Iterator
         is_listing = entry is entries[-1] or len(earlier) == _LISTED_MAX
         stored = _Entry(**vars(entry), earlier=earlier if is_listing else ())
         put = raftstate.Put(_key("entry", entry.id), _ENTRY.dump_json([stored]))
-        lists[entry.id] = _carried(earlier, put.value)
+        lists[entry.id] = _ids_to_carry(earlier, put.value)
         yield entry.id, put
 
 
-def _carried(earlier: tuple[str, ...], value: bytes) -> tuple[str, ...]:
+def _ids_to_carry(earlier: tuple[str, ...], value: bytes) -> tuple[str, ...]:
     """Return which of the entries before this one the next entry lists, too.
 
     There are none if the list is full, or if this entry is large. The entries of a list are read at once, and
@@ -273,11 +277,11 @@ def _entry(row: Row) -> _Entry:
     return _ENTRY.validate_json(row.value)[0]
 
 
-def _plain(entry: _Entry) -> Any:
+def _public_entry(entry: _Entry) -> Any:
     return ConversationEntry(**{name: value for name, value in vars(entry).items() if name != "earlier"})
 
 
-def _count(entry_id: str, number: int, revision: str) -> Any:
+def _set_count(entry_id: str, number: int, revision: str) -> Any:
     """Return the operation that stores how many references an entry has after the first; -1: it has none."""
     shared = _key("shared", entry_id)
     if number < 0:
@@ -285,11 +289,11 @@ def _count(entry_id: str, number: int, revision: str) -> Any:
     return raftstate.Put(shared, str(number).encode()) if number else raftstate.Delete(shared)
 
 
-def _number(row: Row | None) -> int:
+def _count_in(row: Row | None) -> int:
     return 0 if row is None else int(row.value)
 
 
-def _tips(record: Any) -> list[str]:
+def _branch_ends(record: Any) -> list[str]:
     """Return the last entry of each branch of a conversation."""
     return [] if record is None else [tip for tip in (record.head_id, *record.branches) if tip is not None]
 

@@ -70,13 +70,15 @@ class _Journal:
         else:
             self.run = run = with_store(run, RetryingStore)
             self.claim, self._name = run._claim, run.name
-        self.given = run
-        """The workflow or the job."""
+        self.job_or_run = run
+
         self._compare_prompts = compare_prompts
         self.depth = len(open_steps.get())
         self._counts = _counts.setdefault(self.claim, Counter())
         self._scopes: dict[str, str] = {}
+        """The text in the names of a run's steps, by the run's id; see `scope`."""
         self._failed: dict[str, str] = {}
+        """The step names of operations that have failed, which their next attempts use again."""
         self._tool_calls: dict[str, object] = {}
         """The steps of tool calls that are under way, each with the id of its agent's run."""
 
@@ -112,6 +114,7 @@ class _Journal:
         If the operation fails and the agent continues, the next attempt gets the same name. So after a crash,
         the first attempt returns the stored result, even if that came from a fallback model.
         """
+        # `id`, `name` and `cache_key` are Pydantic AI's: the kind of operation, its name, and its arguments.
         if isinstance(id, CapabilityOperationId):
             arguments = to_json(cache_key[1], fallback=lambda value: type(value).__qualname__)
             name = f"{name} {xxh3_64_hexdigest(arguments)}"
@@ -143,7 +146,7 @@ class _Journal:
         last = last_step.get()
         try:
             result = await (
-                run.step(name, attempt) if run_id is None else self._call(run, name, attempt, run_id)
+                run.step(name, attempt) if run_id is None else self._call_tool(run, name, attempt, run_id)
             )
             if prompt is not None and self._compare_prompts and result.get(_PROMPT, prompt) != prompt:
                 run.forget_step(name)  # so that another attempt gets the same error
@@ -160,7 +163,7 @@ class _Journal:
         finally:
             last_step.set(last)
 
-    async def _call(self, run: StepRunner, name: str, attempt: Callable[[], Any], run_id: str) -> Any:
+    async def _call_tool(self, run: StepRunner, name: str, attempt: Callable[[], Any], run_id: str) -> Any:
         """Run the step of a tool call. If it fails, let its siblings finish: the agent would cancel them."""
         self._tool_calls[name] = run_id
         try:
@@ -345,10 +348,10 @@ class RaftDurability(BaseDurabilityCapability[Any]):
             await super().durable_sleep(seconds)
             return
         name = journal.unique(f"{self.name}__sleep")
-        if isinstance(journal.given, AsyncJob):
-            await journal.given.sleep(wait_name(name), max(0, seconds))
+        if isinstance(journal.job_or_run, AsyncJob):
+            await journal.job_or_run.sleep(wait_name(name), max(0, seconds))
             return
-        now = journal.given._now
+        now = journal.job_or_run._now
         until = await journal.record(name, lambda: now().timestamp() + seconds)
         await asyncio.sleep(until - now().timestamp())
 
@@ -357,9 +360,9 @@ class RaftDurability(BaseDurabilityCapability[Any]):
         journal = _active_journal()
         if journal is None:
             return None
-        if isinstance(journal.given, AsyncJob):
-            return JobWaiter(journal, self.name, journal.given)
-        return Waiter(journal, self.name, journal.given)
+        if isinstance(journal.job_or_run, AsyncJob):
+            return JobWaiter(journal, self.name, journal.job_or_run)
+        return Waiter(journal, self.name, journal.job_or_run)
 
     async def wrap_run(self, ctx: Any, *, handler: Any) -> Any:
         """Run the agent. Its steps are numbered separately from those of other runs."""

@@ -2,8 +2,8 @@
 
     await resolve_external_event(store, token, "approved")
 
-A wait is three steps of the workflow. The first makes the token, and the second passes it on. Whoever has the
-token stores the result of the third: the answer. In a job, the answer is a message.
+A wait is three steps of the workflow. The first makes the token, and the second passes it on. The token's
+holder stores the result of the third: the answer. In a job, the answer is a message.
 """
 
 from __future__ import annotations
@@ -71,18 +71,18 @@ async def _answer(client: raftstate.AsyncClient, token: str, outcome: dict[str, 
         await _answer_job(client.queue(place[0]), place[1], wait, secret, outcome)
         return
     row = await store.get(key)
-    begun = None if row is None else decode_step(row.value).value
-    if row is None or not isinstance(begun, dict) or begun.get("secret") != secret:
+    started = None if row is None else decode_step(row.value).value
+    if row is None or not isinstance(started, dict) or started.get("secret") != secret:
         raise FailedPreconditionError(f"workflow {workflow!r} does not wait with this token, or not any more")
     still_waits = raftstate.where(key).mod_revision == row.mod_revision
-    await _store_once(store, client.workflow(workflow), _answered(wait), outcome, still_waits)
+    await _store_once(store, client.workflow(workflow), _answer_step(wait), outcome, still_waits)
 
 
 async def _answer_job(queue: AsyncQueue, id: str, wait: str, secret: str, outcome: dict[str, Any]) -> None:
     job, rows = await queue.job(id), queue._rows
     row = None if job is None else await rows.store.get(rows.keys_of(job._record).named("step", wait))
-    begun = None if row is None else codec.decode(row.value)
-    if job is None or not isinstance(begun, dict) or begun.get("secret") != secret:
+    started = None if row is None else codec.decode(row.value)
+    if job is None or not isinstance(started, dict) or started.get("secret") != secret:
         raise FailedPreconditionError(
             f"job {id!r:.80} of queue {queue.name!r} does not wait with this token, or not any more"
         )
@@ -111,7 +111,7 @@ async def _store_once(
     await txn.then(raftstate.Put(key, row)).commit()
 
 
-def _answered(wait: str) -> str:
+def _answer_step(wait: str) -> str:
     """Return the name of the step with the answer."""
     return f"{wait} answer"
 
@@ -127,19 +127,15 @@ class Journal(Protocol):
 
 
 async def _ask(
-    journal: Journal,
-    place: list[str],
-    wait: str,
-    ask: Callable[[str], Awaitable[Any]],
-    until: float | None,
+    journal: Journal, place: list[str], wait: str, ask: Callable[[str], Awaitable[Any]], until: float | None
 ) -> tuple[dict[str, Any], Any]:
     """Make a token and pass it on, once. Return its secret with the deadline, and what `ask` has returned."""
-    begun = await journal.record(wait, lambda: {"secret": token_hex(16), "until": until})
-    token = urlsafe_b64encode(json.dumps([*place, wait, begun["secret"]]).encode()).decode()
-    return begun, await journal.record(f"{wait} asked", partial(ask, token))
+    started = await journal.record(wait, lambda: {"secret": token_hex(16), "until": until})
+    token = urlsafe_b64encode(json.dumps([*place, wait, started["secret"]]).encode()).decode()
+    return started, await journal.record(f"{wait} asked", partial(ask, token))
 
 
-def _too_late(timeout: timedelta | None) -> dict[str, Any]:
+def _timeout_outcome(timeout: timedelta | None) -> dict[str, Any]:
     return {"error": f"No resolution arrived within {timeout}."}
 
 
@@ -163,14 +159,14 @@ class JobWaiter(ExternalEventWaiter):
         """See `ExternalEventWaiter.wait`."""
         job, wait = self._job, self._journal.unique(f"{self._agent}__external_event.{name}")
         until = None if timeout is None else now_ms() / 1_000 + timeout.total_seconds()
-        begun, answer = await _ask(self._journal, [job.queue, job.id], wait, ask, until)
+        started, answer = await _ask(self._journal, [job.queue, job.id], wait, ask, until)
         if answer is not None:
             return answer
         outcome = await job.receive(
-            wait_name(_answered(wait)),
-            topic=_topic(begun["secret"]),
-            timeout=None if begun["until"] is None else datetime.fromtimestamp(begun["until"], UTC),
-            default=_too_late(timeout),
+            wait_name(_answer_step(wait)),
+            topic=_topic(started["secret"]),
+            timeout=None if started["until"] is None else datetime.fromtimestamp(started["until"], UTC),
+            default=_timeout_outcome(timeout),
         )
         return _payload(outcome)
 
@@ -190,10 +186,10 @@ class Waiter(ExternalEventWaiter):
         journal, run = self._journal, self._run
         wait = journal.unique(f"{self._agent}__external_event.{name}")
         until = None if timeout is None else run._now().timestamp() + timeout.total_seconds()
-        begun, answer = await _ask(journal, [run.name], wait, ask, until)
+        started, answer = await _ask(journal, [run.name], wait, ask, until)
         if answer is not None:
             return answer
-        left_s = None if begun["until"] is None else begun["until"] - run._now().timestamp()
+        left_s = None if started["until"] is None else started["until"] - run._now().timestamp()
         limit = asyncio.timeout(left_s)
         try:
             async with limit:
@@ -201,18 +197,18 @@ class Waiter(ExternalEventWaiter):
         except TimeoutError:
             if not limit.expired():
                 raise  # the store's
-            await _store_once(run._store, run, _answered(wait), _too_late(timeout))
-        return _payload(await journal.record(_answered(wait), self._lost))
+            await _store_once(run._store, run, _answer_step(wait), _timeout_outcome(timeout))
+        return _payload(await journal.record(_answer_step(wait), self._raise_lost))
 
     async def _until_answered(self, wait: str) -> None:
         store = self._run._store
-        key = step_key(CheckpointRows(store, self._run.name), _answered(wait))
+        key = step_key(CheckpointRows(store, self._run.name), _answer_step(wait))
         async with store.watch(prefix=key) as watch:
             if await store.get(key) is None:
                 async for event in watch:
                     if event.key == key:
                         return
 
-    def _lost(self) -> None:
+    def _raise_lost(self) -> None:
         """Raise `ConflictError`: the answer was there, so somebody has deleted the workflow."""
         raise self._run._claim.lost()

@@ -69,7 +69,7 @@ def test_a_cluster_is_restored_from_its_backup(tmp_path: Path, run: Run) -> None
     with LocalCluster(tmp_path / "cluster", nodes=1, port=0) as cluster:
         cluster.wait_for_leader()
         with connect(cluster.url) as store:
-            assert doctor._backup(store).verdict is Verdict.NOTE
+            assert doctor._check_backup(store).verdict is Verdict.NOTE
             store.put("jobs/1", b"queued")
             place.touch()
             done(run("backup", place, "--url", cluster.url), 1)
@@ -77,7 +77,7 @@ def test_a_cluster_is_restored_from_its_backup(tmp_path: Path, run: Run) -> None
             place.unlink()
             done(run("backup", place, "--url", cluster.url))
             assert metric(store, "raftstate_server_backups_failed") == 0
-            assert doctor._backup(store).verdict is Verdict.OK
+            assert doctor._check_backup(store).verdict is Verdict.OK
             assert 0 <= backup_age_s(store) < 3_600
             store.delete("jobs/1")
             told = json.loads(
@@ -99,10 +99,10 @@ def test_a_cluster_is_restored_from_its_backup(tmp_path: Path, run: Run) -> None
             while any(member.learner for member in store.members()):
                 store.get("jobs/1")  # the other nodes are about to get the data, and then a vote
             assert store.get("jobs/1").value == b"queued"
-            assert doctor._backup(store).verdict is Verdict.WARNING
+            assert doctor._check_backup(store).verdict is Verdict.WARNING
             assert backup_age_s(store) == math.inf
             done(run("backup", tmp_path / "its own", "--url", cluster.url))
-            while doctor._backup(store).verdict is not Verdict.OK:
+            while doctor._check_backup(store).verdict is not Verdict.OK:
                 store.get("jobs/1")  # the doctor asks any node, and a follower is a moment behind
             assert 0 <= backup_age_s(store) < 3_600
     assert "is not empty" in done(run("restore", place, folder), 1)
@@ -132,7 +132,7 @@ def test_a_failed_backup_is_noted_until_one_into_the_same_place_succeeds(
     told = done(run("backup", place, "--url", url), 2 if "://" in place else 1)
     done(run("backup", "other", "--url", url))
     with connect(url) as store:
-        found = doctor._backup(store)
+        found = doctor._check_backup(store)
         (note,) = store.range(prefix=FAILED_PREFIX)
     assert found.verdict is Verdict.WARNING
     assert found.found.removeprefix("the last one failed: ") in " ".join(told.split())
@@ -141,7 +141,7 @@ def test_a_failed_backup_is_noted_until_one_into_the_same_place_succeeds(
         Path("file").unlink()
         done(run("backup", tmp_path / "file", "--url", url))
         with connect(url) as store:
-            assert doctor._backup(store).verdict is Verdict.OK
+            assert doctor._check_backup(store).verdict is Verdict.OK
 
 
 def test_only_recent_failures_of_the_same_cluster_count() -> None:

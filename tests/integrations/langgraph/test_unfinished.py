@@ -112,7 +112,7 @@ async def test_a_read_is_repeated_if_something_was_stored_meanwhile() -> None:
         with unfinished.storing(Namespace("another", "")):
             return reads
 
-    assert await unfinished.settled(PLACE, read) == 3
+    assert await unfinished.read_when_idle(PLACE, read) == 3
 
 
 async def test_a_read_begins_when_all_that_was_begun_is_stored() -> None:
@@ -132,7 +132,7 @@ async def test_a_read_begins_when_all_that_was_begun_is_stored() -> None:
         tasks.create_task(store("first", first))
         tasks.create_task(store("second", second))
         await asyncio.sleep(0)
-        tasks.create_task(unfinished.settled(PLACE, read))
+        tasks.create_task(unfinished.read_when_idle(PLACE, read))
         second.set()
         for _ in range(9):
             await asyncio.sleep(0)

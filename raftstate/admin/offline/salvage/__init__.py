@@ -1,6 +1,6 @@
-"""Saves what is whole in a damaged folder, for `recover`. It all happens in memory, without LMDB.
+"""Saves the intact data of a damaged folder, for `recover`. It all happens in memory, without LMDB.
 
-    found       reads the rows and log entries that fit their checksums
+    found       reads the rows and log entries that match their checksums
     keys        decides which keys the checkpoint had, and finds other copies of their lost values
     replay      adds what was written after the checkpoint
     rebuild     writes the new state, and keeps the old files aside

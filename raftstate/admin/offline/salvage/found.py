@@ -1,4 +1,7 @@
-"""Reads the rows of a damaged state and the entries of a damaged log."""
+"""Reads the intact rows of a damaged state, and the intact entries of a damaged log, for `recover`.
+
+The state's file holds the last checkpoint, and also pages of other LMDB commits. Both are read.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ from raftstate.server.storage.state.transactions import table_name
 
 
 class FoundState:
-    """The whole rows in the state's file."""
+    """The rows in the state's file that match their checksums."""
 
     def __init__(self, data: Path) -> None:
         generation = _generation(data)
@@ -57,10 +60,10 @@ class FoundState:
                 elif table is Table.HOT:
                     self.hot.setdefault(key, set()).add(row)
         self.metas = sorted(map(_meta_in, self.hot.get(META_KEY, ())), key=lambda meta: meta.applied_index)
-        """The machine's own record as any commit had it, oldest first."""
-        own = self.rows[Table.HOT].get(META_KEY)
-        self.meta = None if own is None else _meta_in(own)
-        """That of the checkpoint; None: it is lost."""
+        """All versions of the machine's `Meta` that any commit has left, oldest first."""
+        meta_row = self.rows[Table.HOT].get(META_KEY)
+        self.meta = None if meta_row is None else _meta_in(meta_row)
+        """The `Meta` of the checkpoint; None: it is lost."""
         self.applied_index = next((each.applied_index for each in (self.meta, record) if each), 0)
 
 
@@ -93,7 +96,7 @@ def _is_row(key: bytes, row: bytes) -> bool:
 
 
 def _table_of(page: Sequence[Row]) -> Table:
-    """Tell a leaf's table by the shape of its rows, because the branches above it may be lost."""
+    """Guess a leaf's table from the shape of its rows, because the branches above it may be lost."""
     if all(_is_change(*row) for row in page):
         return Table.CHANGES
     if all(_is_index_row(*row) for row in page):
@@ -107,10 +110,10 @@ def _table_of(page: Sequence[Row]) -> Table:
 def _is_change(key: bytes, row: bytes) -> bool:
     if len(key) != len(layout.change_key(0, 0)) or len(row) < layout.CHANGE_KEY_AT:
         return False
-    (_, kind, key_bytes, create, version, _, previous, _), own_key = layout.verified_head(row)
+    (_, kind, key_bytes, create, version, _, previous, _), row_key = layout.verified_head(row)
     is_put = kind in (layout.ChangeKind.PUT, layout.ChangeKind.ERASED)
     fits = (version == 1) == (previous == 0) if is_put else not (create or version)
-    return fits and key_bytes == len(own_key) and max(create, previous) <= layout.read_change_key(key)[0]
+    return fits and key_bytes == len(row_key) and max(create, previous) <= layout.read_change_key(key)[0]
 
 
 def _is_index_row(key: bytes, row: bytes) -> bool:
@@ -121,7 +124,7 @@ def _is_index_row(key: bytes, row: bytes) -> bool:
 
 
 def read_entries(data: Path, log: LogContent | None, *, is_sole: bool) -> dict[int, Entry]:
-    """Return the whole entries of the log by index. `log`: as a check has found it."""
+    """Return the intact entries of the log by index. `log`: the result of its check; None: unreadable."""
     file = data / LOG_FOLDER / "data.mdb"
     entries: dict[int, Entry] = {}
     if log is not None:
@@ -153,7 +156,7 @@ def _is_record(key: bytes, record: bytes) -> bool:
 
 
 def items_in(entries: Iterable[Entry]) -> Iterator[PlainItem]:
-    """Yield what log entries ask for."""
+    """Yield the items in log entries, such as batches of commands."""
     for entry in entries:
         if entry.type is EntryType.NORMAL and entry.data:
             with suppress(msgspec.DecodeError, UnicodeDecodeError):  # the machine ignores those, too

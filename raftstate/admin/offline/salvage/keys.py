@@ -25,7 +25,7 @@ from raftstate.server.raft.types import Entry
 Index = dict[bytes, IndexRow]
 """The newest change of each key. Version 0 stands for a deletion."""
 
-_REVISION, _VERSION, _CHECKSUM = 0, 3, 5
+REVISION, _VERSION, ROW_CHECKSUM = 0, 3, 5
 """Positions in an `IndexRow`."""
 _SEARCHED_ROWS_MAX = 200
 """Each search for a copy of a row reads the whole file."""
@@ -77,7 +77,7 @@ def heads(changes: Mapping[bytes, bytes]) -> Iterator[tuple[bytes, IndexRow]]:
 
 def with_changes(keys: Index, changes: Mapping[bytes, bytes], after: int, last: int) -> Index:
     """Return the keys after applying the changes of the revisions (after, last]."""
-    applied = {key: row for key, row in heads(changes) if after < row[_REVISION] <= last}
+    applied = {key: row for key, row in heads(changes) if after < row[REVISION] <= last}
     return _without_deleted(keys | applied)
 
 
@@ -94,7 +94,7 @@ def sums_of(keys: Index) -> list[int]:
     """Return the bucket sums of keys."""
     sums = [0] * BUCKETS
     for key, row in keys.items():
-        sums[bucket_of(key)] += row[_CHECKSUM]
+        sums[bucket_of(key)] += row[ROW_CHECKSUM]
     return [total & SUM_MASK for total in sums]
 
 
@@ -168,7 +168,7 @@ def from_backup(lost: Index, catalog: Catalog) -> dict[bytes, BackupRecord]:
 
     def current(records: Iterable[BackupRecord]) -> dict[bytes, BackupRecord]:
         wanted = (each for each in records if each.key in lost)
-        return {each.key: each for each in wanted if each.mod_revision == lost[each.key][_REVISION]}
+        return {each.key: each for each in wanted if each.mod_revision == lost[each.key][REVISION]}
 
     with catalog.reading():
         selection = select(catalog)

@@ -1,4 +1,4 @@
-"""Gathers what can be saved of a damaged folder, and writes it into a new state."""
+"""Gathers the data that `recover` can save from a damaged folder, and writes it into a new state."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _NOBODY = User("recovered", [ADMIN])
 
 @dataclass(slots=True)
 class Salvage:
-    """What can be saved. `meta`: the newest one that was found. `hot`: the rows of leases and users."""
+    """The data that can be saved. `meta`: the newest that was found. `hot`: the rows of leases and users."""
 
     pairs: dict[bytes, BackupRecord]
     revision: int
@@ -65,73 +65,74 @@ def gather(
     if any(meta.machine_version > MACHINE_VERSION for meta in state.metas):
         raise FailedPreconditionError(f"a newer raftstate has written {data}; recover it with that one")
     entries = read_entries(data, log, is_sole=len(members) == 1)
-    store = (
-        replay.from_beginning(state, entries, cluster_id, members[0]) if (data / FOUNDING).exists() else None
-    )
-    if store is None:
+    replayed = None
+    if (data / FOUNDING).exists():
+        replayed = replay.from_beginning(state, entries, cluster_id, members[0])
+    if replayed is None:
         if not any(state.rows.values()):
             raise DataLossError(
                 "nothing can be recovered: the state is gone, and the log does not go back to its beginning."
                 " Restore a backup (`raftstate restore`)"
             )
-        store = replay.from_checkpoint(state, entries)
-    hot_index = store.applied_index
-    replay.add_later_commits(store, state)
-    found = {key: keys.pair_of(key, row, store.changes) for key, row in store.live.items()}
+        replayed = replay.from_checkpoint(state, entries)
+    hot_index = replayed.applied_index
+    replay.add_later_commits(replayed, state)
+    found = {key: keys.pair_of(key, row, replayed.changes) for key, row in replayed.live.items()}
     pairs = {key: pair for key, pair in found.items() if pair is not None}
     if backup is not None and len(pairs) < len(found):
-        pairs |= keys.from_backup({key: store.live[key] for key in found.keys() - pairs.keys()}, backup)
-    lost = sorted(found.keys() - pairs.keys() | (store.doubtful or set()))
-    losses = Losses(list(_lost_writes(store, log, max(entries, default=0))), lost, store.doubtful is None)
-    metas = [*state.metas, *([store.meta] if store.meta else [])]
-    saved = Salvage(
-        pairs, store.revision, max(metas, key=lambda meta: meta.applied_index, default=None), losses
+        pairs |= keys.from_backup({key: replayed.live[key] for key in found.keys() - pairs.keys()}, backup)
+    lost = sorted(found.keys() - pairs.keys() | (replayed.doubtful or set()))
+    losses = Losses(
+        list(_lost_writes(replayed, log, max(entries, default=0))), lost, replayed.doubtful is None
     )
-    _keep_deleted(saved, (entry for entry in entries.values() if entry.index > store.applied_index))
-    _gather_leases(saved, store, state)
-    known_index = hot_index if store.meta else saved.meta.applied_index if saved.meta else 0
-    _gather_users(
-        saved, store, (each for each in entries.values() if each.index > min(hot_index, known_index))
-    )
+    metas = filter(None, [*state.metas, replayed.meta])
+    newest_meta = max(metas, key=lambda meta: meta.applied_index, default=None)
+    saved = Salvage(pairs, replayed.revision, newest_meta, losses)
+    _apply_deletes(saved, (entry for entry in entries.values() if entry.index > replayed.applied_index))
+    _gather_leases(saved, replayed, state)
+    if replayed.meta is None:
+        hot_index = 0 if newest_meta is None else min(hot_index, newest_meta.applied_index)
+    _gather_users(saved, replayed, (each for each in entries.values() if each.index > hot_index))
     return saved
 
 
-def _lost_writes(store: replay.Replayed, log: LogContent | None, last_found: int) -> Iterable[str]:
+def _lost_writes(replayed: replay.Replayed, log: LogContent | None, last_found: int) -> Iterable[str]:
     last = last_found if log is None else log.meta.last_index
     undone = "What they changed is as it was before, so repeat any delete, erase or forget among them"
-    if last > store.applied_index:
-        yield f"the last writes, entries {store.applied_index + 1} to {last} of the log, are lost. {undone}"
+    applied = replayed.applied_index
+    if last > applied:
+        yield f"the last writes, entries {applied + 1} to {last} of the log, are lost. {undone}"
     elif log is None:
-        yield f"the log can't be read: any writes after entry {store.applied_index} are lost. {undone}"
-    if store.doubtful is not None:
+        yield f"the log can't be read: any writes after entry {applied} are lost. {undone}"
+    if replayed.doubtful is not None:
         yield "both the index and the values are damaged, so keys may be lost that can't be named"
 
 
-def _keep_deleted(saved: Salvage, entries: Iterable[Entry]) -> None:
-    """Carry out the deletes, erases and forgets in entries that are whole, but can't be applied."""
+def _apply_deletes(saved: Salvage, entries: Iterable[Entry]) -> None:
+    """Carry out the deletes, erases and forgets in entries that are intact, but can't be applied."""
     for command in commands_in(entries):
         start, end = command.erase.key or command.delete.key, command.delete.range_end
         if end:
             inside = (key for key in saved.pairs if start <= key and (end == b"\0" or key < end))
-            doomed = [key for key in inside if not key.startswith(PREFIX)]
+            deleted = [key for key in inside if not key.startswith(PREFIX)]
         else:
-            doomed = [start]
+            deleted = [start]
         operations = command.txn.success
         forgotten = [each.delete.key for each in operations if each.delete.key.startswith(PREFIX)]
         if forgotten:  # its client repeats a forget until the compares hold
             saved.revision += 1
             for put in (each.put for each in operations if each.put.key):
                 saved.pairs[put.key] = BackupRecord(put.key, put.value, saved.revision, saved.revision, 1)
-        for key in (*doomed, *forgotten):
+        for key in (*deleted, *forgotten):
             saved.pairs.pop(key, None)
 
 
-def _gather_leases(saved: Salvage, store: replay.Replayed, state: FoundState) -> None:
-    saved.hot |= {key: row for key, row in store.hot.items() if key.startswith(LEASES_START)}
+def _gather_leases(saved: Salvage, replayed: replay.Replayed, state: FoundState) -> None:
+    saved.hot |= {key: row for key, row in replayed.hot.items() if key.startswith(LEASES_START)}
     for key in {hot_rows.lease_key(pair.lease) for pair in saved.pairs.values() if pair.lease}:
         copies = [(read_lease(key, row), row) for row in state.hot.get(key, ())]
         if key not in saved.hot and copies:
-            saved.hot[key] = max(copies)[1]
+            _, saved.hot[key] = max(copies)
     count = sum(
         bool(each.lease) and hot_rows.lease_key(each.lease) not in saved.hot for each in saved.pairs.values()
     )
@@ -141,11 +142,11 @@ def _gather_leases(saved: Salvage, store: replay.Replayed, state: FoundState) ->
         )
 
 
-def _gather_users(saved: Salvage, store: replay.Replayed, later: Iterable[Entry]) -> None:
+def _gather_users(saved: Salvage, replayed: replay.Replayed, later: Iterable[Entry]) -> None:
     """Neither open a closed cluster, nor bring back a removed user."""
     is_outdated = any(isinstance(item, ChangeUsers) for item in items_in(later))
-    if USERS_KEY in store.hot and not is_outdated:
-        saved.hot[USERS_KEY] = store.hot[USERS_KEY]
+    if USERS_KEY in replayed.hot and not is_outdated:
+        saved.hot[USERS_KEY] = replayed.hot[USERS_KEY]
     elif is_outdated or saved.meta is None or saved.meta.has_users:
         saved.hot[USERS_KEY] = hot_rows.users_row(Directory([_NOBODY]))
         saved.losses.sentences.append(

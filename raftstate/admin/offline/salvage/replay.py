@@ -1,8 +1,8 @@
 """Brings the keys of a damaged checkpoint up to date.
 
 A log that goes back to the cluster's beginning rebuilds everything. Otherwise its entries after the
-checkpoint are applied, up to the first one that is lost or needs a lost row. What later entries did may still
-be in the state's file, and counts as far as bucket sums from that file prove it complete.
+checkpoint are applied, up to the first one that is lost or needs a lost row. The changes of later entries may
+still be in the state's file. They are kept as far as bucket sums from that file prove them complete.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def from_checkpoint(state: FoundState, entries: Mapping[int, Entry]) -> Replayed
     meta, hot = state.meta, dict(state.rows[Table.HOT])
     if meta is None:
         rows = (*live.values(), *(row for _, row in keys.heads(state.rows[Table.CHANGES])))
-        revision = max((row[0] for row in rows), default=1)
+        revision = max((row[keys.REVISION] for row in rows), default=1)
         return Replayed(state.applied_index, revision, live, doubtful, changes, None, hot)
     # Without a key, a session or a lease, the entries would have other results than they had.
     if doubtful is None and Table.HOT in state.whole:
@@ -82,13 +82,15 @@ def from_checkpoint(state: FoundState, entries: Mapping[int, Entry]) -> Replayed
 def add_later_commits(store: Replayed, state: FoundState) -> None:
     """Add the changes that the node had applied before it was killed, and that reached the file."""
     live, sums, proven = dict(store.live), keys.sums_of(store.live), store.revision
-    later = (each for each in keys.heads(store.changes) if each[1][0] > store.revision)
-    for expected, (revision, changes) in enumerate(groupby(later, lambda each: each[1][0]), proven + 1):
+    later = ((row, key) for key, row in keys.heads(store.changes) if row[keys.REVISION] > store.revision)
+    by_revision = groupby(later, lambda change: change[0][keys.REVISION])
+    for expected, (revision, changes) in enumerate(by_revision, proven + 1):
         if revision != expected:
             break
-        for key, row in changes:
+        for row, key in changes:
             bucket = keys.bucket_of(key)
-            sums[bucket] = (sums[bucket] + row[-1] - (live[key][-1] if key in live else 0)) & SUM_MASK
+            replaced = live[key][keys.ROW_CHECKSUM] if key in live else 0
+            sums[bucket] = (sums[bucket] + row[keys.ROW_CHECKSUM] - replaced) & SUM_MASK
             live[key] = row
         if sums_row(sums) in state.hot.get(SUMS_KEY, ()):
             proven = revision

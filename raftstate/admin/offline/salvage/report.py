@@ -1,4 +1,4 @@
-"""Repairs the models' lists after rows were lost, and says in the user's terms what is gone.
+"""Repairs the models' lists after rows were lost, and reports the losses in the user's terms.
 
 That takes a running node, and for an encrypted store its keys. So the lost keys wait in a file beside the
 damaged ones, and another `recover` finishes what this one could not.
@@ -32,14 +32,14 @@ _TIMEOUT_S = 60
 
 
 class Losses(msgspec.Struct):
-    """What a damaged folder has lost. `is_complete`: no other keys than `keys` are missing."""
+    """The losses of a damaged folder. `is_complete`: no other keys than `keys` are missing."""
 
     sentences: list[str]
     keys: list[bytes]
     is_complete: bool
 
     def note(self, aside: Path) -> None:
-        """Keep it for `finish`."""
+        """Store the losses in the folder of the damaged files, for `finish`."""
         durable_write(aside / _UNREPAIRED, msgspec.msgpack.encode(self))
 
     def preview(self, data: Path) -> Iterator[str]:
@@ -48,7 +48,7 @@ class Losses(msgspec.Struct):
         things = Things(connect_async(f"embedded:{data}", keys=False))  # it is never opened
         named = {key: things.thing_of(key) for key in self.keys}
         yield from sorted({f"{thing} is damaged" for thing in named.values() if thing is not None})
-        yield from _other_keys(things, [key for key, thing in named.items() if thing is None])
+        yield from _describe_keys(things, [key for key, thing in named.items() if thing is None])
 
 
 def aside_folder(data: Path, cluster_id: int) -> Path:
@@ -95,17 +95,18 @@ def _repair_folder(data: Path, cluster_id: int, member: MemberConfig, losses: Lo
 
 async def _repair(things: Things, losses: Losses) -> list[str]:
     holders = await things.holders(losses.keys)
-    hit = {*holders.values(), *(() if losses.is_complete else await things.broken())}
+    affected = {*holders.values(), *(() if losses.is_complete else await things.broken())}
     await things.repair_lists()  # this also rebuilds some rows of the things themselves
-    flaws = {thing: await things.flaw(thing) for thing in sorted(hit, key=str)}  # forks share their losses
-    sentences = [await _settle(things, thing, flaw) for thing, flaw in flaws.items()]
+    # Find all flaws before anything is deleted, because forks share their losses.
+    flaws = {thing: await things.flaw(thing) for thing in sorted(affected, key=str)}
+    sentences = [await _keep_or_delete(things, thing, flaw) for thing, flaw in flaws.items()]
     await things.repair_lists()
     others = [key for key in losses.keys if key not in holders and things.thing_of(key) is None]
-    return [*sentences, *_other_keys(things, others)]
+    return [*sentences, *_describe_keys(things, others)]
 
 
-async def _settle(things: Things, thing: Thing, flaw: str | None) -> str:
-    """Delete the rest of a thing if it is of no use. Return what has become of the thing."""
+async def _keep_or_delete(things: Things, thing: Thing, flaw: str | None) -> str:
+    """Delete the rest of a damaged thing, such as a job, if it is useless. Return a sentence for the user."""
     model = things.models[thing.kind]
     if flaw is None:
         return f"{thing} has lost a part, and may show an earlier state"
@@ -116,21 +117,21 @@ async def _settle(things: Things, thing: Thing, flaw: str | None) -> str:
     return f"{thing} is lost"
 
 
-def _other_keys(things: Things, keys: list[bytes]) -> Iterator[str]:
-    own = list(filter(things.stands_alone, keys))
-    for key in own:
+def _describe_keys(things: Things, keys: list[bytes]) -> Iterator[str]:
+    user_keys = list(filter(things.stands_alone, keys))
+    for key in user_keys:
         if key.startswith(PREFIX):
             yield (
                 f"the row of encryption keys {key.removeprefix(PREFIX)!r} is lost, and with it all that it"
                 " opens. Only a backup has it"
             )
         else:
-            yield f"key {_shown(key)} is lost"
-    if len(own) < len(keys):
-        yield f"{len(keys) - len(own):,} rows are lost that name no thing: of lists, messages or files"
+            yield f"key {_format_key(key)} is lost"
+    if len(user_keys) < len(keys):
+        yield f"{len(keys) - len(user_keys):,} rows are lost that name no thing: of lists, messages or files"
 
 
-def _shown(key: bytes) -> str:
+def _format_key(key: bytes) -> str:
     try:
         return repr(unpack(key))
     except InvalidArgumentError:
