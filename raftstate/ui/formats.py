@@ -17,6 +17,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 
+from raftstate._util.plural import counted
 from raftstate.models import Wait
 from raftstate.ui.events import as_json
 from raftstate.ui.status_poller import KEPT_S, Sample
@@ -53,11 +54,6 @@ def _argument(value: object) -> str:
 def number(value: float | None) -> str:
     """Return a number with separators; a dash for None."""
     return "\N{EN DASH}" if value is None else f"{value:,.0f}"
-
-
-def counted(count: int, noun: str) -> str:
-    """Return a number with a noun, such as "2 keys"."""
-    return f"{count:,} {noun}{'s' * (count != 1)}"
 
 
 def size(size_bytes: int | None) -> str:

@@ -276,4 +276,4 @@ def test_a_restore_into_the_store_leaves_out_the_rows_of_forgotten_owners(url, s
     done = run("restore", tmp_path / "backup", "--into", url, "--prefix", "h")
     assert store.txn().when(raftstate.where("hers").missing()).commit().succeeded
     assert (store.get("his").value, raw.get("hers")) == (b"1", None)
-    assert b"left out 1 keys of forgotten owners" in done.out
+    assert b"left out 1 key of forgotten owners" in done.out

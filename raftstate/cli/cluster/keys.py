@@ -12,6 +12,7 @@ import msgspec
 import typer
 from rich.text import Text
 
+from raftstate._util.plural import counted
 from raftstate._util.sync_wrapper import SyncIterator
 from raftstate.cli._shared.common import (
     JsonOption,
@@ -159,7 +160,7 @@ def rotate(
         )
     options.report(
         {"master": to, "keys": count},
-        f"master key {to!r} now wraps {count:,} key{'' if count == 1 else 's'}. Keep the old one until"
+        f"master key {to!r} now wraps {counted(count, 'key')}. Keep the old one until"
         " the backup has run in each place, and for as long as you keep other copies of a backup",
     )
 

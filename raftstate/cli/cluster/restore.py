@@ -15,6 +15,7 @@ from pydantic import ValidationError
 
 from raftstate._connect import connect, connect_async
 from raftstate._util.address import check_new_address, is_loopback, join_address, split_address
+from raftstate._util.plural import counted
 from raftstate._util.tomlfile import dump_toml
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import open_place
@@ -202,7 +203,7 @@ def _report_copy(done: RestoredKeys, revision: int, target: _Target, *, json: bo
 
 
 def _print_counts(done: RestoredKeys, revision: int, target: _Target) -> None:
-    typer.echo(f"wrote {done.written:,} keys as they were at revision {revision:,}")
+    typer.echo(f"wrote {counted(done.written, 'key')} as of revision {revision:,}")
     if done.things_written or done.things_present:
         typer.echo(
             f"jobs, conversations and other things: {done.things_written:,} came back,"
@@ -211,16 +212,15 @@ def _print_counts(done: RestoredKeys, revision: int, target: _Target) -> None:
     has_sessions = _SESSIONS.startswith(target.prefix) or target.prefix.startswith(_SESSIONS)
     if done.written and has_sessions and not target.choice.names:
         _warn_of_logouts()
-    if done.present:
-        typer.echo(
-            f"left out {done.present:,} keys that exist, or whose things do; --overwrite replaces them"
-        )
-    if done.not_needed:
-        typer.echo(f"left out {done.not_needed:,} keys that the store rebuilds, or that nothing uses")
-    if done.leased:
-        typer.echo(f"left out {done.leased:,} keys that had a lease: their owners have to put them again")
-    if done.without_key:
-        typer.echo(f"left out {done.without_key:,} keys of forgotten owners, or of another encrypted store")
+    left_out = (
+        (done.present, "of data that the cluster has already; --overwrite replaces that data"),
+        (done.not_needed, "that the store rebuilds, or that nothing uses"),
+        (done.leased, "with a lease: the owner of a lease has to put its keys again"),
+        (done.without_key, "of forgotten owners, or of another encrypted store"),
+    )
+    for count, reason in left_out:
+        if count:
+            typer.echo(f"left out {counted(count, 'key')} {reason}")
     if done.in_clear:
         typer.echo(
             f"{done.in_clear:,} of the values are in clear, so this encrypted cluster's clients refuse them"

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from raftstate._util.plural import counted
 from raftstate._util.sync_wrapper import SyncIterator
 from raftstate.cli._shared.common import (
     cell,
@@ -73,4 +74,4 @@ def end(
         ended = [each for each in handles if client._run(rows.end(each))]
     if handle and not ended:
         raise NotFoundError(f"there is no session {handle}; `raftstate session list` shows all")
-    options.report({"ended": ended}, f"ended {len(ended):,} session{'' if len(ended) == 1 else 's'}")
+    options.report({"ended": ended}, f"ended {counted(len(ended), 'session')}")

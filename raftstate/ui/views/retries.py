@@ -9,12 +9,13 @@ from typing import Annotated, ClassVar
 
 from msgspec import Meta
 
+from raftstate._util.plural import counted
 from raftstate.errors import ConflictError, DataLossError, PermissionDeniedError
 from raftstate.models import AsyncJob, RetryPlan
 from raftstate.models.queue.diagnosis.dead import signatures_of
 from raftstate.models.queue.diagnosis.overview import map_of
 from raftstate.models.queue.stored.record import ENDED
-from raftstate.ui.formats import counted, cut
+from raftstate.ui.formats import cut
 from raftstate.ui.logins import Visitor
 from raftstate.ui.views.jobs import OnJob, open_job
 from raftstate.ui.views.lists import Name
