@@ -219,7 +219,7 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
         if self.owner is not None:
             job = await with_owner(rows.store, job, self.owner, None)
         if self.restricted or job.key_hash or job.parent or job.waits or rows.limits != NO_LIMITS:
-            job = await adding.restricted(rows, job, None)
+            job = await adding.restrict(rows, job, None)
         values = {prefix + pack(key): value for key, value in job_rows.rows_of(parts)}
         if job.data is None:
             values[rows.key_in(self.id, "data")] = self.data.raw
@@ -268,7 +268,7 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
         if job.status == "scheduled" and job.cron is not None and not job.due_ms:
             return replace(job, due_ms=cron.next_ms(job.cron, job.zone, records.now_ms()))
         if job.status == "running":
-            return replace(job.noted("lost"), status="waiting", excused=job.excused + 1)
+            return replace(job.with_outcome("lost"), status="waiting", excused=job.excused + 1)
         if job.status == "waiting" and self.waits:
             waits = [
                 msgspec.msgpack.decode(job_rows.from_line_value(WAIT, each), type=WaitRecord)
@@ -306,7 +306,7 @@ async def _collect_child_outcomes(rows: JobRows, id: str) -> None:
                 break
     # A child that ended while this job was staged has stored its outcome, but could not wake the job.
     while has_news and (job := await rows.get(id)):
-        if not any(each.kind == "children" for each in job.waits) or await rows.move(job, job.made_ready()):
+        if not any(each.kind == "children" for each in job.waits) or await rows.move(job, job.as_ready()):
             break
 
 

@@ -31,7 +31,7 @@ from raftstate.models.queue.stored.wait_record import JobLink
 from raftstate.models.queue.stream.writer import StreamWriter
 from raftstate.models.queue.waits.calls import NO_DEFAULT, QUESTION_BYTES_MAX, Time
 from raftstate.models.queue.waits.children import Child
-from raftstate.models.queue.waits.escaping import Escaping, JobCancelled, unwrapped
+from raftstate.models.queue.waits.escaping import Escaping, JobCancelled, unwrap_error
 from raftstate.models.queue.waits.raised import Raised
 from raftstate.protocol.operations import Put
 
@@ -144,7 +144,7 @@ def _cancel_as_error() -> Iterator[None]:
     try:
         yield
     except JobCancelled as error:
-        raise unwrapped(error) from None
+        raise unwrap_error(error) from None
 
 
 class BaseContext:

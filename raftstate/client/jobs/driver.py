@@ -54,7 +54,7 @@ class _Timer(NamedTuple):
         job = await rows.get(old.id)
         if job is not None and (job.status, job.due_ms, job.waits) == ("waiting", old.due_ms, old.waits):
             end_of_wait = None if self.wait is None else inbox.end_of(rows, job, self.wait, None)
-            await rows.move(job, job.made_ready(), end_of_wait)
+            await rows.move(job, job.as_ready(), end_of_wait)
 
 
 class _Clock:
@@ -206,6 +206,7 @@ class JobDriver:
     async def _drive(
         self, queues: Sequence[AsyncQueue], workers: Sequence[AsyncWorker], skip: float | timedelta
     ) -> None:
+        """Whenever no job can run, skip to the next deadline. Return when there is none within `skip`."""
         clock = self._clock
         end_ms = clock.skipped_ms + duration_s(skip, "skip") * 1_000
         while True:

@@ -25,7 +25,7 @@ from raftstate.models.queue.pools.pool import ByQueue, Calls, Pool, TaskPool
 from raftstate.models.queue.queue import process_pool
 from raftstate.models.queue.runners import Runners
 from raftstate.models.queue.sync import pool_for_threads
-from raftstate.models.queue.waits.escaping import unwrapped
+from raftstate.models.queue.waits.escaping import unwrap_error
 from raftstate.protocol.limits import as_seconds
 
 T = TypeVar("T")
@@ -153,6 +153,6 @@ def _unwrapping_errors(shared: TypedRun) -> Iterator[None]:
         if shared.failure is not None:
             raise shared.failure
     except BaseException as error:
-        if (carried := unwrapped(error)) is error:
+        if (carried := unwrap_error(error)) is error:
             raise
         raise carried.with_traceback(error.__traceback__) from carried.__cause__

@@ -224,7 +224,7 @@ class Threads(Reader):
         """
         named = self._thing_and_owner(place, owner)
         thing = self.store if place.namespace else self._things.new(*named)
-        with telemetry.checkpointing("restore", "thread", place.thread):
+        with telemetry.trace_checkpoint("restore", "thread", place.thread):
             entry = await (self.begin if begins else self.get)(place, checkpoint_id, thing)
         if not place.namespace and (entry is not None or begins):
             self._things.keep(*named, None if entry is None else thing)
@@ -245,7 +245,7 @@ class Threads(Reader):
         Raises InvalidArgumentError or TranscriptConflictError when additions to transcripts don't fit.
         """
         named = self._thing_and_owner(place, draft.owner)
-        with self.unfinished.storing(place), telemetry.checkpointing("save", "thread", place.thread):
+        with self.unfinished.storing(place), telemetry.trace_checkpoint("save", "thread", place.thread):
             if not draft.heads and draft.parent is None:  # no run, so nobody has called `begin`
                 await self._listings.of(place.thread).prepare_write(None)
                 if not draft.within:

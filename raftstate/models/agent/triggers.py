@@ -34,13 +34,13 @@ async def prepare_triggers(store: Store, record: AgentRecord, noted: Noted, time
 
 
 async def _prepare_add(rows: JobRows, payload: object, owner: str | None, timeout: float | None) -> Change:
-    data = adding.encoded_data(payload)
-    job = adding.traced(adding.new_job(data, None, 0, 0, None, None))
+    data = adding.encode_data(payload)
+    job = adding.with_trace(adding.new_job(data, None, 0, 0, None, None))
     await rows.read_limits(timeout)
     if owner is not None:
         job = await with_owner(rows.store, job, owner, timeout)
     if job.key_hash or rows.limits != NO_LIMITS:
-        job = await adding.restricted(rows, job, timeout)
+        job = await adding.restrict(rows, job, timeout)
     return rows.same_limits + rows.put_data(job, data) + await rows.prepare(None, job, timeout)
 
 
@@ -49,4 +49,6 @@ async def _prepare_send(rows: JobRows, id: str, topic: str, payload: object, tim
     if job is None or not job.is_under_way:
         return Change()  # a job that is over must not keep the agent in its state
     count = await rows.store.get(rows.keys_of(job).message_count, timeout=timeout)
-    return inbox.delivery(rows, job, count, topic, adding.encoded_data(payload)).owned_by(job.sealed_for)
+    return inbox.prepare_delivery(rows, job, count, topic, adding.encode_data(payload)).owned_by(
+        job.sealed_for
+    )

@@ -1,4 +1,4 @@
-"""Changes of models: compares and operations of a transaction. Several changes can be combined into one."""
+"""`Change`, the building block of the models' transactions, and the loops that commit one."""
 
 from __future__ import annotations
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from raftstate.models.base import records
 from raftstate.models.base.change import Change
 from raftstate.models.base.records import ListRow, R, Records
+from raftstate.models.base.scan import scan_pages
 from raftstate.models.base.store import Row, Store
 
 _CLEARED_PER_NEW = 2
@@ -63,13 +64,8 @@ class Expiring(Records[R]):
         """Delete the records of the rows in [start, end), except those that are written meanwhile. Return
         their number.
         """
-        count = 0
-        while True:
-            page = await self.store.range(start, end, limit=_AT_ONCE, skip_count=True, timeout=self.timeout)
-            count += await self._remove(page.kvs)
-            if not page.more:
-                return count
-            start = page.kvs[-1].key + b"\x00"
+        pages = scan_pages(self.store, start, end, _AT_ONCE, self.timeout)
+        return sum([await self._remove(page) async for page in pages])
 
     def _due(self) -> tuple[bytes, bytes]:
         return self.span("until")[0], self.key("until", records.now_ms() + 1)

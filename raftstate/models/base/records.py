@@ -21,6 +21,7 @@ import msgspec
 
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import Change
+from raftstate.models.base.scan import scan_pages
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack, unpack
 from raftstate.models.codec.codec import decode_row, encode_row
@@ -173,10 +174,6 @@ class Records(Generic[R]):
 
     async def listed(self, start: bytes, end: bytes, *, timeout: float | None = None) -> AsyncIterator[R]:
         """Yield the records of the rows in [start, end) of a list, in order, expired ones included."""
-        while True:
-            page = await self._store.range(start, end, limit=_PAGE_ROWS, skip_count=True, timeout=timeout)
-            for record in await self.of(page.kvs, timeout=timeout):
+        async for page in scan_pages(self._store, start, end, _PAGE_ROWS, timeout):
+            for record in await self.of(page, timeout=timeout):
                 yield record
-            if not page.more:
-                return
-            start = page.kvs[-1].key + b"\x00"

@@ -5,7 +5,7 @@ A delete blocks all other requests to the store while it runs. So large ranges a
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 
 from raftstate.models.base.change import claim_ended
 from raftstate.models.base.store import Row, Store
@@ -53,6 +53,18 @@ async def scan(
             revision = rows.revision
         start = rows.kvs[-1].key + b"\x00" if rows.kvs else end
         limit = None if limit is None else limit - len(rows.kvs)
+
+
+async def scan_pages(
+    store: Store, start: bytes, end: bytes, size: int, timeout: float | None = None
+) -> AsyncGenerator[Sequence[Row]]:
+    """Yield the rows of [start, end) in pages of up to `size` rows."""
+    while True:
+        page = await store.range(start, end, limit=size, skip_count=True, timeout=timeout)
+        yield page.kvs
+        if not page.more:
+            return
+        start = page.kvs[-1].key + b"\x00"
 
 
 async def read_keys(

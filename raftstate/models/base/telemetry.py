@@ -75,8 +75,8 @@ def _is_on() -> bool:
 # ---- what the models call
 
 
-def adding(queue: str, id: str) -> Block:
-    """Return the block in which a job is added. `carried` is its creation context there."""
+def trace_add(queue: str, id: str) -> Block:
+    """Return the block in which a job is added. `current_context` is its creation context there."""
     if not _is_on():
         return _NOTHING
     attributes, names = _messaging("send", "send", queue), {"messaging.message.id": id}
@@ -84,7 +84,7 @@ def adding(queue: str, id: str) -> Block:
     return _observe(operation._replace(counter="messaging.client.sent.messages", kind="PRODUCER"))
 
 
-def signalling(queue: str, id: str, topic: str, job_trace: str) -> Block:
+def trace_signal(queue: str, id: str, topic: str, job_trace: str) -> Block:
     """Return the block in which a message is sent to a job. Outside of any span, it joins the job's trace."""
     if not _is_on():
         return _NOTHING
@@ -95,7 +95,7 @@ def signalling(queue: str, id: str, topic: str, job_trace: str) -> Block:
     return _observe(operation._replace(kind="CLIENT", job_trace=job_trace))
 
 
-def processing(queue: str, id: str, tries: int, job_trace: str) -> Block:
+def trace_job(queue: str, id: str, tries: int, job_trace: str) -> Block:
     """Return the block around a job's function."""
     if not _is_on():
         return _NOTHING
@@ -106,7 +106,7 @@ def processing(queue: str, id: str, tries: int, job_trace: str) -> Block:
     )
 
 
-def stepping(name: str, function: object) -> Block:
+def trace_step(name: str, function: object) -> Block:
     """Return the block around the attempts of a step. Its span is named after its function."""
     if not _is_on():
         return _NOTHING
@@ -116,7 +116,7 @@ def stepping(name: str, function: object) -> Block:
     return _observe(_Operation(f"step {code}", "raftstate.step.duration", attributes, names))
 
 
-def checkpointing(operation: str, model: str, name: str) -> Block:
+def trace_checkpoint(operation: str, model: str, name: str) -> Block:
     """Return the block around a "save" or "restore" of a "workflow" or a "thread"."""
     if not _is_on():
         return _NOTHING
@@ -125,7 +125,7 @@ def checkpointing(operation: str, model: str, name: str) -> Block:
     return _observe(_Operation(f"{operation} checkpoint", "raftstate.checkpoint.duration", attributes, names))
 
 
-def waited(kind: str, name: str, since_ms: int, ended_ms: int, is_late: bool, job_trace: str) -> None:
+def report_wait(kind: str, name: str, since_ms: int, ended_ms: int, is_late: bool, job_trace: str) -> None:
     """Report a wait that has ended. No process has seen all of it, so its span is made afterwards."""
     log.debug("wait ended", kind=kind, name=name, seconds=(ended_ms - since_ms) / 1_000, timed_out=is_late)
     if trace := _tracing():
@@ -139,7 +139,7 @@ def waited(kind: str, name: str, since_ms: int, ended_ms: int, is_late: bool, jo
         span.end(max(since_ms, ended_ms) * 1_000_000)
 
 
-def attempt_failed(name: str, number: int, error: BaseException) -> None:
+def report_failed_attempt(name: str, number: int, error: BaseException) -> None:
     """Report a failed attempt of the step whose block this is."""
     log.debug("attempt failed", step=name, number=number, error=_type_of(error))
     if trace := _tracing():
@@ -147,7 +147,7 @@ def attempt_failed(name: str, number: int, error: BaseException) -> None:
         trace.get_current_span().add_event("attempt failed", fields)
 
 
-def run_ended(workflow: str, outcome: str) -> None:
+def report_run_end(workflow: str, outcome: str) -> None:
     """Report the end of a workflow's run."""
     log.debug("run ended", workflow=workflow, outcome=outcome)
     if metrics := _metering():
@@ -155,7 +155,7 @@ def run_ended(workflow: str, outcome: str) -> None:
         counter.add(1, {"raftstate.outcome": outcome})
 
 
-def carried() -> str:
+def current_context() -> str:
     """Return the current span's context as a job stores it: W3C's traceparent and tracestate; empty: none."""
     if not _tracing():
         return ""

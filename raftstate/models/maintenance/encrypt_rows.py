@@ -80,10 +80,11 @@ class Mover:
         `is_clear`: the row is in clear, or under a secret that is retired, so it must be written again.
         """
         try:
-            names = (*unpack(row.key), None, None, None)
+            names = (*unpack(row.key), None, None, None)  # padded, so that short keys can be indexed, too
         except (InvalidArgumentError, IndexError):
             names = (None,)  # no key of a model
         kind = names[0]
+        # Rows with an owner's name in their key get a new key.
         if kind in (OWNED, RECENT) and _is_clear_owner(names[1]):
             return await self._rehash_conversation_row(row)
         if names[:2] == ("web session", "owner") and _is_clear_owner(names[2]):
@@ -94,6 +95,7 @@ class Mover:
             return await self._rehash_workflow_row(row, names)
         if kind == MEMORY and _is_clear_owner(names[1]):
             return await self._move_memories(row, names[1])
+        # Other rows are written again if they are in clear, or lack their owner.
         if kind == "queue" and (is_clear or row.owner is None):
             # During the move, workers seal an owner's older job under the store's key.
             jobs = JobRows(self._store, names[1])
@@ -115,6 +117,7 @@ class Mover:
         return Change()
 
     async def _find_owner(self, row: Row, names: tuple[Element, ...]) -> str | None:
+        """Return the owner of the object that a row belongs to. `names`: the elements of the row's key."""
         kind, second, third = (*names, None, None)[:3]
         if kind in ("conversation", INDEX_ROWS, PENDING, NOTES):
             head = await self._store.get(pack(("conversation", second, "head")))

@@ -118,6 +118,8 @@ class JobFinder:
         if prefetches and not reads_timed and len(self._prefetched) >= count:
             return self._take_prefetched(count)
         self._prefetched, self.still_next = [], _NOTHING
+
+        # Read the lists of ready jobs, and the timed lists if their turn has come.
         limit = min(_ROWS_MAX, (_POLLS_AHEAD if prefetches else 2) * count * len(self.workers))
         limit += len(left_out)
         names = WAITING if rows.limits_revision else WAITING[:1]
@@ -131,6 +133,8 @@ class JobFinder:
         )
         self._revision = min(page.revision for page in pages)
         self._poll_at_s = math.inf if reads_timed else self._read_timed_at_s
+
+        # Collect the timed rows that are due. If they can't be sorted in here, move them to the ready lists.
         due, has_moved = [], False
         for (name, when), page in zip(timed, pages[len(names) :], strict=True):
             found = [row for row in page.kvs if self._check_due(row.key)]
@@ -145,6 +149,8 @@ class JobFinder:
         ready = [row for page in pages[: len(names)] for row in page.kvs]
         if self._without_left_out(due):
             self._read_timed_at_s = now_s  # there may be more behind them
+
+        # Choose among them.
         self.has_more = False
         if limits != NO_LIMITS:
             return await self._jobs_within_limits(limits, count, limit, due, ready)
@@ -156,8 +162,8 @@ class JobFinder:
             if len(jobs) == len(ready) and len({job.priority for job in jobs}) == 1:
                 self._prefetched = jobs[count : len(own_share)]
         if due or len(names) > 1:
-            jobs.sort(key=lambda job: (job.made_ready() if job.due_ms else job).order)
-        return sorted(jobs, key=lambda job: job.order[:2])[:count]
+            jobs.sort(key=lambda job: (job.as_ready() if job.due_ms else job).order)
+        return sorted(jobs, key=lambda job: (job.cron is None, -job.priority))[:count]
 
     async def due_schedules(self, left_out: Collection[str]) -> list[JobRecord]:
         """Return the schedules that are due. A worker without room can add their jobs, too."""
@@ -175,7 +181,7 @@ class JobFinder:
         return jobs
 
     def stop_looking_ahead(self) -> None:
-        """Let each poll read the queue for a while, because a job of the last one was not claimed."""
+        """Stop prefetching for a while, because a job of the last poll was not claimed."""
         self._prefetched, self._prefetch_from_s = [], self._now_s() + TIMED_S
 
     async def _read_timed(self, name: str, when: str, limit: int) -> RangeResult:
@@ -192,7 +198,7 @@ class JobFinder:
         start, end = rows.span(name, "later")[0], rows.key(name, "later", now_ms() + 1)
         for _ in range(_MOVED_MAX // size):
             page = await rows.page(start, end, size)
-            changes = [rows.change(job, job.made_ready()) for job in await self._decode_jobs(list(page.kvs))]
+            changes = [rows.change(job, job.as_ready()) for job in await self._decode_jobs(list(page.kvs))]
             done = await asyncio.gather(*map(rows.commit, _in_batches(changes)))
             if not all(done):  # mostly because another worker was faster
                 await rows.repair(row.key for row in (await rows.page(start, end, size)).kvs)

@@ -27,7 +27,7 @@ from raftstate.models.queue.diagnosis.hints import Hint, hints_for_job
 from raftstate.models.queue.follow import follow
 from raftstate.models.queue.retry.plan import RetryPlan
 from raftstate.models.queue.retry.requeue import Retry
-from raftstate.models.queue.stored.adding import encoded_data
+from raftstate.models.queue.stored.adding import encode_data
 from raftstate.models.queue.stored.failures import exception_of
 from raftstate.models.queue.stored.log import LogLine, line_of
 from raftstate.models.queue.stored.parents import link_in
@@ -173,7 +173,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
     @property
     def waiting_for(self) -> tuple[Wait, ...]:
         """What its function waits for, and until when: one `Wait`, or several if its tasks wait at once."""
-        return tuple(each.shown() for each in self._record.waits)
+        return tuple(each.to_public() for each in self._record.waits)
 
     @property
     def parent(self) -> JobLink | None:
@@ -316,8 +316,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         """
         topic, shape = (topic.name, topic._shape) if isinstance(topic, Topic) else (plain_name(topic), PLAIN)
         check_name(topic, "message", "topic")
-        with telemetry.signalling(self.queue, self.id, topic, self._record.trace):
-            return await inbox.send(self._rows, self._record, topic, encoded_data(data, shape), id, timeout)
+        with telemetry.trace_signal(self.queue, self.id, topic, self._record.trace):
+            return await inbox.send(self._rows, self._record, topic, encode_data(data, shape), id, timeout)
 
     async def cancel(self, *, tidy: bool = False, timeout: float | None = None) -> bool:
         """End a job that waits or runs, with all jobs below it, or a schedule. Return False if it had ended.

@@ -124,8 +124,9 @@ class Listing(NamedTuple):
                 page = await store.range(start, end, limit=size, skip_count=True, timeout=self.timeout)
                 for row, job in await self._read(page.kvs):
                     yield Place(job.created_ms, number, row.key[len(prefix) :]), job
-                start = page.kvs[-1].key + b"\x00" if page.more else end
-                size = _PAGE_ROWS if page.more else size
+                if not page.more:
+                    break
+                start, size = page.kvs[-1].key + b"\x00", _PAGE_ROWS
 
     async def _newest_by_records(self, spans: list[_Span]) -> AsyncIterator[Placed]:
         found = {place: job async for place, job in self._in_order(spans, None) if self._is_older(place)}

@@ -32,27 +32,27 @@ def holds_others_back(job: JobRecord) -> bool:
     return job.group is not None or bool(job.slot or job.key_slot)
 
 
-def after(rules: Rules, job: JobRecord, outcome: bytes | Failure) -> JobRecord:
+def after_try(rules: Rules, job: JobRecord, outcome: bytes | Failure) -> JobRecord:
     """Return a job's record after a try has returned or failed: done, waiting for a retry, or dead."""
     if isinstance(outcome, bytes):
         return replace(job.ended("done", rules.keep_s), result=outcome, failure=None)
     counted = job.tries - job.excused
     if outcome.is_final or counted > rules.retries:
-        return job.noted("failed", outcome).ended("dead", rules.keep_dead_s)
-    job = job.noted("failed", replace(outcome, details=b""))  # the record is written again at each try
+        return job.with_outcome("failed", outcome).ended("dead", rules.keep_dead_s)
+    job = job.with_outcome("failed", replace(outcome, details=b""))  # the record is written again at each try
     pause_s = min(rules.wait_s * 2.0 ** min(counted - 1, 60), max(rules.wait_s, _PAUSE_S_MAX))
     # Jobs that have failed together should not all come back together.
     due_ms = now_ms() + int(pause_s * random.uniform(1_000, 1_250)) if pause_s else 0
     job = replace(job, status="waiting", worker=0, due_ms=due_ms, was_due_ms=0)
-    return not_before(job, outcome.not_before_ms)
+    return delay_until(job, outcome.not_before_ms)
 
 
-def not_before(job: JobRecord, at_ms: int) -> JobRecord:
+def delay_until(job: JobRecord, at_ms: int) -> JobRecord:
     """Return a waiting job, delayed until at least this time."""
     return replace(job, due_ms=at_ms) if at_ms > max(job.due_ms, now_ms()) else job
 
 
-def with_retries_back(job: JobRecord) -> JobRecord:
+def reset_retries(job: JobRecord) -> JobRecord:
     """Return a running job with its retries reset, after it has completed a wait.
 
     Otherwise the failures of a long-lived job would add up.
@@ -60,20 +60,20 @@ def with_retries_back(job: JobRecord) -> JobRecord:
     return replace(job, tries=1, excused=0)
 
 
-def suspended(job: JobRecord) -> JobRecord:
+def after_suspend(job: JobRecord) -> JobRecord:
     """Return a job's record after a wait or `again`: waiting, with all its retries."""
     job = replace(job, status="waiting", worker=0, slot=0, key_slot=0, tries=0, excused=0, failure=None)
     return replace(job, due_ms=0, was_due_ms=0, queued_us=queued_us(), resumes_after=None, timed_wait=None)
 
 
-def requeued(job: JobRecord) -> JobRecord:
+def after_requeue(job: JobRecord) -> JobRecord:
     """Return a running job's record after it is put back into the queue. That costs no try."""
     return replace(job, status="waiting", worker=0, tries=job.tries - 1)
 
 
-def lost(rules: Rules, job: JobRecord) -> JobRecord:
+def after_loss(rules: Rules, job: JobRecord) -> JobRecord:
     """Return a job's record after its worker has died: ready to run again, or dead."""
-    job = job.noted("lost", Failure("its worker died, or lost its lease"))
+    job = job.with_outcome("lost", Failure("its worker died, or lost its lease"))
     if job.is_shared and rules.retries:  # without retries, a job must never begin twice
         job = replace(job, excused=job.excused + 1)
     elif job.tries - job.excused > rules.retries:
@@ -101,12 +101,12 @@ def counts_late(claimed: JobRecord, stored: JobRecord, limits: QueueLimits) -> b
     return bool(since) and all(each.outcome == "lost" for each in since)
 
 
-def done_late(rules: Rules, claimed: JobRecord, stored: JobRecord, result: bytes) -> JobRecord:
+def after_late_result(rules: Rules, claimed: JobRecord, stored: JobRecord, result: bytes) -> JobRecord:
     """Return a job's record after the late result of an earlier try has ended it; see `counts_late`."""
     if stored.status == "running" and stored.revision != claimed.revision:
-        stored = stored.noted("cancelled")
+        stored = stored.with_outcome("cancelled")
     job = replace(stored, started_ms=claimed.started_ms, worker_name=claimed.worker_name)
-    return after(rules, job, result)
+    return after_try(rules, job, result)
 
 
 def log_failure(rules: Rules, job: JobRecord) -> None:

@@ -137,7 +137,7 @@ class AsyncQueue(Generic[In, Out]):
             ConflictError: a schedule's id belongs to a job that has not ended, or `replace` would move such a
                 job to another group.
         """
-        encoded = adding.encoded_data(data, self._rules.data_shape)
+        encoded = adding.encode_data(data, self._rules.data_shape)
         job = adding.new_job(encoded, id, delay, priority, group, key)
         if owner is not None:
             check_long_name(owner, "owner")
@@ -159,9 +159,9 @@ class AsyncQueue(Generic[In, Out]):
             await self._store_limits(timeout)
             if owner is not None:
                 job = await with_owner(self._rows.store, job, owner, timeout)
-            with telemetry.adding(self.name, job.id):
+            with telemetry.trace_add(self.name, job.id):
                 job, encoded, is_new = await adding.add(
-                    self._rows, adding.traced(job), encoded, replace, timeout
+                    self._rows, adding.with_trace(job), encoded, replace, timeout
                 )
         added: AsyncJob[In, Out] = AsyncJob(self._rows, self._rules, job, encoded)
         added.new = is_new
@@ -258,7 +258,7 @@ class AsyncQueue(Generic[In, Out]):
         """
         _check_status(status, ENDED)
         listed = self.jobs(status=status, owner=owner, timeout=timeout)
-        jobs = await bulk.chosen([job async for job in listed], error, failed_step, from_step, timeout)
+        jobs = await bulk.select([job async for job in listed], error, failed_step, from_step, timeout)
         return await self._retry_jobs(jobs, status, owner, from_step, timeout)
 
     async def _retry_jobs(

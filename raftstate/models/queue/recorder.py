@@ -40,22 +40,22 @@ class Recorder:
             key = self._rows.keys_of(job).of_run("step waited")
             found = await read_keys(self._rows.store, key, key + b"\x00", 1)
             if any(row.mod_revision > job.revision for row in found.kvs):
-                return outcomes.with_retries_back(job)
+                return outcomes.reset_retries(job)
         return job
 
     async def record_ending(self, job: JobRecord, ending: Ending, data: bytes) -> None:
         """Park a job, give it back, let it begin anew, or end it as cancelled; unless it was taken."""
         if isinstance(ending, Requeued):
-            requeued = replace(outcomes.requeued(job), resumes_after=ending.calls)
-            await self._rows.move(job, outcomes.not_before(requeued, ending.not_before_ms))
+            requeued = replace(outcomes.after_requeue(job), resumes_after=ending.calls)
+            await self._rows.move(job, outcomes.delay_until(requeued, ending.not_before_ms))
         elif isinstance(ending, Tidied):
-            await self.record(job, job.noted("cancelled").ended("cancelled", self._rules.keep_s), data)
+            await self.record(job, job.with_outcome("cancelled").ended("cancelled", self._rules.keep_s), data)
         else:
             await self._fail_if_unstorable(job, self._suspend(job, ending), data)
 
     async def _suspend(self, job: JobRecord, ending: Parked | Again) -> None:
         rows = self._rows
-        ready = outcomes.suspended(await adding.restricted(rows, job, None))
+        ready = outcomes.after_suspend(await adding.restrict(rows, job, None))
         if isinstance(ending, Again):
             inline = ending.data if len(ending.data) <= INLINE_BYTES_MAX else None
             ready = replace(ready, data=inline, generation=job.generation + 1, attempts=(), trace="")
@@ -64,7 +64,7 @@ class Recorder:
             return
         parked = replace(ready, waits=ending.waits, due_ms=min(each.until_ms for each in ending.waits))
         if not await rows.commit(rows.change(job, parked) + Change(ending.unchanged)):
-            await rows.move(job, replace(parked.unparked(), due_ms=0))  # a wait can end already
+            await rows.move(job, replace(parked.without_waits(), due_ms=0))  # a wait can end already
 
     async def record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
         """Replace the claimed record `job` by `after`, unless it was taken from this worker.
@@ -78,7 +78,7 @@ class Recorder:
             await recording
         except InvalidArgumentError as error:  # too large for the store
             failure = Failure(f"its end can't be stored: {error}", is_final=True)
-            dead = outcomes.after(self._rules, job, failure)
+            dead = outcomes.after_try(self._rules, job, failure)
             outcomes.log_failure(self._rules, dead)
             await self._record(job, dead, data)
         except DataLossError as error:
@@ -110,7 +110,7 @@ class Recorder:
         while (stored := await rows.stored(job.id)) is not None:
             if not outcomes.counts_late(job, stored, rows.limits):
                 return
-            done = outcomes.done_late(self._rules, job, stored, result)
+            done = outcomes.after_late_result(self._rules, job, stored, result)
             if await rows.move(stored, done, rows.taken_from_worker(stored)):
                 await self.report_end(done, data)
                 return

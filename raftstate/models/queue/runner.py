@@ -303,7 +303,7 @@ class JobRunner:
                 outcomes.log_failure(self._rules, dead)
             return is_moved
         claimed = replace(
-            job.unparked(),
+            job.without_waits(),
             status="running",
             worker=self._id,
             worker_name=self._name,
@@ -335,7 +335,7 @@ class JobRunner:
     async def _fail_hung(self, job: JobRecord) -> bool:
         """Count a try against a job that no other worker has taken. It must not run beside its thread."""
         why = Failure("the thread of an earlier try still runs, and no other worker has taken the job")
-        after = outcomes.after(self._rules, replace(job.unparked(), tries=job.tries + 1), why)
+        after = outcomes.after_try(self._rules, replace(job.without_waits(), tries=job.tries + 1), why)
         self._pool.left_at_s[self._rules.name, job.id] = self._loop.time()
         if is_moved := await self._rows.move(job, after):
             await self._report_failure(after)
@@ -371,7 +371,7 @@ class JobRunner:
         running = {*self._tries, *self._fatal_ids}
         for job in await self._rows.of(await self._claims(self._id)):
             if job.id not in running:
-                await self._move_while_alive(job, outcomes.requeued(job), Change())
+                await self._move_while_alive(job, outcomes.after_requeue(job), Change())
 
     async def _claims(self, *worker: int) -> list[Row]:
         """Return the rows that list the running jobs of a worker, or of all."""
@@ -403,7 +403,7 @@ class JobRunner:
             return
         if isinstance(outcome, Failure):
             job = await self._retrying(partial(self._recorder.as_counted, job))
-        after = outcomes.after(self._rules, job, outcome)
+        after = outcomes.after_try(self._rules, job, outcome)
         outcomes.log_failure(self._rules, after)
         if after.status == "done" and not (after.group or job.slot or job.key_slot or self._pool.has_on_end):
             # This end can't change which job is next, so the next claim need not wait for it.
@@ -452,7 +452,7 @@ class JobRunner:
         rows = self._rows
         # The worker may have begun after the list of workers was read. One that is gone never comes back.
         if await rows.store.get(rows.key("workers", job.worker)) is None:
-            after = outcomes.lost(self._rules, await self._recorder.as_counted(job))
+            after = outcomes.after_loss(self._rules, await self._recorder.as_counted(job))
             if await rows.move(job, after):  # all workers try
                 await self._report_failure(after)
 

@@ -108,7 +108,7 @@ class Jobs(RecordModel):
                 key = rows.key("group", group_component(job.group))
                 group = await self.store.get(key)
                 if group is not None:
-                    job = replace(job.noted("lost"), status="waiting", worker=0)
+                    job = replace(job.with_outcome("lost"), status="waiting", worker=0)
                 return Change((unmoved(key, group),)) + await _prepare_add(rows, job)
         return await _prepare_add(rows, job)
 

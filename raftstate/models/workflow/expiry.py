@@ -119,9 +119,11 @@ class WorkflowExpiry(Indexed):
             )
         return was_expired
 
-    def stamping(self, store: Store) -> Store:
-        """Return a store that puts the stamp with each write, if the workflow has a `keep`."""
-        store = self.indexing(store)
+    def with_stamp(self, store: Store) -> Store:
+        """Wrap a store so that each write also updates the index entry, and the stamp if there is a
+        `keep`.
+        """
+        store = self.with_index(store)
 
         async def commit(change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
             if not self.takes_stamp(change):
@@ -165,7 +167,7 @@ class WorkflowExpiry(Indexed):
 
         return clock
 
-    def indexing(self, store: Store) -> Store:
+    def with_index(self, store: Store) -> Store:
         """Return a store that writes the owner and the index entry with each write, but not the stamp."""
         store = self.owner.enforcing(store, self.takes_stamp)
 
@@ -182,7 +184,7 @@ class WorkflowExpiry(Indexed):
         return MiddlewareStore(store, commit)
 
     def _entry_after(self, change: Change, owner: str | None) -> IndexEntry | None:
-        """Return the entry that goes with a change; None: it is no checkpoint, step, event or run."""
+        """Return the index entry for a change; None: the change writes no checkpoint, step, event or run."""
         old = self.entry or IndexEntry(self._name)
         at_us, is_claimed, outcome = old.at_us, old.is_claimed, old.outcome
         runs = [

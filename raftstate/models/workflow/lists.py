@@ -73,7 +73,7 @@ class WorkflowSummary(msgspec.Struct, frozen=True):
 
 
 class Wanted(NamedTuple):
-    """The filters that have an index. None: any."""
+    """The filters of a list that the index serves. None: any value matches."""
 
     status: Status | None = None
     outcome: Outcome | None = None
@@ -158,7 +158,7 @@ async def recent(store: Store, wanted: Wanted, limit: int) -> list[WorkflowSumma
 async def _newest(
     store: Store, wanted: Wanted, stale_ms: int = 0, first_page: int = 100
 ) -> AsyncGenerator[WorkflowSummary]:
-    """Yield the wanted workflows, the newest first."""
+    """Yield the workflows that match, the newest first."""
     summarize = partial(summary_of, store, reads_owner=wanted.owner is not None)
 
     async def matching(pages: AsyncIterator[list[IndexEntry]]) -> AsyncIterator[WorkflowSummary]:

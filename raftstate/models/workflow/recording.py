@@ -85,7 +85,7 @@ class Recording:
         change = Change((), (Put(self._key, encode_row(record)),))
         if number > RUNS_KEPT:
             change += Change((), (Delete(run_key(rows, number - RUNS_KEPT), range_end=run_span(rows)[1]),))
-        done = await send(store if self._is_first else self._expiry.indexing(self._fenced), change, None)
+        done = await send(store if self._is_first else self._expiry.with_index(self._fenced), change, None)
         if not done.succeeded:
             raise claim_ended()
         self._record, self._revision = record, done.revision
@@ -113,7 +113,7 @@ class Recording:
         outcome: Outcome = "done"
         if error is not None:
             outcome = "failed" if isinstance(error, Exception) else "abandoned"
-        telemetry.run_ended(record.workflow, outcome)
+        telemetry.report_run_end(record.workflow, outcome)
         record = msgspec.structs.replace(record, ended_at=real_datetime(self._now()), outcome=outcome)
         if error is not None:
             failure = failure_of(error)
@@ -121,7 +121,7 @@ class Recording:
         change = Change((), (Put(self._key, encode_row(record)), Delete(claim_key(self._rows))))
         # A failure restarts the `keep`, so that there is time to look at it.
         same_stamp = await self._expiry.same_stamp() if error is None else None
-        unstamped = self._expiry.indexing(self._fenced)
+        unstamped = self._expiry.with_index(self._fenced)
         if same_stamp is None or not (await send(unstamped, change + same_stamp, None)).succeeded:
             await send(self._rows.store, change, None)
 

@@ -77,7 +77,7 @@ class Reporter:
         """
         begun_s = begun_s or time.perf_counter()
         try:
-            with telemetry.checkpointing(operation, "workflow", self._workflow):
+            with telemetry.trace_checkpoint(operation, "workflow", self._workflow):
                 done = await work
         except BaseException as error:
             outcome: Outcome = "conflict" if isinstance(error, ConflictError) else "failed"

@@ -123,7 +123,7 @@ class AsyncWorkflow:
         self._clock = now
         self._expiry = expiry or WorkflowExpiry(store, name)
         self._now = now = self._expiry.recording_clock(now)
-        self._rows = CheckpointRows(self._expiry.stamping(store), name)
+        self._rows = CheckpointRows(self._expiry.with_stamp(store), name)
         self._migrations = migrations
         writer = writer or secrets.token_bytes(8)
         self._saver = Saver(self._rows, self._expiry, now, writer, len(migrations or ()))

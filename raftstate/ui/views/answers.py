@@ -11,7 +11,7 @@ from msgspec import Meta
 from raftstate.admin.answers import check_answer
 from raftstate.errors import ConflictError
 from raftstate.models import AsyncJob, Wait
-from raftstate.models.queue.stored.adding import encoded_data
+from raftstate.models.queue.stored.adding import encode_data
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_record import WaitRecord
 from raftstate.models.queue.waits import inbox
@@ -34,12 +34,15 @@ class _OnWait(OnJob, frozen=True):
 
     def _open_wait(self, job: AsyncJob) -> WaitRecord:
         for each in job._record.waits:
-            if (each.kind, each.name) == ("message", self.wait) and self.since in (None, each.shown().since):
+            if (each.kind, each.name) == ("message", self.wait) and self.since in (
+                None,
+                each.to_public().since,
+            ):
                 return each
         raise ConflictError(f"job {self.id!r} no longer waits for {self.wait!r}; nothing was done")
 
     async def _wait(self, visitor: Visitor) -> Wait:
-        return self._open_wait(await open_job(visitor, self.queue, self.id)).shown()
+        return self._open_wait(await open_job(visitor, self.queue, self.id)).to_public()
 
     def _will_get(self, wait: Wait, what: str) -> str:
         asked = wait.question
@@ -47,7 +50,7 @@ class _OnWait(OnJob, frozen=True):
         return f"Job “{self.id}” will get {what} as the answer to {question}, and will go on."
 
     async def _answer(self, visitor: Visitor, data: object) -> None:
-        rows, encoded = JobRows(visitor.store, self.queue), encoded_data(data)
+        rows, encoded = JobRows(visitor.store, self.queue), encode_data(data)
         while True:
             job = await open_job(visitor, self.queue, self.id)
             if await inbox.answer(rows, job._record, self._open_wait(job), encoded):

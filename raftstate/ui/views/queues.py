@@ -186,7 +186,7 @@ def _line(queue: str, job: JobRecord) -> JobLine:
         due_at=time_of(job.due_ms) if is_due else None,
         cron=job.cron,
         zone=job.cron and job.zone,
-        wait=None if wait is None else wait.shown(),
+        wait=None if wait is None else wait.to_public(),
     )
 
 

@@ -79,7 +79,7 @@ async def test_a_timeout_is_stored_and_a_later_message_goes_to_the_next_wait(que
     await settle(queue, run)
     await job.refresh()
     until = job.waiting_for[0].until
-    assert await queue._rows.move(job._record, job._record.made_ready())  # a wake-up without a reason
+    assert await queue._rows.move(job._record, job._record.as_ready())  # a wake-up without a reason
     await settle(queue, run)
     assert (await waits_of(job), job.waiting_for[0].until, job.due_at) == (["word"], until, until)
     assert await job.wake()

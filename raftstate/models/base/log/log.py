@@ -206,6 +206,7 @@ class Log:
         entries = await self._find(given_ids, head, head.branches if is_fresh else head.past, timeout)
         # If nothing has changed, the next attempt has the same compares. `commit` detects a lost claim by
         # that.
+        # With a cached head, the ids are not looked up in the log's own branch. Compares check that instead.
         ids_compared = () if is_fresh else given_ids
         missing = (where(self._id_key(head, head.branch, id)).missing() for id in ids_compared)
         change = Change((self.unmoved(seen), *missing))

@@ -136,7 +136,7 @@ class StepRunner:
             found = await self._begin(name, function)
             if not isinstance(found, StepResult):
                 attempting = self._attempting(name, (args, kwargs))
-                with KeepingError(attempting), KeepingError(telemetry.stepping(name, function)):
+                with KeepingError(attempting), KeepingError(telemetry.trace_step(name, function)):
                     result = await self._attempt(name, found, partial(function, *args, **kwargs))
                     found = await self.end_step(name, result)
             if asyncio.current_task() is not self.task:
@@ -236,7 +236,7 @@ class StepRunner:
         """Store a failed attempt. An error of the store is only logged, so that the caller gets the
         step's.
         """
-        telemetry.attempt_failed(name, attempt, error)
+        telemetry.report_failed_attempt(name, attempt, error)
         now_s = time.monotonic()
         seconds = max(0.0, now_s - self._attempt_started_s.get(name, self._begun.get(name, now_s)))
         try:

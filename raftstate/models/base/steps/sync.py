@@ -31,7 +31,7 @@ def run_step(
         found = run(steps._begin(name, function))
         if not isinstance(found, StepResult):
             attempting = steps._attempting(name, (args, kwargs))
-            with KeepingError(attempting), KeepingError(telemetry.stepping(name, function)):
+            with KeepingError(attempting), KeepingError(telemetry.trace_step(name, function)):
                 result = _attempt(steps, run, name, found, partial(function, *args, **kwargs))
                 if inspect.iscoroutine(result):
                     result.close()  # nobody awaits it

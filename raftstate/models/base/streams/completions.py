@@ -34,7 +34,8 @@ class Completion(Assembler):
         if choice.get("delta") is None and choice.get("message") is not None:
             raise InvalidArgumentError("this is a whole completion; ask with stream=True", field="part")
         delta = choice.get("delta") or {"content": choice.get("text")}
-        begins = (delta.get("role") or choice.get("text")) and (get(chunk, "id") or "finish_reason" in choice)
+        has_opening = delta.get("role") or choice.get("text")
+        begins = has_opening and (get(chunk, "id") or "finish_reason" in choice)
         # Some servers repeat the role in the chunks that follow the end.
         follows_end = self._reason and (get(chunk, "id") == self._id or get(chunk, "usage"))
         if begins and not follows_end:

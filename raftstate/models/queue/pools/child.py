@@ -31,9 +31,18 @@ from raftstate.models.base.failures import Failure, failure_of
 from raftstate.models.base.middleware import MiddlewareStore
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pools.forks import ForksEnd, flush
-from raftstate.models.queue.pools.pool import Calls, observed
-from raftstate.models.queue.pools.processes import LENGTH, Answer, Early, Last, Order, Request, Setup, framed
-from raftstate.models.queue.stored.failures import encoded_result, raised
+from raftstate.models.queue.pools.pool import Calls, observe_call
+from raftstate.models.queue.pools.processes import (
+    LENGTH,
+    Answer,
+    Early,
+    Last,
+    Order,
+    Request,
+    Setup,
+    encode_message,
+)
+from raftstate.models.queue.stored.failures import encode_error, encode_result
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_record import Ending
 from raftstate.models.queue.sync import Job
@@ -61,7 +70,7 @@ class _Parent:
 
     def send(self, message: object) -> None:
         with self.lock:
-            self._socket.sendall(framed(message))
+            self._socket.sendall(encode_message(message))
 
     def ask(self, method: str, args: tuple[Any, ...], named: dict[str, Any]) -> Outcome[Any]:
         """Send a request. A slow store must hold up neither the job's other tasks nor their results."""
@@ -220,13 +229,13 @@ def _run_order(
     run.thread = 0 if is_async else threading.get_ident()
     try:
         job_argument = job if is_async else Job(job, _run_on_job_loop)
-        with ForksEnd(), observed(job, order.has_ended):
+        with ForksEnd(), observe_call(job, order.has_ended):
             result = calls.for_job(job_argument, order.has_ended)
             if inspect.iscoroutine(result):
                 result = _run_if_coroutine(runner, _as_task_of(job, result))
-            outcome = encoded_result(result)
+            outcome = encode_result(result)
     except BaseException as error:  # noqa: BLE001 - it is recorded
-        outcome = raised(run.left_with(error))
+        outcome = encode_error(run.left_with(error))
     if run.has_calls and run.calls.steps.attempts:
         parent.send(Early(run.outcome(outcome)))
     has_step = False

@@ -20,7 +20,7 @@ from raftstate.models.base.failures import Failure
 from raftstate.models.queue.definition import Definition
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pools.forks import ForksEnd
-from raftstate.models.queue.stored.failures import encoded_result, raised
+from raftstate.models.queue.stored.failures import encode_error, encode_result
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_record import Ending
 from raftstate.protocol.sealed import acting_for
@@ -41,7 +41,7 @@ class ByQueue(dict[str, Callable[[Any], object]]):
 
 
 class Calls(NamedTuple):
-    """The function of a worker, and its hooks; see `AsyncQueue.work`."""
+    """The user's code in a worker: its function and its hooks; see `AsyncQueue.work`."""
 
     function: Callable[[Any], object]
     on_start: Callable[[], object] | None
@@ -152,11 +152,11 @@ class Pool(ABC):
         self.on_change()
 
 
-def observed(job: AsyncJob, has_ended: bool) -> telemetry.Block:
+def observe_call(job: AsyncJob, has_ended: bool) -> telemetry.Block:
     """Return the block around `Calls.for_job`, in the task, thread or process that makes the call."""
     if has_ended:
         return nullcontext()
-    return telemetry.processing(job.queue, job.id, job.tries, job._record.trace)
+    return telemetry.trace_job(job.queue, job.id, job.tries, job._record.trace)
 
 
 def cannot_start(what: str, failure: Failure) -> FailedPreconditionError:
@@ -192,8 +192,8 @@ class TaskPool(Pool):
         acting_for.set(job._record.sealed_for)
         job._run.begin_task()
         try:
-            with ForksEnd(), observed(job, has_ended):
-                return encoded_result(await _await_if_needed(self._calls.for_job(job, has_ended)))
+            with ForksEnd(), observe_call(job, has_ended):
+                return encode_result(await _await_if_needed(self._calls.for_job(job, has_ended)))
         except (KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:
@@ -202,7 +202,7 @@ class TaskPool(Pool):
             is_cancelled = isinstance(error, asyncio.CancelledError) and task and task.cancelling()
             if is_cancelled or (isinstance(error, SystemExit) and _is_from_signal(error)):
                 raise
-            return raised(job._run.left_with(error))
+            return encode_error(job._run.left_with(error))
 
 
 async def _await_if_needed(result: object) -> object:

@@ -41,7 +41,9 @@ _POLL_S, _AGAIN_S = 0.005, 1.0
 
 
 class Setup(NamedTuple):
-    """What a child loads. `main`: for `multiprocessing.spawn.prepare`. `calls`: a pickle of each."""
+    """The first message to a child. `main`: for `multiprocessing.spawn.prepare`. `calls`: a pickle of
+    each.
+    """
 
     main: dict[str, Any]
     calls: list[bytes]
@@ -85,7 +87,7 @@ class Last(NamedTuple):
     outcome: bytes | Failure | Ending
 
 
-def framed(message: object) -> bytes:
+def encode_message(message: object) -> bytes:
     """Return a message as it is sent."""
     raw = pickle.dumps(message)
     return LENGTH.pack(len(raw)) + raw
@@ -199,7 +201,7 @@ class _Child:
     def send(self, message: object) -> None:
         """Send a message. None tells the child to end."""
         if self._writer is not None and not self._writer.is_closing():
-            self._writer.write(framed(message))
+            self._writer.write(encode_message(message))
 
     def kill(self) -> None:
         """Kill the child, and all processes that it has started."""

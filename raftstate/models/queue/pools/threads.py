@@ -17,8 +17,8 @@ from queue import SimpleQueue
 from raftstate.models.base.failures import Failure
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pools.forks import ForksEnd
-from raftstate.models.queue.pools.pool import STOP_S, Calls, Late, Pool, cannot_start, observed
-from raftstate.models.queue.stored.failures import encoded_result, raised
+from raftstate.models.queue.pools.pool import STOP_S, Calls, Late, Pool, cannot_start, observe_call
+from raftstate.models.queue.stored.failures import encode_error, encode_result
 from raftstate.models.queue.stored.rows import log
 from raftstate.protocol.sealed import acting_for
 
@@ -49,9 +49,9 @@ class _Thread:
             function, future = call
             try:
                 with ForksEnd():
-                    outcome = encoded_result(function())
+                    outcome = encode_result(function())
             except BaseException as error:  # noqa: BLE001 - it is recorded
-                outcome = raised(error)
+                outcome = encode_error(error)
             with suppress(RuntimeError):  # the loop is closed, so nobody waits
                 self._loop.call_soon_threadsafe(future.set_result, outcome)
             del call, function, future, outcome  # an idle thread should not hold a job's data
@@ -127,7 +127,7 @@ class ThreadPool(Pool):
     def _for_job(self, job: AsyncJob, has_ended: bool) -> object:
         job._run.thread = threading.get_ident()
         try:
-            with observed(job, has_ended):
+            with observe_call(job, has_ended):
                 return self._calls.for_job(self._for_threads(job), has_ended)
         except Exception as error:
             job._run.left_with(error)

@@ -12,7 +12,7 @@ from raftstate.models.queue.stored.record import JobRecord
 _READ_AT_ONCE = 100
 
 
-async def chosen(
+async def select(
     jobs: list[AsyncJob],
     error: str | None,
     failed_step: str | None,

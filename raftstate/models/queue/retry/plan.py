@@ -20,7 +20,7 @@ from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
 from raftstate.models.queue.stored.wait_record import JobLink
-from raftstate.models.queue.waits.history import NAMES_SHOWN, NEVER, Call, History, Moment, listed
+from raftstate.models.queue.waits.history import NAMES_SHOWN, NEVER, Call, History, Moment, format_names
 from raftstate.models.queue.waits.retrying import remedy_for
 
 
@@ -106,7 +106,7 @@ def _joins_of(child: Call, history: History) -> list[Call]:
 def _unknown_call_message(name: str, calls: list[Call], what: str) -> str:
     names = [call.name for call in calls]
     near = get_close_matches(name[:200], names, NAMES_SHOWN)
-    hint = f"did you mean {listed(near)}?" if near else f"it has {listed(names) or 'none'}"
+    hint = f"did you mean {format_names(near)}?" if near else f"it has {format_names(names) or 'none'}"
     return f"{what} has no step, wait or child {name!r:.80}; {hint}"
 
 
@@ -131,11 +131,11 @@ async def plan_for(
             kept.append(call)
     obstacles = [*remedy.obstacles, *await _parent_obstacle(rows, job, timeout)]
     if cancelled := [call.name for call in kept if child_statuses.get(call.part) == "cancelled"]:
-        obstacles.append(f"these children were cancelled, and stay so: {listed(cancelled)}")
+        obstacles.append(f"these children were cancelled, and stay so: {format_names(cancelled)}")
     if unsure := _maybe_nested(history, from_step, kept):
         obstacles.append(
-            f"an earlier release has run {listed(unsure)} at the same time as {from_step!r:.80}. They stay,"
-            " also if one of these steps ran within the other"
+            f"an earlier release has run {format_names(unsure)} at the same time as {from_step!r:.80}. They"
+            " stay, also if one of these steps ran within the other"
         )
     running = [link for link in drop.children if id_component(link.name, "step") not in child_statuses]
     return RetryPlan(

@@ -55,7 +55,7 @@ def seconds(time: float | timedelta, field: str) -> float:
     return min(duration_s(time, field), _SECONDS_MAX)
 
 
-def encoded_data(data: object, shape: Shape = PLAIN) -> bytes:
+def encode_data(data: object, shape: Shape = PLAIN) -> bytes:
     """Return the data of a job or a message as they are stored. Raises InvalidArgumentError."""
     encoded = shape.encode(data, "data")
     if len(encoded) > DATA_BYTES_MAX:
@@ -93,16 +93,16 @@ def new_job(
     return job
 
 
-def traced(job: JobRecord, otherwise: str = "") -> JobRecord:
+def with_trace(job: JobRecord, otherwise: str = "") -> JobRecord:
     """Return a new job with the current trace's context, or else with `otherwise`.
 
     A schedule gets none, because its trace would never end.
     """
-    trace = telemetry.carried() or otherwise
+    trace = telemetry.current_context() or otherwise
     return replace(job, trace=trace) if trace and job.cron is None else job
 
 
-async def restricted(rows: JobRows, job: JobRecord, timeout: float | None) -> JobRecord:
+async def restrict(rows: JobRows, job: JobRecord, timeout: float | None) -> JobRecord:
     """Return a job marked as restricted, so that workers of earlier releases don't see it; see `rows`."""
     if not rows.limits_revision:
         await rows.change_limits(lambda same: same, timeout)  # workers look for restricted jobs then
@@ -125,7 +125,7 @@ async def add(
             if await rows.stored(job.id, timeout=timeout) == old:
                 raise DataLossError(f"job {job.id!r:.80} has lost its data; add it with replace=True")
         else:
-            new = await restricted(rows, job, timeout) if job.key_hash or rows.limits != NO_LIMITS else job
+            new = await restrict(rows, job, timeout) if job.key_hash or rows.limits != NO_LIMITS else job
             change = rows.same_limits + rows.put_data(new, data)
             if old is None:
                 change += await rows.prepare(None, new, timeout)

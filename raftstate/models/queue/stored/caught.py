@@ -79,24 +79,26 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def exception(self) -> Exception:
         """Return the exception. If this process has not imported its class, it has the nearest base."""
-        text, is_from_child = self.failure.text.partition(": ")[2], _path(JobFailedError) in self.classes
+        text = self.failure.text.partition(": ")[2]
+        is_from_child = _path(JobFailedError) in self.classes
         error = rebuild_exception(self.failure)
         if error is not None and is_from_child == isinstance(error, JobFailedError):
-            return self.completed(error)
+            return self.restore_attributes(error)
         if not is_from_child:
             with suppress(Exception):  # its methods need attributes that are not stored
-                error = self.completed(self._without_constructor(lambda kind: kind))
+                error = self.restore_attributes(self._without_constructor(lambda kind: kind))
                 if str(error).startswith(text) and not hasattr(error, "no such attribute"):
                     return error
         return self.stand_in(text, is_from_child)
 
     def stand_in(self, text: str, is_from_child: bool) -> Exception:
         """Return the exception, of a subclass with this text; see `_stand_in_for`."""
-        error = self.completed(self._without_constructor(lambda kind: _stand_in_for(kind, is_from_child)))
+        error = self._without_constructor(lambda kind: _stand_in_for(kind, is_from_child))
+        self.restore_attributes(error)
         vars(error)["_stored_text"] = text
         return error
 
-    def completed(self, error: Exception) -> Exception:
+    def restore_attributes(self, error: Exception) -> Exception:
         """Give an exception the stored attributes, and return it."""
         values: dict[str, Any] = {name: self._decode_attribute(name) for name in self.attributes}
         values |= {name: StoredHttp(part) for name, part in self.http.items()}
@@ -118,6 +120,10 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         return codec.decode(self.attributes[name])
 
     def _without_constructor(self, class_for: Callable[[type[Exception]], type[Exception]]) -> Exception:
+        """Create an instance of the nearest known class without calling its constructor.
+
+        `class_for` may replace that class by a subclass.
+        """
         stand_ins = set(_stand_ins.values())
         # A class that a function defines exists once for each call. The newest comes last.
         known = {_path(each): each for each in _with_subclasses(Exception) if each not in stand_ins}
@@ -134,7 +140,7 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
                 return error
         return Exception(text)
 
-    def replayed(self) -> Exception:
+    def for_replay(self) -> Exception:
         """Return the exception as a later run gets it."""
         error = self.exception()
         add_note(error, f"An earlier run of the job got this error:\n{self.failure.traceback.rstrip()}")
@@ -180,6 +186,7 @@ def _stand_in_for(kind: type[Exception], is_from_child: bool) -> type[Exception]
 
 
 def _path(kind: type) -> str:
+    """Return the stored name of a class, "module:qualname"."""
     return f"{kind.__module__.replace('__mp_main__', '__main__')}:{kind.__qualname__}"
 
 

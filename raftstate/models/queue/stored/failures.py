@@ -18,7 +18,7 @@ RESULT_BYTES_MAX = 1_000_000
 _DETAILS_BYTES_MAX = 100_000
 
 
-def encoded_result(result: object) -> bytes | Failure:
+def encode_result(result: object) -> bytes | Failure:
     """Return a function's result as it is stored, or why it can't be."""
     try:
         encoded = codec.encode(result, "result")
@@ -32,10 +32,11 @@ def encoded_result(result: object) -> bytes | Failure:
     return encoded
 
 
-def raised(error: BaseException) -> Failure:
+def encode_error(error: BaseException) -> Failure:
     """Return what is stored of an exception that a job's function has raised."""
     if isinstance(error, ExceptionGroup) and error.split(JobCancelledError)[1] is None:
-        return raised(error.exceptions[0])  # a task group has wrapped it, and the job must end as cancelled
+        # A task group has wrapped the cancel, and the job must end as cancelled.
+        return encode_error(error.exceptions[0])
     if isinstance(error, SystemExit | KeyboardInterrupt | StopIteration):
         # `result` can't raise these again, and their own text, such as "2", says too little.
         wrapper = JobFailedError(f"the function raised {error!r}")
@@ -60,7 +61,7 @@ def exception_of(failure: Failure, what: str) -> Exception:
         caught = codec.decode_row(failure.details, Caught, "the error of a job")
         caught = msgspec.structs.replace(caught, failure=failure)
         if error is not None:
-            caught.completed(error)
+            caught.restore_attributes(error)
         elif loaded_class(failure.module, failure.name) is not None:
             error = caught.stand_in(message, is_from_child=True)
             for name, value in vars(JobFailedError(message)).items():

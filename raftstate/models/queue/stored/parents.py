@@ -87,5 +87,5 @@ async def _notify(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout:
     puts = Put(key, msgspec.msgpack.encode(outcome)), Put(keys.of_run("step outcomes"), b"")
     change = Change((unmoved(link_key, link),), puts).owned_by(parent.sealed_for)
     if any(each.kind == "children" and each.child in (None, name) for each in parent.waits):
-        return change + parent_rows.change(parent, parent.made_ready())
+        return change + parent_rows.change(parent, parent.as_ready())
     return change + Change((parent_rows.unmoved(parent),))  # it must not park meanwhile

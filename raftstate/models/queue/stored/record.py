@@ -134,7 +134,7 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     generation: int = 0
     """How often it has called `again`."""
     trace: str = ""
-    """The context of the span that has added it; see `telemetry.carried`."""
+    """The context of the span that has added it; see `telemetry.current_context`."""
     resumes_after: tuple[str, ...] | None = None
     """The calls that were open when its last run was left. None: that run has failed, or there was none."""
     timed_wait: str | None = None
@@ -174,7 +174,7 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
         last = Attempt(self.tries, self.worker_name, time_of(self.started_ms), ended_at, outcome, error)
         return (*self.attempts, last)[-_ATTEMPTS_KEPT:]
 
-    def noted(self, outcome: Outcome, failure: Failure | None = None) -> JobRecord:
+    def with_outcome(self, outcome: Outcome, failure: Failure | None = None) -> JobRecord:
         """Return the job with its present try in the history."""
         error = failure.text[:_ATTEMPT_ERROR_MAX] if failure else None
         attempts = self._with_attempt(outcome, now_ms(), error)
@@ -198,7 +198,7 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
             timed_wait=None,
         )
 
-    def unparked(self) -> JobRecord:
+    def without_waits(self) -> JobRecord:
         """Return the job without its waits, as its function is to run again."""
         if not self.waits:
             return self
@@ -216,10 +216,12 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
         is_same = same == (running.created_ms, running.generation, running.started_ms)
         return is_same and self.status in ("waiting", "dead")
 
-    def made_ready(self) -> JobRecord:
+    def as_ready(self) -> JobRecord:
         """Return a delayed job as it joins those that may run. A retry keeps its place among them."""
         queued = self.queued_us if self.tries else min(self.due_ms, now_ms()) * 1_000
-        return replace(self.unparked(), due_ms=0, was_due_ms=min(self.due_ms, now_ms()), queued_us=queued)
+        return replace(
+            self.without_waits(), due_ms=0, was_due_ms=min(self.due_ms, now_ms()), queued_us=queued
+        )
 
 
 def lists_of(job: JobRecord) -> tuple[ListRow, ...]:

@@ -98,7 +98,7 @@ class WaitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the wait as it ends now."""
         return replace(self, ended_ms=now_ms(), value=value, child=None)
 
-    def shown(self) -> Wait:
+    def to_public(self) -> Wait:
         """Return the wait as programs see it."""
         until = None if self.until_ms == NEVER_MS else time_of(self.until_ms)
         question = codec.decode(self.question) if self.question else None

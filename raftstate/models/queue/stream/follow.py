@@ -8,6 +8,7 @@ from typing import cast
 
 from raftstate.models.base.follow import AsyncFollower, FoundUpdate, News, Update, numbers_in, position_of
 from raftstate.models.base.log.follow import PAGE
+from raftstate.models.base.scan import scan_pages
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec import codec
@@ -73,13 +74,8 @@ def events(rows: JobRows, id: str, after: str | None) -> AsyncFollower[StreamEve
 
 async def _own_events(rows: JobRows, stream: Stream, after: int) -> AsyncIterator[tuple[Row, EventRow]]:
     """Yield the events of a job and of those below it."""
-    start = stream.key_of(after + 1)
-    while True:
-        page = await rows.store.range(start, stream.key + b"\xff", limit=PAGE, skip_count=True)
-        for row in page.kvs:
+    async for page in scan_pages(rows.store, stream.key_of(after + 1), stream.key + b"\xff", PAGE):
+        for row in page:
             event = codec.decode_row(row.value, EventRow, "an event of a job")
             if event.jobs[: len(stream.jobs)] == stream.jobs:
                 yield row, event
-        if not page.more:
-            return
-        start = page.kvs[-1].key + b"\x00"

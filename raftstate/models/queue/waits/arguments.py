@@ -15,7 +15,7 @@ _short.maxdict = _short.maxlist = _short.maxtuple = _short.maxset = 10
 _short.maxlevel = 3
 
 
-def described(args: Sequence[object], kwargs: Mapping[str, object]) -> str:
+def describe_arguments(args: Sequence[object], kwargs: Mapping[str, object]) -> str:
     """Return arguments as they would appear in a call, such as `'ann', limit=3`. Long ones are cut."""
     text = ", ".join([*map(_repr, args), *(f"{name}={_repr(each)}" for name, each in kwargs.items())])
     text = escape_surrogates(text)

@@ -295,7 +295,7 @@ class WorkerCalls:
         group: str | None,
         key: str | None,
     ) -> child_calls.Child:
-        encoded = adding.encoded_data(data, rules.data_shape)
+        encoded = adding.encode_data(data, rules.data_shape)
         record = adding.new_job(encoded, None, _time_left(delay), priority, group, key)
         return child_calls.Child(plain_name(name), rules.name, record, encoded)
 
@@ -341,7 +341,7 @@ class WorkerCalls:
 
         The id, the log and unread messages stay. Children that still run are no longer this job's.
         """
-        encoded, run = adding.encoded_data(data, self._rules.data_shape), self._run
+        encoded, run = adding.encode_data(data, self._rules.data_shape), self._run
         with self._steps.named_call("again()", "wait"):
             await run.replay("again()")
             await run.end_replay("again()")

@@ -54,12 +54,13 @@ async def cancel(
             # Only finish the earlier cancel: newer children may be the ones that undo its work.
             await _finish_pending(rows, key, timeout)
             return job
-        after = job.made_ready() if job.status == "waiting" and job.due_ms else job
+        after = job.as_ready() if job.status == "waiting" and job.due_ms else job
         change = Change((rows.unmoved(job),)) if after is job else rows.change(job, after)
         change += Change((unmoved(keys.tidy, None),), (Put(keys.tidy, b"", owner=job.sealed_for),))
     else:
         job_keep_s = await keep_of(rows, job, keep_s, timeout)
-        after = (job.noted("cancelled") if job.status == "running" else job).ended("cancelled", job_keep_s)
+        after = job.with_outcome("cancelled") if job.status == "running" else job
+        after = after.ended("cancelled", job_keep_s)
         change = await rows.prepare(job, after, timeout) + rows.taken_from_worker(job)
         with suppress(DataLossError):  # a damaged wait must not keep the job from being cancelled
             change += await return_waking_message(rows, job, timeout)

@@ -109,9 +109,9 @@ async def _add(run: JobRun, name: str, batch: list[Child]) -> list[Child]:
         await run.require_function()
     change = await run.check_cancel(name)
     await _refuse_held_group(run, rows, batch[0].record)
-    with telemetry.adding(batch[0].queue, batch[0].record.id):
+    with telemetry.trace_add(batch[0].queue, batch[0].record.id):
         for each in batch:
-            child = adding.traced(await adding.restricted(rows, each.record, None), run.record.trace)
+            child = adding.with_trace(await adding.restrict(rows, each.record, None), run.record.trace)
             key, link = run.keys.named("step child", each.name), JobLink(each.queue, child.id, each.name)
             puts = (
                 Put(key, msgspec.msgpack.encode(link)),

@@ -20,12 +20,12 @@ class JobCancelled(Escaping):
     """
 
 
-def unwrapped(error: BaseException) -> BaseException:
+def unwrap_error(error: BaseException) -> BaseException:
     """Return the error that an exception carries, also within a group. Others are returned as they are."""
     if isinstance(error, Escaping):
         return error._error
     if isinstance(error, BaseExceptionGroup) and error.subgroup(Escaping) is not None:
         group: Any = error
-        derived: BaseException = group.derive([unwrapped(each) for each in group.exceptions])
+        derived: BaseException = group.derive([unwrap_error(each) for each in group.exceptions])
         return derived
     return error

@@ -258,7 +258,7 @@ class History:
             self.calls[part] = Call(name, part, Moment(run, 0), [written])
 
 
-def listed(names: list[str]) -> str:
+def format_names(names: list[str]) -> str:
     """Return the first names of calls, for a message."""
     more = f" and {len(names) - NAMES_SHOWN:,} more" if len(names) > NAMES_SHOWN else ""
     return ", ".join(f"{name!r:.80}" for name in names[:NAMES_SHOWN]) + more

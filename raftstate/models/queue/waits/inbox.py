@@ -32,11 +32,11 @@ def end_of(rows: JobRows, job: JobRecord, wait: WaitRecord, value: bytes | None)
     return Change((), (Put(key, encode_row(wait.ended(value)), owner=job.sealed_for),))
 
 
-def delivery(rows: JobRows, job: JobRecord, count: Row | None, topic: str, data: bytes) -> Change:
+def prepare_delivery(rows: JobRows, job: JobRecord, count: Row | None, topic: str, data: bytes) -> Change:
     """Return the change that gives a job a message. `count`: the row that counts its messages."""
     keys = rows.keys_of(job)
     if (wait := _waiting_for(job, topic)) is not None:  # then the inbox has no older message
-        change = rows.change(job, job.made_ready()) + end_of(rows, job, wait, data)
+        change = rows.change(job, job.as_ready()) + end_of(rows, job, wait, data)
     else:
         number = 1 if count is None else decode_row(count.value, int, "the count of a job's messages") + 1
         puts = Put(keys.message(topic, number), data), Put(keys.message_count, encode_row(number))
@@ -65,7 +65,7 @@ async def wake(rows: JobRows, job: JobRecord, timeout: float | None) -> JobRecor
     due_ms = job.due_ms if first is None else first.until_ms
     if job.status != "waiting" or not now_ms() < due_ms < NEVER_MS:
         return False
-    ready = job.made_ready()
+    ready = job.as_ready()
     extra = None if first is None else end_of(rows, job, first, None)
     return ready if await rows.move(job, ready, extra, timeout) else True
 
@@ -97,7 +97,7 @@ async def warn_of_unread(rows: JobRows, job: JobRecord, timeout: float | None = 
 
 async def answer(rows: JobRows, job: JobRecord, wait: WaitRecord, data: bytes) -> bool:
     """Give a message to one wait of a parked job. Return False, and store nothing, if the job has moved."""
-    return bool(await rows.commit(rows.change(job, job.made_ready()) + end_of(rows, job, wait, data)))
+    return bool(await rows.commit(rows.change(job, job.as_ready()) + end_of(rows, job, wait, data)))
 
 
 async def send(
@@ -110,7 +110,7 @@ async def send(
     once = Change(tuple(unmoved(key, None) for key in id_keys), puts)
 
     async def deliver(job: JobRecord, count: Row | None) -> bool:
-        change = delivery(rows, job, count, topic, data)
+        change = prepare_delivery(rows, job, count, topic, data)
         return bool(await rows.commit((change + once).owned_by(job.sealed_for), timeout))
 
     async with _senders.setdefault((asyncio.get_running_loop(), store, keys.message_count), asyncio.Lock()):

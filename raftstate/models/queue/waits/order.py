@@ -60,7 +60,7 @@ class CallOrder:
         if len(self._ends) > ENDS_MAX:
             del self._ends[next(iter(self._ends))]
 
-    def noted(self, entry: TimelineRow) -> TimelineRow:
+    def with_notes(self, entry: TimelineRow) -> TimelineRow:
         """Return an entry with the notes since the last one."""
         name = entry.name
         self._new_steps.pop(name, None)

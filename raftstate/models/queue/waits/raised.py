@@ -56,7 +56,7 @@ class Raised:
     children: tuple[str, ...] = ()
     is_followed: bool = False
 
-    def caught(self, is_held: bool) -> Caught:
+    def to_stored(self, is_held: bool) -> Caught:
         """Return it as it is stored."""
         return msgspec.structs.replace(Caught.of(self.error), order=self.order, is_held=is_held)
 

@@ -1,4 +1,4 @@
-"""Keeps a replay from writing its log and its progress again.
+"""Keeps a job's function from writing its log and its progress again when it reruns after a wait.
 
 A run that resumes is a replay until it passes a wait that was open, or makes a new call. But code outside
 steps may take another way, as a loop does that polls. So lines are held back, and not dropped: if a new call
@@ -19,6 +19,7 @@ class Replay:
         self._since_call: dict[object, dict[bytes, Put]] = {}
         """For each task, the rows since its last call."""
         self._before_call: dict[object, dict[bytes, Put]] = {}
+        """For each task, the rows between its last two calls."""
 
     def was_open(self, name: str) -> bool:
         """Return whether the last run was left in this call."""

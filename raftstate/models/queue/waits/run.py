@@ -27,7 +27,7 @@ from raftstate.models.base.steps.running import RunningSteps
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
 from raftstate.models.queue.stored.caught import Caught
-from raftstate.models.queue.stored.failures import raised as raised_by
+from raftstate.models.queue.stored.failures import encode_error
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX
@@ -138,7 +138,7 @@ class JobRun(JobClaim):
 
     def entry(self, entry: TimelineRow) -> Put:
         """Return the row that adds something to the timeline, with notes on the order of the calls."""
-        return super().entry(self.calls.order.noted(entry))
+        return super().entry(self.calls.order.with_notes(entry))
 
     # ---- what earlier runs have stored
 
@@ -155,7 +155,7 @@ class JobRun(JobClaim):
             if caught.is_held:
                 await self.commit(Change((), (Delete(key),)))
             await errors.take_turn(caught.order, self.calls.tasks.is_shared)
-            raised = errors.add(name, caught.replayed(), self.calls.tasks.current())
+            raised = errors.add(name, caught.for_replay(), self.calls.tasks.current())
             raised.children, raised.order = children, caught.order
             if caught.is_held:
                 errors.unstored.append(raised)
@@ -240,7 +240,7 @@ class JobRun(JobClaim):
 
     def _row_of(self, raised: Raised, is_held: bool) -> Put:
         key = self.keys.named("step caught", raised.name, raised.number or 0)
-        return Put(key, msgspec.msgpack.encode(raised.caught(is_held)))
+        return Put(key, msgspec.msgpack.encode(raised.to_stored(is_held)))
 
     # ---- cancel(tidy=True)
 
@@ -325,7 +325,7 @@ class JobRun(JobClaim):
         tasks = self.calls.tasks
         with tasks.idle():
             await asyncio.sleep(0)  # lets tasks begin that the function has just made
-            seen = None
+            seen = None  # `tasks.changes` before the last pause; if it stays the same, all tasks are idle
             while self.ending is None:
                 await self.require_function()
                 is_busy = tasks.is_busy
@@ -406,7 +406,7 @@ class JobRun(JobClaim):
             # A sibling that failed first must not make the job repeat a step that was refused for good.
             final = next(filter(is_final, calls.tasks.errors_after(self._error, known)), None)
             if final is not None:
-                self._error, self._late_failure = final, raised_by(final)
+                self._error, self._late_failure = final, encode_error(final)
             if causes := calls.errors.causes_of(self._error):
                 row = msgspec.msgpack.encode(Causes(self.record.started_ms, causes))
                 rows.append(Put(self.keys.of_run("step causes"), row))

@@ -22,7 +22,7 @@ from raftstate.models.queue.stored.record import Rules
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_keys import check_name
 from raftstate.models.queue.stored.wait_record import StepPause, WaitRecord
-from raftstate.models.queue.waits.arguments import described
+from raftstate.models.queue.waits.arguments import describe_arguments
 from raftstate.models.queue.waits.run import JobRun
 from raftstate.models.queue.waits.strict import StrictOrder
 from raftstate.models.queue.waits.timeline import TimelineRow
@@ -183,7 +183,7 @@ class JobSteps(StepRunner):
 
     async def _store_attempt(self, name: str, number: int, seconds: float, failure: Failure) -> None:
         run, arguments = self.run, self._arguments.get(name)
-        shown = None if arguments is None else described(*arguments)
+        shown = None if arguments is None else describe_arguments(*arguments)
         entry = TimelineRow("attempt", name, seconds, number, failure, arguments=shown)
         with run.calls.slow.ending(name) as deletes:
             await run.write(run.entry(entry), *deletes)

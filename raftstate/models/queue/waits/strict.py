@@ -10,7 +10,7 @@ import asyncio
 
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.base.records import id_component
-from raftstate.models.queue.waits.history import NEVER, Call, History, Moment, listed
+from raftstate.models.queue.waits.history import NEVER, Call, History, Moment, format_names
 from raftstate.models.queue.waits.run import JobRun
 from raftstate.models.queue.waits.tasks import LINGER_S
 
@@ -25,7 +25,9 @@ class StrictOrder:
         self._reading = asyncio.Lock()
         self._history: History | None = None
         self._unasked: list[Call] = []
+        """The stored calls that this run has not made yet."""
         self._checking: set[object] = set()
+        """The tasks that wait in `check`."""
         self._is_refusing = False
 
     async def check(self, name: str) -> None:
@@ -36,19 +38,21 @@ class StrictOrder:
         if not self._find_unasked(history):
             return
         if not self._is_refusing:
-            self._checking.add(task := asyncio.current_task())
+            task = asyncio.current_task()
+            self._checking.add(task)
             try:
                 await asyncio.sleep(LINGER_S)
                 await tasks.until_still()  # other branches replay meanwhile
-                self._is_refusing |= bool(self._find_unasked(history)) and tasks.all_wait(self._checking)
+                if self._find_unasked(history) and tasks.all_wait(self._checking):
+                    self._is_refusing = True
             finally:
                 self._checking.discard(task)
         if self._is_refusing and self._unasked:
+            stored = format_names([call.name for call in self._unasked])
             raise FailedPreconditionError(
                 f"{name!r:.80} of {self._run.what} is new, but this code has not asked for what is stored"
-                f" under {listed([call.name for call in self._unasked])}. If a call was renamed or moved,"
-                " give it its old name or place. If this is meant, retry the job from the old name, or run it"
-                " without strict=True",
+                f" under {stored}. If a call was renamed or moved, give it its old name or place. If this is"
+                " meant, retry the job from the old name, or run it without strict=True",
                 field="strict",
             )
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
-from raftstate.models.queue.waits.escaping import unwrapped
+from raftstate.models.queue.waits.escaping import unwrap_error
 
 LINGER_S = 0.02
 """Tasks or threads that share a job count as idle when none of them has made a call for this long."""
@@ -89,7 +89,7 @@ class JobTasks:
     def _ended(self, task: Task) -> None:
         self.others.discard(task)
         raised = None if task.cancelled() else task.exception()
-        if raised is not None and isinstance(error := unwrapped(raised), Exception):
+        if raised is not None and isinstance(error := unwrap_error(raised), Exception):
             self.errors.append(error)
             self._siblings = set(self.others)
             self._last_active_s = time.monotonic()

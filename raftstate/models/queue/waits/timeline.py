@@ -241,7 +241,7 @@ def _with_result(event: JobEvent, job: JobRecord, raw: bytes | None) -> JobEvent
         event = replace(event, status=outcome.status, ended_at=None, result=result)
         return _with_failure(event, outcome.failure)
     wait = codec.decode_row(raw, WaitRecord, "a wait")
-    event = replace(event, wait=wait.shown(), started_at=time_of(wait.since_ms))
+    event = replace(event, wait=wait.to_public(), started_at=time_of(wait.since_ms))
     if not wait.ended_ms:
         is_open = any(each.name == wait.name for each in job.waits) or (job.is_under_way and not job.waits)
         return replace(event, status="waiting" if is_open else "cancelled", ended_at=None)

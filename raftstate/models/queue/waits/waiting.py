@@ -85,7 +85,8 @@ async def wait(run: JobRun, new: WaitRecord, poll: PollForEnd, caught: list[Rais
     row = await run.stored(key)
     if row is None:
         await run.end_replay(name)
-    if (found := _stored_or_new(run, row, new)).ended_ms:
+    found = _stored_or_new(run, row, new)
+    if found.ended_ms:
         if run.calls.replay.was_open(name):
             await run.end_replay(name)
         has_woken_job = run.record.tries == 1 and 0 < run.record.was_due_ms <= found.ended_ms
@@ -94,7 +95,7 @@ async def wait(run: JobRun, new: WaitRecord, poll: PollForEnd, caught: list[Rais
         await asyncio.sleep(LINGER_S)  # a sibling's error may be on its way out of the function
         await run.require_function()
     await run.store_caught(caught)
-    parked = await _until_ended_or_long(run, row, new, poll)
+    parked = await _poll_until_ended_or_long(run, row, new, poll)
     try:
         while isinstance(parked, Parked):
             if len({*open_waits, name} - run.calls.pauses) > WAITS_MAX:
@@ -103,13 +104,14 @@ async def wait(run: JobRun, new: WaitRecord, poll: PollForEnd, caught: list[Rais
                     " start children and join them in one wait, as `map` does"
                 )
             open_waits[name], now_s = parked, time.monotonic()
-            if await run.until_quiet(now_s + (parked.waits[0].until_ms - now_ms()) / 1_000, now_s + POLL_S):
+            due_s = now_s + (parked.waits[0].until_ms - now_ms()) / 1_000
+            if await run.until_quiet(due_s, now_s + POLL_S):
                 run.suspend(_merge_waits(open_waits, run.calls.pauses))
             # Another task keeps the job at its worker, so nothing else would wake this one.
             run.looks += 1
             try:
                 with run.calls.tasks.idle():
-                    parked = await _until_ended_or_long(run, await run.rows.store.get(key), new, poll)
+                    parked = await _poll_until_ended_or_long(run, await run.rows.store.get(key), new, poll)
             finally:
                 run.looks -= 1
     finally:
@@ -129,7 +131,7 @@ def _merge_waits(named: dict[str, Parked], pauses: set[str]) -> Parked:
 
 def _report_end(run: JobRun, ended: WaitRecord) -> WaitRecord:
     is_late = ended.value is None and ended.kind != "sleep"
-    telemetry.waited(ended.kind, ended.name, ended.since_ms, ended.ended_ms, is_late, run.record.trace)
+    telemetry.report_wait(ended.kind, ended.name, ended.since_ms, ended.ended_ms, is_late, run.record.trace)
     return ended
 
 
@@ -145,9 +147,13 @@ def _stored_or_new(run: JobRun, row: Row | None, new: WaitRecord) -> WaitRecord:
     return replace(stored, topic=new.topic)  # a deploy may have changed it, and `poll` uses the new one
 
 
-async def _until_ended_or_long(
+async def _poll_until_ended_or_long(
     run: JobRun, row: Row | None, new: WaitRecord, poll: PollForEnd
 ) -> WaitRecord | Parked:
+    """Return the wait once it has ended, or `Parked` if it has so long to go that the job should park.
+
+    `row`: the wait's row; None: it is not stored yet.
+    """
     key, now_s = run.keys.named("step wait", new.name), asyncio.get_running_loop().time
     is_new, end_s = row is None, math.inf
     while not (wait := _stored_or_new(run, row, new)).ended_ms:
@@ -176,6 +182,7 @@ async def _until_ended_or_long(
             unchanged = not_cancelled + not_woken + found.change
             return Parked((replace(wait, child=found.child),), unchanged.compares)
         end_s = min(end_s, now_s() + left_ms / 1_000)
-        await asyncio.sleep(end_s - now_s() if poll is nothing else min(_SHORT_POLL_S, end_s - now_s()))
+        left_s = end_s - now_s()
+        await asyncio.sleep(left_s if poll is nothing else min(_SHORT_POLL_S, left_s))
         await run.require_function()
     return wait
