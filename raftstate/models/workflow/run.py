@@ -86,16 +86,14 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
         expiry: WorkflowExpiry | None = None,
         record: bool = True,
     ) -> None:
-        key = pack(("workflow", name_component(name), "owner"))
+        prefix, what = ("workflow", name_component(name)), f"workflow {name!r}"
         self._unfenced = store
-        self._claim = Claim(store, key, f"workflow {name!r}", as_seconds(ttl))
+        self._claim = Claim(store, pack((*prefix, "owner")), what, as_seconds(ttl))
         self._timeout_s = None if timeout is None else duration_s(timeout, "timeout")
         self._sigterm = Sigterm()
-        what = f"workflow {name!r}"
         StepRunner.__init__(self, what, RunningSteps(what, ("workflow", plain_name(name))))
         self._strict = strict
-        step_span = prefix_range(("workflow", name_component(name), "step"))
-        self._stored = StoredRows(step_span, is_only_writer=False)
+        self._stored = StoredRows(prefix_range((*prefix, "step")), is_only_writer=False)
         self._earlier_steps: list[set[str]] = []
         """One set of the steps that already had a result before this run; empty: not read yet. Copies of the
         run share the list.

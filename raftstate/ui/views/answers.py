@@ -34,10 +34,8 @@ class _OnWait(OnJob, frozen=True):
 
     def _open_wait(self, job: AsyncJob) -> WaitRecord:
         for each in job._record.waits:
-            if (each.kind, each.name) == ("message", self.wait) and self.since in (
-                None,
-                each.to_public().since,
-            ):
+            is_named = (each.kind, each.name) == ("message", self.wait)
+            if is_named and self.since in (None, each.to_public().since):
                 return each
         raise ConflictError(f"job {self.id!r} no longer waits for {self.wait!r}; nothing was done")
 

@@ -218,10 +218,9 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
 
     def as_ready(self) -> JobRecord:
         """Return a delayed job as it joins those that may run. A retry keeps its place among them."""
-        queued = self.queued_us if self.tries else min(self.due_ms, now_ms()) * 1_000
-        return replace(
-            self.without_waits(), due_ms=0, was_due_ms=min(self.due_ms, now_ms()), queued_us=queued
-        )
+        due_ms = min(self.due_ms, now_ms())
+        queued = self.queued_us if self.tries else due_ms * 1_000
+        return replace(self.without_waits(), due_ms=0, was_due_ms=due_ms, queued_us=queued)
 
 
 def lists_of(job: JobRecord) -> tuple[ListRow, ...]:
