@@ -16,7 +16,7 @@ from raftstate.models.queue import job as job_module
 from raftstate.models.queue.diagnosis.hints import hints_for_job, hints_for_queue
 from raftstate.models.queue.stored.wait_keys import below
 from raftstate.models.queue.waits import slow_steps
-from raftstate.models.queue.waits.arguments import described
+from raftstate.models.queue.waits.arguments import describe_arguments
 from raftstate.models.queue.waits.claim import JobClaim
 from tests.models.queue import test_waits
 from tests.models.queue.test_waits import settle
@@ -295,5 +295,5 @@ def test_any_arguments_make_a_short_text() -> None:
             return "\ud800"
 
     broken = type("list", (), {"__repr__": lambda _: 1 / 0})()
-    assert described([Odd(), broken], {"n": 1}) == r"\ud800, <list>, n=1"
-    assert len(described(["x" * 10_000] * 50, {})) == 1_000
+    assert describe_arguments([Odd(), broken], {"n": 1}) == r"\ud800, <list>, n=1"
+    assert len(describe_arguments(["x" * 10_000] * 50, {})) == 1_000
