@@ -38,7 +38,7 @@ class _Unaware(WorkflowExpiry):
     async def _is_indexed(self, timeout: float | None) -> bool:
         return False
 
-    def stamping(self, store: Any) -> Any:
+    def with_stamp(self, store: Any) -> Any:
         return store
 
 
