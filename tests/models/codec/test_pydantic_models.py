@@ -186,6 +186,6 @@ def test_every_model_of_the_store_takes_them(tmp_path):
 
 @pytest.mark.slow
 def test_the_models_do_not_import_pydantic():
-    program = "import sys, raftstate.models as m; m.codec.codec.encode([m.Step('a', 1, None, 1)]);"
-    program += "print('pydantic' in sys.modules)"
+    program = "import sys; from raftstate.models import *; from raftstate.models.codec import codec;"
+    program += "codec.encode([Step('a', 1, None, 1)]); print('pydantic' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False\n"
