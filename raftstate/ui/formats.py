@@ -17,7 +17,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 
-from raftstate._util.plural import counted
+from raftstate.admin.plural import counted
 from raftstate.models import Wait
 from raftstate.ui.events import as_json
 from raftstate.ui.status_poller import KEPT_S, Sample

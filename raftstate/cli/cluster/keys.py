@@ -12,8 +12,8 @@ import msgspec
 import typer
 from rich.text import Text
 
-from raftstate._util.plural import counted
 from raftstate._util.sync_wrapper import SyncIterator
+from raftstate.admin.plural import counted
 from raftstate.cli._shared.common import (
     JsonOption,
     ProgressPrinter,

@@ -15,7 +15,6 @@ from pydantic import ValidationError
 
 from raftstate._connect import connect, connect_async
 from raftstate._util.address import check_new_address, is_loopback, join_address, split_address
-from raftstate._util.plural import counted
 from raftstate._util.tomlfile import dump_toml
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import open_place
@@ -23,6 +22,7 @@ from raftstate.admin.backup.reader import Selection, select, time_text
 from raftstate.admin.backup.restore_into import EVERYTHING, Choice, copy_into, restore_into
 from raftstate.admin.backup.row_writer import RestoredKeys
 from raftstate.admin.looking import missing_store
+from raftstate.admin.plural import counted
 from raftstate.cli._shared.common import JsonOption, interrupted_once, print_json, program, raw_argument
 from raftstate.cli._shared.remote import TimeoutOption
 from raftstate.cli.cluster.backup import MachineIdentityOption

@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from raftstate._util.plural import counted
 from raftstate._util.sync_wrapper import SyncIterator
+from raftstate.admin.plural import counted
 from raftstate.cli._shared.common import (
     cell,
     format_time,

@@ -9,7 +9,7 @@ from typing import Annotated, ClassVar
 
 from msgspec import Meta
 
-from raftstate._util.plural import counted
+from raftstate.admin.plural import counted
 from raftstate.errors import ConflictError, DataLossError, PermissionDeniedError
 from raftstate.models import AsyncJob, RetryPlan
 from raftstate.models.queue.diagnosis.dead import signatures_of
