@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import raftstate
-from raftstate._util.logs import Repeats, _tell_the_rest, get_logger
+from raftstate._util.logs import Repeats, _flush, get_logger
 from raftstate._util.threads import OwnThread
 
 
@@ -36,7 +36,7 @@ def test_an_exception_in_one_of_the_store_s_threads_is_logged_with_its_traceback
     thread = OwnThread("x", fail)
     thread.start()
     thread.join()
-    _tell_the_rest()
+    _flush()
     assert 'raise ValueError("why")' in caplog.text
 
 

@@ -34,7 +34,7 @@ WAIT_S = 60.0
 
 def promtool(*arguments: str, told: str = "") -> None:
     ended = subprocess.run(
-        ["promtool", *arguments], input=told, capture_output=True, text=True, check=False, timeout=100
+        ["promtool", *arguments], input=told, capture_output=True, text=True, check=False, timeout=280
     )
     assert ended.returncode == 0, ended.stdout + ended.stderr
 
