@@ -203,7 +203,7 @@ async def test_transactions_over_three_models_are_done_once_although_answers_are
 
 
 async def test_a_new_mark_deletes_those_of_past_days(store: raftstate.AsyncClient) -> None:
-    await store.put(together._of_day(19_000) + b"old", b"")
+    await store.put(together._day_prefix(19_000) + b"old", b"")
     await store.together(lambda t: t.put("k", b""))
     [mark] = (await store.range(prefix=MARKS)).kvs
     assert not mark.key.endswith(b"old")
