@@ -83,7 +83,8 @@ def inherit_owner(*paths: Path | str) -> None:
         return
     for path in paths:
         status, parent_status = os.lstat(path), Path(path).parent.stat()
-        is_linked = status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode)  # it may be any file of root's
+        # A hard link could point to any of root's files, so its owner must not change.
+        is_linked = status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode)
         if status.st_uid == 0 and parent_status.st_uid != 0 and not is_linked:
             with suppress(PermissionError):  # in a container, root may lack this right
                 os.chown(path, parent_status.st_uid, parent_status.st_gid, follow_symlinks=False)
@@ -135,14 +136,14 @@ def as_owner(folder: Path) -> str:
 
 
 def require_access(folder: Path, *, write: bool = True) -> None:
-    """Check that this user can use a folder, or create it if it is missing.
+    """Check that this user may use a folder or, if it is missing, may create it. This creates nothing.
 
     Args:
         folder: it may be missing.
         write: whether it will be written to.
 
     Raises:
-        FailedPreconditionError: this user may not.
+        FailedPreconditionError: this user lacks the permissions. The message says how to get them.
     """
     folder = folder.absolute()
     nearest = folder

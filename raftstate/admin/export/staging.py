@@ -44,7 +44,7 @@ async def apply(store: Store, change: Change) -> int:
 
 
 def operation_batches(operations: Iterable[Put | Delete]) -> list[Change]:
-    """Return operations in changes that each fit into a transaction, beside a record and its lists."""
+    """Split operations into changes that each leave room in a transaction for a record and its lists."""
     found = batches_with_last(
         operations, 80, BATCH_BYTES, lambda each: len(each.value) if isinstance(each, Put) else 0
     )
@@ -56,7 +56,7 @@ class Stamped:
 
     Args:
         store: the store through which the thing is written.
-        prefix: of its keys. There must be none yet.
+        prefix: the prefix of the thing's keys. No key may have it yet.
         name: its full name.
     """
 
@@ -66,6 +66,7 @@ class Stamped:
         self._key = pack((*prefix, WRITTEN))
         start, end = prefix_range(prefix)
         self._untouched = where(start, range_end=end).missing()
+        """The compare that detects other writers: at first an empty prefix, then an unchanged stamp."""
         self.store: Store = MiddlewareStore(store, self._commit)
         """Write the thing through this, one transaction at a time."""
 
@@ -83,7 +84,7 @@ class Stamped:
         await index.update_entry(None)
 
     async def finish(self, index: Indexed, line: Any) -> None:
-        """Let readers see the thing, with the `keep` of its line."""
+        """Make the thing visible, with the `keep` and `expires_at` from its `line` in the export."""
         keep_ms, until_ms = deadline_of(line)
         stamp = msgspec.msgpack.encode(Stamp(self._name, keep_ms, until_ms - keep_ms))
         last = Put(self._key, stamp) if keep_ms else Delete(self._key)

@@ -22,14 +22,19 @@ _EXAMPLES = {
 
 
 class Extras(NamedTuple):
-    """The arguments of `AsyncClient.agent` with these names. None: as stored."""
+    """The `timeouts`, `starts` and `wakes` of `AsyncClient.agent`. None keeps the stored value."""
 
     timeouts: Mapping[str, tuple[float | timedelta, str]] | None = None
     starts: Mapping[str, str] | None = None
     wakes: Mapping[str, tuple[str, str, str]] | None = None
 
     def fields(self, table: Table | None) -> dict[str, Any]:
-        """Return those that are given, as a record has them. Raises InvalidArgumentError."""
+        """Check the arguments that were given, and return them as fields of an `AgentRecord`.
+
+        `str.__str__` turns a str subclass into a plain str, which a record can hold.
+
+        Raises InvalidArgumentError.
+        """
         checks = {"timeouts": _check_timeout, "starts": _check_start, "wakes": _check_wake}
         fields = {}
         for field, given in self._asdict().items():

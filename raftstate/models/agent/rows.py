@@ -41,6 +41,7 @@ NO_DATA = codec.encode(None)
 _STATE_BYTES_MAX = 30
 """In keys, a longer state is replaced by its hash, so that it fits beside an owner and a name."""
 _CLEARED_PER_NEW, _DRAWN_FROM = 2, 100
+"""`clear_some` deletes up to 2 expired agents, picked at random from the 100 that expired first."""
 _PAGE_ROWS = 100
 _ENDED_MS = 1
 """The deadline of the record that a delete leaves while it works."""
@@ -50,7 +51,7 @@ class AgentRecord(Record, frozen=True, omit_defaults=True):
     """An agent. `id` is its name."""
 
     table: Table = msgspec.field(default_factory=dict)
-    """Empty: it has taken something over, and no program has declared it yet."""
+    """Empty if a hand-over created the agent, and no program has declared its states yet."""
     schema: bytes = b""
     """The JSON Schema of its data, as JSON; empty: none."""
     owner: str | None = None
@@ -70,7 +71,7 @@ class AgentRecord(Record, frozen=True, omit_defaults=True):
     refused: int = 0
     invalid: int = 0
     timeouts: dict[str, tuple[int, str]] = msgspec.field(default_factory=dict)
-    """For some states, the ms without an event after which it gets one. Earlier releases drop this field and
+    """State -> (idle time in ms, the event that the agent then gets). Earlier releases drop this field and
     the next ones when they write.
     """
     starts: dict[str, str] = msgspec.field(default_factory=dict)
@@ -78,7 +79,7 @@ class AgentRecord(Record, frozen=True, omit_defaults=True):
 
     @property
     def timeout_ms(self) -> int:
-        """When the timeout of its state is due; 0: that has none."""
+        """When the timeout of its state is due; 0 if the state has no timeout."""
         found = self.timeouts.get(self.state or "")
         return 0 if found is None else self.changed_ms + found[0]
 
@@ -243,8 +244,8 @@ class AgentRows(Records[AgentRecord]):
     def living(
         self, owner: str | None, state: str | None, idle_ms: int | None, timeout: float | None
     ) -> AsyncIterator[AgentRecord]:
-        """Return agents, those first that have been idle longest. Raises InvalidArgumentError at once."""
-        list_of(None, owner, state)
+        """Return the agents that have not expired, longest idle first. Raises InvalidArgumentError."""
+        list_of(None, owner, state)  # checks the arguments now, not when the iteration starts
         return self._living(owner, state, idle_ms, timeout)
 
     async def _living(
@@ -284,7 +285,8 @@ class AgentRows(Records[AgentRecord]):
         """Delete an agent with its history. Return False, and leave it, if it was written meanwhile."""
         log = self.log(record.id)
         # A long history does not fit into the one commit of `together`. So an expired agent is deleted
-        # outside of it. That changes the record which the function has read, and the function runs again.
+        # outside of it. That changes a record that the function passed to `together` has read, so that
+        # function runs again.
         is_outside = record.has_expired and self._store.is_one_commit
         if is_outside:
             await AgentRows(self._store.outside).remove(record, timeout)
@@ -301,7 +303,7 @@ class AgentRows(Records[AgentRecord]):
         return True
 
     async def clear_some(self, timeout: float | None) -> None:
-        """Delete a few expired agents. They are drawn at random, so that callers rarely meet."""
+        """Delete a few expired agents. They are picked at random, so that callers rarely conflict."""
         due = await self._store.range(*self.due(), limit=_DRAWN_FROM, skip_count=True, timeout=timeout)
         some = await self.of(random.sample(due.kvs, min(len(due.kvs), _CLEARED_PER_NEW)), timeout=timeout)
         await asyncio.gather(*(self.remove(record, timeout) for record in some))

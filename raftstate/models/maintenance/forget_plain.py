@@ -72,7 +72,7 @@ async def _delete_conversations(store: Store, owner: str, timeout: float | None)
 
 
 async def _forks_of_others(store: Store, name: str, owner: str, timeout: float | None) -> list[str]:
-    """Return the forks that would keep the messages of a conversation, and that are not the owner's."""
+    """Return the names of a conversation's forks that the owner doesn't own. They would keep its messages."""
     found = await ConversationIndex(store, name).log().forks(timeout=timeout)
     labels = [decode_row(each, Label, "the name of a conversation") for each in found]
     return [label.name for label in labels if label.owner != owner]
@@ -105,7 +105,7 @@ async def forget_plain(store: Store, owner: str, timeout: float | None) -> int:
     """Delete an owner's things in all models, and return their number. Raises ConfigError if the store is
     encrypted, and its client only lacks the keys.
     """
-    owner_component(owner, "store")
+    owner_component(owner, "store")  # only checks the name
     await refuse_missing_keys(store, timeout)
     count = 0
     for _ in range(_PASSES_MAX):  # a schedule, or a job that still ran, may have added something meanwhile
@@ -115,7 +115,7 @@ async def forget_plain(store: Store, owner: str, timeout: float | None) -> int:
             break
     else:
         raise ConflictError(f"a program keeps writing for {owner!r:.80}; stop that, and forget again")
-    await upkeep(store, timeout)  # the lists have left out what has expired, and its rows would stay
+    await upkeep(store, timeout)  # the listings above skip expired things, whose rows would otherwise stay
     async for name in conversations(store, owner, False):
         if forks := await _forks_of_others(store, name, owner, timeout):
             raise FailedPreconditionError(

@@ -5,12 +5,16 @@ share only after a short delay. Otherwise ten idle workers would race for each j
 anything to claim watches the queue.
 
 To find its share, a worker has to read the other shares, too. So in a long queue it keeps the rest of its
-share for the next polls. The claim of such a prefetched job compares that no more urgent job has been added
-since.
+share for the next polls. The claim of such a prefetched job succeeds only if no job with a higher priority is
+ready.
 
 Delayed jobs and schedules are in *timed* lists, sorted by when they are due. If one read returns all delayed
-jobs that are due, the worker sorts them in by itself. Otherwise it moves them to the list of ready jobs, so
-that priorities hold among them.
+jobs that are due, and the queue has no limits, the worker merges them with the ready jobs in memory.
+Otherwise it moves them to the list of ready jobs, so that priorities hold among them.
+
+A list is named by a family and a section; `stored.rows` has the layout. The families are "waiting", for plain
+jobs, and "restricted", which exists only if the queue has a limits row (`rows.limits_revision` is not 0). The
+sections are "now" (ready jobs), "later" (delayed jobs) and "cron" (schedules).
 """
 
 from __future__ import annotations
@@ -36,21 +40,25 @@ from raftstate.protocol.compare import where
 from raftstate.protocol.types import RangeResult
 
 OTHERS_S = 0.05
-"""For how long a job is left to the worker whose share it is."""
+"""How long a worker leaves a job in another worker's share alone, counted from when it first sees it."""
 OWN_FIRST_S = 1.0
-"""For how long a worker prefers its own share to an earlier job of another's."""
+"""How long a worker prefers its own share to an earlier job in another worker's share."""
 TIMED_S = 0.25
 """How often a busy worker looks for new delayed jobs and schedules."""
 _ROWS_MAX = 1_000
 _POLLS_AHEAD = 4
 """A busy worker reads the jobs for about this many polls at once. It reads again after `TIMED_S`."""
-_NOTHING = Change()
+_NO_COMPARES = Change()
 _MOVED_MAX = 5_000
 """How many due jobs a worker moves before it claims some."""
 
 
 class _Turn(NamedTuple):
-    """The waiting jobs of one key in a fair queue. `room`: how many of them may begin."""
+    """The waiting jobs of one key in a fair queue.
+
+    `next_key`: the store key at which the round robin resumes after this turn. `room`: how many of the jobs
+    may start.
+    """
 
     next_key: bytes
     room: int
@@ -58,7 +66,10 @@ class _Turn(NamedTuple):
 
 
 def _in_batches(changes: list[Change]) -> list[Change]:
-    """Combine changes into transactions that an etcd takes. A parked job is in more lists than others."""
+    """Combine changes into transactions that are small enough for etcd.
+
+    This counts operations, not jobs, because a parked job is in more lists than other jobs.
+    """
     batches: list[Change] = []
     for change in changes:
         if batches and len(batches[-1].operations) + len(change.operations) <= 4 * JOBS_AT_ONCE:
@@ -82,8 +93,9 @@ class JobFinder:
         self._prefetched: list[JobRecord] = []
         """The next jobs of this worker's share, as the last read has found them."""
         self._prefetch_from_s = -math.inf
-        self.still_next = _NOTHING
-        """The compares that the claims need if the last poll has returned prefetched jobs."""
+        """Prefetching is off until this time."""
+        self.still_next = _NO_COMPARES
+        """Extra compares for claiming prefetched jobs: no job with a higher priority is ready."""
         self._seen_at_s: dict[bytes, float] = {}
         """When each row of another worker's share was first seen."""
         self._revision = 0
@@ -95,8 +107,9 @@ class JobFinder:
         self._poll_at_s = math.inf
         """When to look again, even if nothing is added."""
         self.schedules_s = -math.inf
-        """When a worker without room must look at the schedules."""
+        """When a worker with no room for another job must next call `due_schedules`."""
         self._left_out: set[Element] = set()
+        """The ids of the jobs that the last poll had to skip, as they appear in keys."""
         self._next_key = b""
         """In a fair queue, the store key at which the round robin over the jobs' keys goes on."""
         self._is_woken = False
@@ -117,59 +130,63 @@ class JobFinder:
         prefetches = is_busy and not rows.limits_revision and not left_out
         if prefetches and not reads_timed and len(self._prefetched) >= count:
             return self._take_prefetched(count)
-        self._prefetched, self.still_next = [], _NOTHING
+        self._prefetched, self.still_next = [], _NO_COMPARES
 
         # Read the lists of ready jobs, and the timed lists if their turn has come.
-        limit = min(_ROWS_MAX, (_POLLS_AHEAD if prefetches else 2) * count * len(self.workers))
-        limit += len(left_out)
-        names = WAITING if rows.limits_revision else WAITING[:1]
-        timed = [(name, when) for name in names for when in ("cron", "later")] if reads_timed else []
+        page_size = min(_ROWS_MAX, (_POLLS_AHEAD if prefetches else 2) * count * len(self.workers))
+        page_size += len(left_out)
+        families = WAITING if rows.limits_revision else WAITING[:1]
+        timed = [(family, each) for family in families for each in ("cron", "later")] if reads_timed else []
         if reads_timed:
             self._read_timed_at_s, self._next_due_s = now_s + TIMED_S, math.inf
             self.schedules_s = now_s + 2 * TIMED_S
         pages = await asyncio.gather(
-            *(rows.page(*rows.span(name, "now"), limit) for name in names),
-            *(self._read_timed(*each, limit) for each in timed),
+            *(rows.page(*rows.span(family, "now"), page_size) for family in families),
+            *(self._read_timed(*each, page_size) for each in timed),
         )
         self._revision = min(page.revision for page in pages)
         self._poll_at_s = math.inf if reads_timed else self._read_timed_at_s
 
-        # Collect the timed rows that are due. If they can't be sorted in here, move them to the ready lists.
+        # Collect the timed rows that are due. Move delayed jobs to the ready lists instead if the page may
+        # not hold all that are due, or if the queue has limits.
         due, has_moved = [], False
-        for (name, when), page in zip(timed, pages[len(names) :], strict=True):
+        for (family, section), page in zip(timed, pages[len(families) :], strict=True):
             found = [row for row in page.kvs if self._check_due(row.key)]
             is_partial = page.more and len(found) == len(page.kvs)
-            if found and when == "later" and (is_partial or limits != NO_LIMITS):
-                await self._move_due(name)
+            if found and section == "later" and (is_partial or limits != NO_LIMITS):
+                await self._move_due(family)
                 self._read_timed_at_s, self._poll_at_s, has_moved = now_s, now_s, True
             else:
                 due += found
         if has_moved:
-            pages = await asyncio.gather(*(rows.page(*rows.span(name, "now"), limit) for name in names))
-        ready = [row for page in pages[: len(names)] for row in page.kvs]
+            pages = await asyncio.gather(
+                *(rows.page(*rows.span(each, "now"), page_size) for each in families)
+            )
+        ready = [row for page in pages[: len(families)] for row in page.kvs]
         if self._without_left_out(due):
             self._read_timed_at_s = now_s  # there may be more behind them
 
         # Choose among them.
         self.has_more = False
         if limits != NO_LIMITS:
-            return await self._jobs_within_limits(limits, count, limit, due, ready)
-        ready = self._for_this_worker([*due, *ready])
+            return await self._jobs_within_limits(limits, count, page_size, due, ready)
+        ready = self._claimable_rows([*due, *ready])
         jobs = await self._decode_jobs(ready)
         self.has_more = len(jobs) > count or pages[0].more
         if prefetches and pages[0].more and not due:
+            # Keep the rest of this worker's share, but only if all rows were readable and have one priority.
             own_share = list(takewhile(lambda row: row.key not in self._seen_at_s, ready))
             if len(jobs) == len(ready) and len({job.priority for job in jobs}) == 1:
                 self._prefetched = jobs[count : len(own_share)]
-        if due or len(names) > 1:
+        if due or len(families) > 1:
             jobs.sort(key=lambda job: (job.as_ready() if job.due_ms else job).order)
         return sorted(jobs, key=lambda job: (job.cron is None, -job.priority))[:count]
 
     async def due_schedules(self, left_out: Collection[str]) -> list[JobRecord]:
         """Return the schedules that are due. A worker without room can add their jobs, too."""
         rows, self.schedules_s = self._rows, self._now_s() + TIMED_S
-        names = WAITING if rows.limits_revision else WAITING[:1]
-        pages = [await self._read_timed(name, "cron", _ROWS_MAX) for name in names]
+        families = WAITING if rows.limits_revision else WAITING[:1]
+        pages = [await self._read_timed(family, "cron", _ROWS_MAX) for family in families]
         due = await self._decode_jobs([row for page in pages for row in page.kvs if self._check_due(row.key)])
         return [each for each in due if each.id not in left_out]
 
@@ -184,18 +201,18 @@ class JobFinder:
         """Stop prefetching for a while, because a job of the last poll was not claimed."""
         self._prefetched, self._prefetch_from_s = [], self._now_s() + TIMED_S
 
-    async def _read_timed(self, name: str, when: str, limit: int) -> RangeResult:
-        """Read the first rows of a list with times. If the first is not due, read only that."""
-        span = self._rows.span(name, when)
+    async def _read_timed(self, family: str, section: str, page_size: int) -> RangeResult:
+        """Read the first rows of a timed list. If the first row is not due, read only that row."""
+        span = self._rows.span(family, section)
         first = await self._rows.page(*span, 1)
         if first.more and self._check_due(first.kvs[0].key):
-            return await self._rows.page(*span, limit)
+            return await self._rows.page(*span, page_size)
         return first
 
-    async def _move_due(self, name: str) -> None:
-        """Let the delayed jobs that are due join those that may run."""
+    async def _move_due(self, family: str) -> None:
+        """Move the delayed jobs that are due to the list of ready jobs."""
         rows, size = self._rows, 8 * JOBS_AT_ONCE
-        start, end = rows.span(name, "later")[0], rows.key(name, "later", now_ms() + 1)
+        start, end = rows.span(family, "later")[0], rows.key(family, "later", now_ms() + 1)
         for _ in range(_MOVED_MAX // size):
             page = await rows.page(start, end, size)
             changes = [rows.change(job, job.as_ready()) for job in await self._decode_jobs(list(page.kvs))]
@@ -206,7 +223,7 @@ class JobFinder:
                 return
 
     async def _decode_jobs(self, found: list[Row]) -> list[JobRecord]:
-        """Return the jobs in rows with copies. Rows that can't be read are repaired."""
+        """Decode the copy of the job that each list row holds. Unreadable rows are repaired and skipped."""
         jobs = []
         for row in found:
             try:
@@ -224,25 +241,29 @@ class JobFinder:
     # ---- under limits
 
     async def _jobs_within_limits(
-        self, limits: QueueLimits, count: int, limit: int, schedules: list[Row], ready: list[Row]
+        self, limits: QueueLimits, count: int, page_size: int, schedules: list[Row], ready: list[Row]
     ) -> list[JobRecord]:
-        """Return the schedules, and the jobs for which the limits have room."""
+        """Return the due schedules, then up to `count` jobs that the queue's limits allow to start."""
         room = 0 if limits.paused or not ready else await self._room(limits, WHOLE_QUEUE, count)
         if room and takes_turns(limits):
             plain = [row for row in ready if row.key.startswith(self._rows.key("waiting"))]
-            jobs = await self._take_in_turns(limits, room, limit, plain)
+            jobs = await self._take_in_turns(limits, room, page_size, plain)
         else:
-            jobs = await self._decode_jobs(self._for_this_worker(ready if room else []))
+            jobs = await self._decode_jobs(self._claimable_rows(ready if room else []))
             jobs.sort(key=lambda job: job.order)
         return await self._decode_jobs(self._without_left_out(schedules)) + jobs[:room]
 
     async def _room(self, limits: QueueLimits, key_hash: bytes, count: int) -> int:
+        """Return how many jobs of a key, or of `WHOLE_QUEUE`, may start now, up to `count`.
+
+        If a rate limit is used up, this also schedules a poll for when it may allow the next start.
+        """
         usage = await Usage(self._rows, limits, key_hash).read()
         self._poll_at_s = min(self._poll_at_s, self._now_s() + usage.wait_s)
         return int(max(0, min(count, usage.room)))
 
     async def _take_in_turns(
-        self, limits: QueueLimits, count: int, limit: int, plain: list[Row]
+        self, limits: QueueLimits, count: int, page_size: int, plain: list[Row]
     ) -> list[JobRecord]:
         """Return jobs of the next keys that have room: the first of each, then the second, and so on.
 
@@ -251,20 +272,21 @@ class JobFinder:
         rows, wanted = self._rows, count * len(self.workers)
         first, end = rows.span("restricted by key")
         turns: list[_Turn] = []
+        # Go once around the list: from where the last poll stopped to the end, then from the beginning.
         for start, stop in ((max(first, self._next_key), end), (first, self._next_key)):
             while start < stop and len(turns) < wanted:
-                page = await rows.page(start, stop, limit)
-                for key_hash, same in groupby(page.kvs, lambda row: rows.elements(row.key)[1]):
+                page = await rows.page(start, stop, page_size)
+                for key_hash, rows_of_key in groupby(page.kvs, lambda row: rows.elements(row.key)[1]):
                     assert isinstance(key_hash, bytes)
                     start = rows.span("restricted by key", key_hash)[1]
                     room = await self._room(limits, key_hash, count) if key_hash else count
                     if room:
-                        turns.append(_Turn(start, room, list(same)))
+                        turns.append(_Turn(start, room, list(rows_of_key)))
                 if not page.more:
                     break
-            if stop == end and plain:
+            if stop == end and plain:  # the plain jobs' turn comes after the last key
                 turns.append(_Turn(first, count, plain))
-        claimable = {row.key for row in self._for_this_worker([row for turn in turns for row in turn.rows])}
+        claimable = {row.key for row in self._claimable_rows([row for turn in turns for row in turn.rows])}
         shares = [[row for row in turn.rows if row.key in claimable][: turn.room] for turn in turns]
         chosen: list[Row] = []
         for next_of_each_key in zip_longest(*shares):
@@ -285,13 +307,17 @@ class JobFinder:
             self._next_due_s = min(self._next_due_s, self._now_s() + left_s)
         return left_s <= 0
 
-    def _for_this_worker(self, rows: list[Row]) -> list[Row]:
-        """Return the rows that this worker may claim, in the order in which it should."""
+    def _claimable_rows(self, rows: list[Row]) -> list[Row]:
+        """Return the rows that this worker may claim, in the order in which to claim them.
+
+        This also records when each row of another worker's share was first seen, and schedules a poll for
+        when the oldest of them may be claimed.
+        """
         now_s, before, rows = self._now_s(), self._seen_at_s, self._without_left_out(rows)
         self._seen_at_s = {row.key: before.get(row.key, now_s) for row in rows if not self._is_own(row.key)}
         self._poll_at_s = min(self._poll_at_s, min(self._seen_at_s.values(), default=math.inf) + OTHERS_S)
-        # Rows of its own share have an infinite age, so they come first, together with the oldest of the
-        # others.
+        # This worker's own rows count as infinitely old. So they come first, together with other workers'
+        # rows that have waited for `OWN_FIRST_S`.
         ages_s = [(row, now_s - self._seen_at_s.get(row.key, -math.inf)) for row in rows]
         others = [row for row, age_s in ages_s if OTHERS_S <= age_s < OWN_FIRST_S]
         # If all busy workers took the earliest of these, most of their claims would be lost.
@@ -315,22 +341,22 @@ class JobFinder:
         if self._is_woken:
             return []
         rows, after = self._rows, self._revision + 1
-        limit = asyncio.timeout_at(min(until_s, self._poll_at_s, self._next_due_s))
+        deadline = asyncio.timeout_at(min(until_s, self._poll_at_s, self._next_due_s))
         if rows.limits_revision:
             watch = rows.store.watch(prefix=rows.key(), start_revision=after)
         else:
             watch = rows.store.watch(prefix=rows.key("waiting"), start_revision=after, kinds="put")
         # After a time-out, a compaction or a row that can't be read, the next poll finds whatever there is.
         with suppress(TimeoutError, OutOfRangeError, DataLossError):
-            async with limit:
-                self._wait_timeout = limit
+            async with deadline:
+                self._wait_timeout = deadline
                 try:
                     async with watch:
                         async for event in watch:
                             if (jobs := self._on_event(event)) is not None:
                                 return jobs
-                            if not limit.expired() and not self._is_woken:
-                                limit.reschedule(min(until_s, self._poll_at_s, self._next_due_s))
+                            if not deadline.expired() and not self._is_woken:
+                                deadline.reschedule(min(until_s, self._poll_at_s, self._next_due_s))
                 finally:
                     self._wait_timeout = None
         return []
@@ -338,12 +364,12 @@ class JobFinder:
     def _on_event(self, event: Event) -> list[JobRecord] | None:
         """Handle an event of the watch. Return the result for `wait`; None: keep waiting."""
         rows = self._rows
-        names = rows.elements(event.key)
+        path = rows.elements(event.key)
         if event.kind == "delete":
-            return [] if names[0] == "slot" else None  # a slot under a limit has become free
-        if names[0] not in WAITING:
+            return [] if path[0] == "slot" else None  # a slot under a limit has become free
+        if path[0] not in WAITING:
             return None
-        if names[1] != "now":
+        if path[1] != "now":
             if self._check_due(event.key):
                 self._next_due_s = self._now_s()
         elif rows.limits != NO_LIMITS:

@@ -1,8 +1,13 @@
 """Tracks the errors that the steps, waits and children of one run have raised.
 
-If the function reaches a wait after an error, it must have caught that error. So the wait stores it, and
-later runs get it again, in the same order. If the function dies of an error, `retrying` gets its cause from
-here.
+A job's function runs again from the top after it has been parked, so its errors matter in two ways:
+
+- Replay. If the function reaches a wait after an error, it must have caught that error. So the wait stores
+  the error, and later runs raise the stored errors again, in their original order.
+- Retry. If the function fails, `causes_of` finds the calls whose errors led to the failure. `retrying` clears
+  their stored errors, except where a step or a child came after the error and may have undone something.
+
+A *call* is a step, a wait or the start of a child, and is identified by its name.
 """
 
 from __future__ import annotations
@@ -18,17 +23,21 @@ import msgspec
 
 from raftstate.models.queue.stored.caught import Caught
 
-_TURN_S = 2.0
-"""How long a stored error waits for an earlier one. New code may never make the earlier call."""
-_UNWIND_TURNS = 20
-"""An error takes two turns of the loop to get through each `gather`."""
+_REPLAY_WAIT_S = 2.0
+"""How long a replayed error waits for an earlier one. Changed code may never make the earlier call."""
+_UNWIND_LOOP_TURNS = 20
+"""Turns of the event loop in which an earlier error can propagate. It takes two to pass each `gather`."""
 
 
 class Cause(msgspec.Struct, frozen=True, omit_defaults=True):
     """A call whose error has ended a try.
 
-    `number`: that of the error among those of this name; None: no wait would store it. `is_followed`: a step
-    or a child came after it. `children`: those of a join.
+    Attributes:
+        name: the name of the call.
+        number: which error of this call it was, from 0. It is part of the stored error's key. None: waits
+            don't store this error, because it came from a nested step or from a step's stored failure.
+        is_followed: whether the function went on to a step or a child after the error.
+        children: if the call is a join, the names of the children that it waited for.
     """
 
     name: str
@@ -46,7 +55,13 @@ class Causes(msgspec.Struct, frozen=True):
 
 @dataclass(eq=False)
 class Raised:
-    """An error of a call; see `Cause`. `task`: the caller, unless that is the function's own task."""
+    """An error that a call has raised in this run. The fields not listed here are those of `Cause`.
+
+    Attributes:
+        error: the exception.
+        order: its position among the errors of all calls, from 1. A replayed error keeps its stored position.
+        task: the task that made the call. None: the function's own task, or the function is not async.
+    """
 
     name: str
     error: Exception
@@ -57,12 +72,14 @@ class Raised:
     is_followed: bool = False
 
     def to_stored(self, is_held: bool) -> Caught:
-        """Return it as it is stored."""
+        """Return the error in its stored form. See `Caught.is_held` for `is_held`."""
         return msgspec.structs.replace(Caught.of(self.error), order=self.order, is_held=is_held)
 
 
 _seen_by_task: ContextVar[tuple[Raised, ...]] = ContextVar("raftstate_errors", default=())
-"""The errors that the current task has got, or the task that has started it. A handler may start tasks."""
+"""The errors raised in the current task, and those inherited from the task that started it. Inheriting them
+matters because an error handler may run its steps in new tasks.
+"""
 
 
 class RaisedErrors:
@@ -70,44 +87,60 @@ class RaisedErrors:
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
-        """How many errors each name has raised that a wait stores."""
+        """The number of counted errors (see `add`) for each call name, which is also the next `number`."""
         self.unstored: list[Raised] = []
-        self._expected: set[int] = set()
-        """The orders of the stored errors that this run has not got yet."""
-        self._next_raised = asyncio.Event()
+        """The errors that the next wait must store. `JobRun` adds and removes them."""
+        self._orders_to_replay: set[int] = set()
+        """The `order` of each stored error that this run has yet to replay."""
+        self._error_replayed = asyncio.Event()
+        """Set and replaced at the end of each `take_turn`, to wake the tasks that wait for their turn."""
         self._errors: list[Raised] = []
         self._unfollowed: list[Raised] = []
+        """The errors that no step or child has come after yet."""
         self._last_order = 0
 
     def expect(self, orders: Collection[int]) -> None:
-        """Take note of the errors that earlier runs have stored."""
-        self._expected = set(orders) - {0}
+        """Register the errors that earlier runs have stored, given the `order` of each."""
+        self._orders_to_replay = set(orders) - {0}  # earlier releases stored no order, which reads as 0
         self._last_order = max(orders, default=0)
 
     async def take_turn(self, order: int, is_shared: bool) -> None:
-        """Before a stored error is raised, wait until other tasks have got the errors that came before it."""
-        if is_shared and min(self._expected, default=order) < order:
+        """Wait until it is a stored error's turn: other tasks must replay the earlier errors first.
+
+        This gives up if no error is replayed for `_REPLAY_WAIT_S`. Either way, errors up to `order` are no
+        longer expected afterwards.
+
+        Args:
+            order: the stored position of the error that the caller is about to raise.
+            is_shared: whether the function makes calls concurrently. If not, this does not wait.
+        """
+        if is_shared and min(self._orders_to_replay, default=order) < order:
             with suppress(TimeoutError):
-                while min(self._expected, default=order) < order:
-                    async with asyncio.timeout(_TURN_S):
-                        await self._next_raised.wait()
-            for _ in range(_UNWIND_TURNS):
+                while min(self._orders_to_replay, default=order) < order:
+                    async with asyncio.timeout(_REPLAY_WAIT_S):
+                        await self._error_replayed.wait()
+            for _ in range(_UNWIND_LOOP_TURNS):
                 await asyncio.sleep(0)
-        self._expected = {each for each in self._expected if each > order}
-        self._next_raised.set()
-        self._next_raised = asyncio.Event()
+        self._orders_to_replay = {each for each in self._orders_to_replay if each > order}
+        self._error_replayed.set()
+        self._error_replayed = asyncio.Event()
 
     async def wait_for_stored(self) -> None:
-        """Before a new step, wait until the stored errors are raised. One may cancel that step, as in the
-        first run.
+        """Wait until all stored errors have been replayed. Call this before a new step.
+
+        One of those errors may cancel the step, as it did in the first run.
         """
-        if self._expected:
-            await self.take_turn(max(self._expected) + 1, is_shared=True)
+        if self._orders_to_replay:
+            await self.take_turn(max(self._orders_to_replay) + 1, is_shared=True)
 
     def add(
         self, name: str, error: Exception, task: asyncio.Task[object] | None, *, is_counted: bool = True
     ) -> Raised:
-        """Take note of an error. `is_counted`: it is stored as caught, or will be at the next wait."""
+        """Record an error that the call `name` has raised in `task`, and return the record.
+
+        `is_counted`: whether the error gets a `number`. It needs one if it is stored as caught, or will be at
+        the next wait.
+        """
         self._last_order += 1
         raised = Raised(name, error, self.counts[name] if is_counted else None, self._last_order, task)
         self.counts[name] += is_counted
@@ -122,8 +155,10 @@ class RaisedErrors:
         return any(each.error is error for each in reversed(self._errors))
 
     def note_work(self, alive: Collection[object]) -> None:
-        """Mark the earlier errors as followed by a step or a child, except those of sibling tasks that are
-        `alive`.
+        """Record that a step or a child is starting, by setting `is_followed` on the earlier errors.
+
+        `alive`: the tasks of the function that are still running. Their errors are left alone, unless the
+        current task has raised or inherited them.
         """
         for each in list(self._unfollowed):
             if each.task not in alive or each in _seen_by_task.get():
@@ -132,7 +167,7 @@ class RaisedErrors:
 
     def causes_of(self, error: BaseException) -> list[Cause]:
         """Return the calls whose errors have led to this one."""
-        chain = {id(each) for each in _chain(error)}
+        chain = {id(each) for each in _linked_errors(error)}
         return [
             Cause(each.name, each.number, each.is_followed, each.children)
             for each in self._errors
@@ -140,7 +175,8 @@ class RaisedErrors:
         ]
 
 
-def _chain(error: BaseException) -> Iterator[BaseException]:
+def _linked_errors(error: BaseException) -> Iterator[BaseException]:
+    """Yield an error and, recursively, its causes, contexts and group members, each once."""
     pending, seen = [error], set()
     while pending:
         if id(each := pending.pop()) not in seen:
