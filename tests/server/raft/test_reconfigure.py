@@ -410,3 +410,8 @@ def test_the_progress_of_a_voter_or_a_stranger_can_t_be_restarted(node_id: int) 
     with pytest.raises(InvariantError, match=f"node {node_id}"):
         node.restart_progress(node_id)
     assert node.raft.tracker.progress == before
+
+
+def test_all_ids_include_learners_and_both_halves_of_a_joint_configuration() -> None:
+    state = ConfState(voters=(1, 2), learners=(3,), voters_outgoing=(1, 4, 5), learners_next=(5,))
+    assert state.all_ids() == {1, 2, 3, 4, 5}

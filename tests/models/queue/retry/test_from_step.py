@@ -33,7 +33,7 @@ def queue(store: raftstate.AsyncClient) -> AsyncQueue:
 def order(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Stores the timeline as this release does, as earlier ones did, or with useless times."""
     if request.param == "released":
-        monkeypatch.setattr(CallOrder, "noted", lambda _, entry: entry)
+        monkeypatch.setattr(CallOrder, "with_notes", lambda _, entry: entry)
     elif request.param != "noted":
         monkeypatch.setattr(claim, "now_ms", count(1_700_000_000_000, -1_000).__next__)
 
