@@ -164,28 +164,31 @@ async def serve(method: StreamMethod, stream: Stream, caller: Caller = _PROGRAM)
         async with caller.streaming():
             await method.handler(watched)
     except Exception as error:
-        if error is watched.failure:
+        if error in watched.failures:
             raise
         raise RefusedError(refusal_of_error(error, write=method.write)) from error
 
 
 class _WatchedStream:
-    """A stream that remembers its own failure, to distinguish it from the node's."""
+    """A stream that remembers its own failures, to distinguish them from the node's.
+
+    Several tasks of a handler may use the stream when it breaks, and each gets an error of its own.
+    """
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
-        self.failure: Exception | None = None
+        self.failures: list[Exception] = []
 
     async def read(self) -> bytes | None:
         try:
             return await self._stream.read()
         except Exception as error:
-            self.failure = error
+            self.failures.append(error)
             raise
 
     async def write(self, message: Message) -> None:
         try:
             await self._stream.write(message)
         except Exception as error:
-            self.failure = error
+            self.failures.append(error)
             raise

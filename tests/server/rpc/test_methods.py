@@ -157,6 +157,25 @@ async def test_the_error_of_a_broken_stream_is_raised_unchanged(name: str) -> No
     assert caught.value is failure
 
 
+@pytest.mark.parametrize("raised", [0, 1, 2])
+async def test_each_error_of_a_stream_that_fails_several_calls_is_raised_unchanged(raised: int) -> None:
+    class BrokenStream:
+        async def read(self) -> bytes:
+            raise ConnectionResetError("the client is gone")
+
+        async def write(self, message: Message) -> None:
+            raise ConnectionResetError("the client is gone")
+
+    async def handler(stream) -> None:
+        reply = kv_pb2.ReadReply()
+        calls = (stream.write(reply), stream.read(), stream.write(reply))
+        raise (await asyncio.gather(*calls, return_exceptions=True))[raised]
+
+    method = streaming(FakeNode(), "Watch/Watch")._replace(handler=handler)
+    with pytest.raises(ConnectionResetError):
+        await serve(method, BrokenStream())
+
+
 @pytest.mark.parametrize(
     ("name", "outcome"),
     [("Pipeline/Write", common_pb2.OUTCOME_UNKNOWN), ("Watch/Watch", common_pb2.OUTCOME_NOT_APPLIED)],
