@@ -14,14 +14,27 @@ import os
 import random
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 import msgspec
 
 import raftstate.engines.embedded.transport  # imported here once, and not in each member
-from chaos.folder.member import CLOSE, LOCK, QUEUE, TIMEOUT_S, WRITES, AnyNote, Failed, Member, Ran, Wrote
+from chaos.folder.member import (
+    CLOSE,
+    LOCK,
+    QUEUE,
+    TIMEOUT_S,
+    WRITES,
+    Added,
+    AnyNote,
+    Failed,
+    Held,
+    Member,
+    Ran,
+    Wrote,
+)
 from chaos.folder.verdict import Fault, Run, Stored
 from raftstate.errors import RaftstateError
 from raftstate.models import Job
@@ -118,13 +131,22 @@ def _wait(is_over: Callable[[], bool], timeout_s: float = TIMEOUT_S) -> None:
         time.sleep(_POLL_S)
 
 
+def is_under_way(notes: Sequence[AnyNote]) -> bool:
+    """Return whether all members write, and the lock and the queue are in use.
+
+    Faults wait for this. On a slow machine, a short run could otherwise end before anybody has held the lock.
+    """
+    writers = {note.member for note in notes if isinstance(note, Wrote)}
+    return len(writers) == MEMBERS and {Held, Added} <= {type(note) for note in notes}
+
+
 def play(folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None]) -> Run:
     """Kill a member each second, in an empty folder. Every other kill is the host's; the rest are random."""
     members, draw = _Members(folder, seed), random.Random(seed)
     try:
         for _ in range(MEMBERS):
             members.start()
-        _wait(lambda: len({note.member for note in members.notes() if isinstance(note, Wrote)}) == MEMBERS)
+        _wait(lambda: is_under_way(members.notes()))
         began_ns, due_s = time.monotonic_ns(), time.monotonic()
         for count, kill in itertools.product(range(math.ceil(seconds)), (True, False)):
             due_s = max(due_s + 0.5, time.monotonic())
