@@ -25,20 +25,12 @@ from raftstate.models.base.log.log import ENTRY_BYTES_MAX, Log, LogEntry, Seen
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
-from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation.conversation import AsyncConversation
 from raftstate.models.conversation.details import TITLE_CHARACTERS_MAX
-from raftstate.models.conversation.index import (
-    PENDING,
-    ConversationIndex,
-    IndexRow,
-    Label,
-    Titled,
-    component,
-    owned_conversation,
-)
+from raftstate.models.conversation.index import ConversationIndex, IndexRow, Label, Titled, owned_conversation
+from raftstate.models.conversation.keys import component, pending_key, pending_span
 from raftstate.models.conversation.lists import conversations
 from raftstate.models.conversation.messages import Version, versions_of
 from raftstate.models.conversation.notes import Begun, Notes, Summary
@@ -192,7 +184,7 @@ class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
 
     def _note_puts(self, notes: Notes, message: MessageLine, entry: LogEntry) -> Iterable[Put]:
         if message.pending:
-            key = pack((PENDING, component(self.name, "conversation"), component(entry.id, "message", "id")))
+            key = pending_key(component(self.name, "conversation"), entry.id)
             yield Put(key, _encode(Pending(self.name, self.owner, entry.id)))
         if message.pending and message.unfinished is not None:
             yield Put(notes.key("answer", entry.id), _encode(Begun(entry.id, 1)))
@@ -207,7 +199,7 @@ async def _messages(
     # Further fields of messages, by their ids or their positions.
     extra_fields: dict[Any, dict[str, Any]] = {}
     notes = Notes(store, index.component, head)
-    async for row in scan(store, *prefix_range((PENDING, index.component))):
+    async for row in scan(store, *pending_span(index.component)):
         extra_fields[decode_row(row.value, Pending, "a pending message").id] = {"pending": True}
     unfinished = await notes.unfinished(None, None) if extra_fields else {}
     for question in extra_fields.keys() & unfinished.keys():

@@ -28,7 +28,6 @@ from raftstate.models.base.log.log import APPEND_MAX, ENTRY_BYTES_MAX
 from raftstate.models.base.names import names
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
-from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec import codec
 from raftstate.models.workflow import lists, runs, steps
 from raftstate.models.workflow.checkpoints import (
@@ -43,6 +42,7 @@ from raftstate.models.workflow.checkpoints import (
 )
 from raftstate.models.workflow.events import AsyncEvents, NewEvent
 from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow
+from raftstate.models.workflow.keys import claim_key, ended_key, prefix_of, step_span
 from raftstate.models.workflow.large_rows import SMALL_BYTES_MAX, Planned
 from raftstate.models.workflow.owner import WorkflowOwner
 from raftstate.models.workflow.rows import CheckpointRows, Loaded
@@ -183,7 +183,7 @@ class WorkflowLine(Thing, frozen=True, kw_only=True, tag="workflow"):
         """See `Thing.write`."""
         prefix, expiry = CheckpointRows(store, self.name).prefix, WorkflowExpiry(store, self.name)
         if replaces:
-            claim = await store.get(runs.claim_key(CheckpointRows(store, self.name)))
+            claim = await store.get(claim_key(prefix_of(self.name)))
             if claim is not None:
                 raise FailedPreconditionError(
                     f"{claim.value.decode(errors='replace')} runs it; stop that first"
@@ -223,7 +223,7 @@ class _StoredPart(NamedTuple):
 
 async def _export_parts(rows: CheckpointRows, expiry: WorkflowExpiry) -> AsyncIterator[Part]:
     store, name = rows.store, rows.workflow
-    if await store.get(pack((*rows.prefix, "ended"))) is not None:
+    if await store.get(ended_key(rows.prefix)) is not None:
         return  # it is being deleted
     stored = [
         _StoredPart((each.revision, 0), AttemptLine(of=name, **same_fields(each, *_ATTEMPT_FIELDS)))
@@ -232,7 +232,7 @@ async def _export_parts(rows: CheckpointRows, expiry: WorkflowExpiry) -> AsyncIt
     async for row in scan(store, *runs.run_span(rows)):
         run = same_fields(runs.decode_run(row.value), *_RUN_FIELDS)
         stored.append(_StoredPart((row.mod_revision, 2), RunLine(of=name, number=runs.number_of(row), **run)))
-    done = scan(store, *prefix_range((*rows.prefix, "step")), keys_only=True)
+    done = scan(store, *step_span(rows.prefix), keys_only=True)
     stored += [_StoredPart((row.create_revision, 0), row.key) async for row in done]
     checkpoints = scan(store, *rows.span, keys_only=True)
     stored += [_StoredPart((row.create_revision, 1), id_of_key(row.key)) async for row in checkpoints]

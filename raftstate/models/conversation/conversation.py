@@ -1,11 +1,8 @@
 """Conversations: logs of messages. Each message is stored once, however often and by however many writers it
 is sent.
 
-    ("conversation", name, ...)            the log, see `log`
-    ("conversation of", owner, name)       lists the conversations of an owner
-
-These rows, and those of `index`, are written in the same transaction that stores a message or ends a
-conversation. `questions` and `notes` have the other rows.
+`keys` lists the rows. The transaction that stores a message or ends a conversation also writes its index row
+and its rows in the owner's lists.
 """
 
 from __future__ import annotations
@@ -34,7 +31,8 @@ from raftstate.models.codec.datetimes import real_datetime
 from raftstate.models.conversation.answers import CLAIM_S, AsyncAnswer
 from raftstate.models.conversation.context import Context
 from raftstate.models.conversation.follow import follow
-from raftstate.models.conversation.index import ConversationIndex, Label, component
+from raftstate.models.conversation.index import ConversationIndex, Label
+from raftstate.models.conversation.keys import component
 from raftstate.models.conversation.messages import Message, Version, check_schema, message_of, versions_of
 from raftstate.models.conversation.notes import Summary
 from raftstate.models.conversation.questions import ConversationQuestions
@@ -109,7 +107,7 @@ class AsyncConversation(ConversationQuestions):
         """See `append`. `attempt`: that of the `AsyncAnswer` which has claimed the question."""
         questions = tuple(dict.fromkeys(answers or ()))
         for question in questions:
-            self._key_of_pending(question)
+            component(question, "message", "id")
         version = replace(self._version(content, by), answers=questions)
         if self._index.seen is not None and self._index.seen.is_due:
             await self._index.clear(timeout)
@@ -166,7 +164,7 @@ class AsyncConversation(ConversationQuestions):
         Raises:
             ConflictError: at the beginning of the block: the message does not wait, or has another writer.
         """
-        self._key_of_pending(question)
+        component(question, "message", "id")
         self._version(None, by)
         return AsyncAnswer(self, question, by, as_seconds(ttl), timeout)
 

@@ -25,13 +25,8 @@ from raftstate.models.base.ttl import Keep, keep_ms_of
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.codec.migrations import Migrations
-from raftstate.models.conversation.index import (
-    ConversationIndex,
-    Label,
-    Titled,
-    component,
-    owned_conversation,
-)
+from raftstate.models.conversation.index import ConversationIndex, Label, Titled, owned_conversation
+from raftstate.models.conversation.keys import component
 from raftstate.models.conversation.notes import Notes
 
 TITLE_CHARACTERS_MAX = 1_000

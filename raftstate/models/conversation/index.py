@@ -1,7 +1,7 @@
 """The index row of a conversation: when it last got a message, and how long it is kept.
 
-    ("conversation card", name)                     the index row, if it has an owner or a `keep`
-    ("conversation recent", owner, -time, name)     lists the conversations of an owner, the newest first
+A conversation has one if it has an owner or a `keep`. A second row puts it into its owner's list of recent
+conversations; see `keys`.
 
 Both are written in the transaction that stores a message. Neither holds any content: the title is in the
 log's label, and the last message is read from the log. So an older release, which doesn't know these rows,
@@ -21,7 +21,7 @@ import msgspec
 
 from raftstate.errors import ConflictError
 from raftstate.models.base import records
-from raftstate.models.base.arguments import name_component, owner_component
+from raftstate.models.base.arguments import owner_component
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.filters import microseconds
 from raftstate.models.base.log.log import Log, LogEntry
@@ -37,18 +37,23 @@ from raftstate.models.base.ttl import (
     not_after,
     unchanged_ranges,
 )
-from raftstate.models.base.tuples import Element, pack, prefix_range
+from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec.codec import decode_row, encode_row
+from raftstate.models.conversation.keys import (
+    INDEX_ROWS,
+    LOG,
+    OWNED,
+    RECENT,
+    component,
+    head_key,
+    index_key,
+    pending_span,
+)
 from raftstate.models.conversation.messages import versions_of
 from raftstate.models.conversation.notes import drop_all
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
-INDEX_ROWS, RECENT, OWNED, PENDING = (f"conversation {each}" for each in ("card", "recent", "of", "pending"))
-NAME_BYTES_MAX = 100
-"""In keys, a longer name, owner or id is replaced by its hash. So two of them fit into a key, even if they
-consist of zeros, which take two bytes each.
-"""
 _ENDS_WITH_ROW_MAX = 3
 """How often an erase tries to take the index row along. Each message moves the index row, so the erase of a
 busy conversation would be refused for ever. After that it deletes the index row in a step of its own.
@@ -96,7 +101,7 @@ class ConversationIndex:
         self.component = component(name, "conversation")
         self._store = owned_conversation(store, name, follows=True)
         self._what = f"conversation {name!r}"
-        self._key = pack((INDEX_ROWS, self.component))
+        self._key = index_key(self.component)
         self.seen: IndexRow | None = None
         """The index row as it was last read, or is about to be written."""
 
@@ -117,7 +122,7 @@ class ConversationIndex:
 
     def log(self) -> Log:
         """Return the conversation's log, whoever owns it."""
-        return Log(self._store, ("conversation", self.component), what=self._what, unit="message")
+        return Log(self._store, (LOG, self.component), what=self._what, unit="message")
 
     async def refresh(self, timeout: float | None) -> Row | None:
         """Read the index row into `seen`, and return its row."""
@@ -193,7 +198,7 @@ class ConversationIndex:
         head = await log.head(timeout=timeout)
         if head is None or not change.operations:
             return Change()
-        start, end = prefix_range((PENDING, self.component))
+        start, end = pending_span(self.component)
         owner = decode_row(head.label, Label, self._what).owner
         listed = [] if owner is None else [Delete(self.owned_key(owner))]
         return change + Change((), (Delete(start, range_end=end), drop_all(self.component), *listed))
@@ -219,7 +224,7 @@ class ConversationIndex:
         edited = await unchanged_ranges(self._store, ranges, row.mod_revision, timeout)
         if edited is None:
             return None
-        head = prefix_range(("conversation", self.component))
+        head = prefix_range((LOG, self.component))
         same = where(self._key).mod_revision == row.mod_revision
         return Change((same, *not_after(row.mod_revision, [head, *edited])))
 
@@ -278,7 +283,7 @@ def owned_conversation(store: Store, name: str, owner: str | None = None, *, fol
         return store
     if owner is not None:
         owner_component(owner, "conversation")
-    key = pack(("conversation", component(name, "conversation"), "head"))
+    key = head_key(component(name, "conversation"))
     return owned(store, key, owner, what=f"conversation {name!r}", named=owner_named_in, follows=follows)
 
 
@@ -291,8 +296,3 @@ async def last_entry(log: Log, head: LogHead, timeout: float | None) -> LogEntry
     """Return the last message; None: all were a forgotten owner's. Raises ConflictError after an erase."""
     entries = await log.read_past_gaps(head, 0, head.length + 1, 1, timeout)
     return entries[0] if entries else None
-
-
-def component(name: str, what: str, field: str = "name") -> Element:
-    """Return a name or an id as it appears in the keys of conversations."""
-    return name_component(name, what, NAME_BYTES_MAX, field=field)

@@ -20,15 +20,8 @@ from raftstate.models.base.ttl import clear_all
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation.details import details_of
-from raftstate.models.conversation.index import (
-    INDEX_ROWS,
-    OWNED,
-    PENDING,
-    RECENT,
-    ConversationIndex,
-    Label,
-    last_entry,
-)
+from raftstate.models.conversation.index import ConversationIndex, Label, last_entry
+from raftstate.models.conversation.keys import INDEX_ROWS, OWNED, PENDING, RECENT
 from raftstate.models.conversation.messages import Message, message_of
 from raftstate.models.conversation.notes import clear_notes
 

@@ -29,9 +29,9 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row, encode_row
+from raftstate.models.conversation.keys import NOTES, head_key
 from raftstate.protocol.operations import Delete, Put
 
-NOTES = "conversation notes"
 _ID_BYTES_MAX = 100
 
 
@@ -186,6 +186,6 @@ async def clear_notes(store: Store, timeout: float | None) -> None:
             return
         _, name, branch, *_ = unpack(page.kvs[0].key)
         first, start = prefix_range((NOTES, name, branch))
-        row = await store.get(pack(("conversation", name, "head")), timeout=timeout)
+        row = await store.get(head_key(name), timeout=timeout)
         if row is None or decode_row(row.value, LogHead, "a conversation").branch != branch:
             await store.txn().then(Delete(first, range_end=start)).commit(timeout=timeout)

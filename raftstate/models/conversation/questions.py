@@ -1,8 +1,6 @@
 """The messages of a conversation that wait for an answer.
 
-    ("conversation pending", name, id)     a message that waits
-
-The row is written with the message, and deleted with its answer.
+Each has a row (see `keys`), which is written with the message, and deleted with its answer.
 """
 
 from __future__ import annotations
@@ -15,11 +13,11 @@ from raftstate.models.base.change import Change, commit, unmoved
 from raftstate.models.base.log.log import LogEntry
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.scan import scan
-from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.conversation.answers import check_free
 from raftstate.models.conversation.details import ConversationDetails
-from raftstate.models.conversation.index import PENDING, Label, component
+from raftstate.models.conversation.index import Label
+from raftstate.models.conversation.keys import pending_key, pending_span
 from raftstate.models.conversation.messages import Message, message_of
 from raftstate.models.conversation.notes import Part, Unfinished
 from raftstate.protocol.operations import Delete, Put
@@ -53,7 +51,7 @@ class ConversationQuestions(ConversationDetails):
 
     async def _pending_ids(self, revision: int | None, timeout: float | None) -> set[str]:
         """Return the ids of the unanswered messages at a revision of the store; None: now."""
-        rows = scan(self._store, *self._pending_range(), revision=revision, timeout=timeout)
+        rows = scan(self._store, *pending_span(self._key), revision=revision, timeout=timeout)
         return {decode_row(row.value, Pending, f"a pending message of {self._what}").id async for row in rows}
 
     async def acknowledge(self, id: str, *, timeout: float | None = None) -> None:
@@ -67,7 +65,7 @@ class ConversationQuestions(ConversationDetails):
         async def prepare() -> Change:
             await self._find(id, timeout)
             seen = await self._log.stored(timeout)
-            change = Change((), (Delete(self._key_of_pending(id)),))
+            change = Change((), (Delete(pending_key(self._key, id)),))
             if seen.head is None:
                 return Change()
             notes = self._notes(seen.head)
@@ -106,13 +104,13 @@ class ConversationQuestions(ConversationDetails):
         return {
             question: each
             for question, each in begun.items()
-            if await self._store.get(self._key_of_pending(question), revision=revision, timeout=timeout)
+            if await self._store.get(pending_key(self._key, question), revision=revision, timeout=timeout)
         }
 
     def _mark_pending(self, head: LogHead, id: str) -> Change:
         """Return the change that marks a message as pending."""
         note = Pending(self.name, decode_row(head.label, Label, self._what).owner, id)
-        return Change((), (Put(self._key_of_pending(id), encode_row(note)),))
+        return Change((), (Put(pending_key(self._key, id), encode_row(note)),))
 
     async def _mark_answered(
         self, head: LogHead, questions: Sequence[str], attempt: int, timeout: float | None
@@ -126,12 +124,12 @@ class ConversationQuestions(ConversationDetails):
             change += await self._require_pending(question, timeout)
             check_free(self._what, question, unfinished.get(question), attempt)
             dropped = notes.drop(question) if question in unfinished else ()
-            change += Change((), (Delete(self._key_of_pending(question)), *dropped))
+            change += Change((), (Delete(pending_key(self._key, question)), *dropped))
         return change
 
     async def _require_pending(self, question: str, timeout: float | None) -> Change:
         """Return a compare that holds while a message is pending. Raises ConflictError if it isn't now."""
-        key = self._key_of_pending(question)
+        key = pending_key(self._key, question)
         row = await self._store.get(key, timeout=timeout)
         if row is None:
             raise ConflictError(
@@ -145,9 +143,3 @@ class ConversationQuestions(ConversationDetails):
         if entry is None:
             raise NotFoundError(f"{self._what} has no message {id!r:.80}", field="id")
         return entry
-
-    def _key_of_pending(self, id: str) -> bytes:
-        return pack((PENDING, self._key, component(id, "message", "id")))
-
-    def _pending_range(self) -> tuple[bytes, bytes]:
-        return prefix_range((PENDING, self._key))

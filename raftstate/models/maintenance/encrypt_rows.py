@@ -27,16 +27,8 @@ from raftstate.models.base.store import HASHED_OWNER_BYTES, Row, Store
 from raftstate.models.base.ttl import WRITTEN, Stamp
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
-from raftstate.models.conversation.index import (
-    INDEX_ROWS,
-    OWNED,
-    PENDING,
-    RECENT,
-    ConversationIndex,
-    IndexRow,
-    owner_named_in,
-)
-from raftstate.models.conversation.notes import NOTES
+from raftstate.models.conversation import keys as chat_keys
+from raftstate.models.conversation.index import ConversationIndex, IndexRow, owner_named_in
 from raftstate.models.files.files import Files
 from raftstate.models.memory.rows import KIND as MEMORY
 from raftstate.models.memory.rows import MemoryRows, head_of
@@ -85,7 +77,7 @@ class Mover:
             names = (None,)  # no key of a model
         kind = names[0]
         # Rows with an owner's name in their key get a new key.
-        if kind in (OWNED, RECENT) and _is_clear_owner(names[1]):
+        if kind in (chat_keys.OWNED, chat_keys.RECENT) and _is_clear_owner(names[1]):
             return await self._rehash_conversation_row(row)
         if names[:2] == ("web session", "owner") and _is_clear_owner(names[2]):
             return await self._rehash_record_row(self._sessions, row)
@@ -119,11 +111,11 @@ class Mover:
     async def _find_owner(self, row: Row, names: tuple[Element, ...]) -> str | None:
         """Return the owner of the object that a row belongs to. `names`: the elements of the row's key."""
         kind, second, third = (*names, None, None)[:3]
-        if kind in ("conversation", INDEX_ROWS, PENDING, NOTES):
-            head = await self._store.get(pack(("conversation", second, "head")))
+        if kind in chat_keys.OWN_PLACES:
+            head = await self._store.get(chat_keys.head_key(second))
             if head is None:
                 return None
-            is_summary = kind == NOTES and names[3] == "summary"
+            is_summary = kind == chat_keys.NOTES and names[3] == "summary"
             return (await self._summary_owner(head, row) if is_summary else None) or owner_named_in(head)
         if kind in ("workflow", "workflow events"):
             return await self._workflow_owner(second)
@@ -216,15 +208,15 @@ class Mover:
     async def _rehash_conversation_row(self, row: Row) -> Change:
         """Replace a row that lists a conversation by the row that lists it now."""
         kind, *_, name = unpack(row.key)
-        key = pack((INDEX_ROWS, name) if kind == RECENT else ("conversation", name, "head"))
+        key = chat_keys.index_key(name) if kind == chat_keys.RECENT else chat_keys.head_key(name)
         found = await self._store.get(key)
         puts = []
-        if found is not None and kind == RECENT:
+        if found is not None and kind == chat_keys.RECENT:
             index_row = decode_row(found.value, IndexRow, "the card of a conversation")
             if listed := ConversationIndex(self._store, index_row.name).list_key(index_row):
                 puts.append(Put(listed, index_row.name.encode(), owner=index_row.owner))
         elif found is not None and (owner := owner_named_in(found)) is not None:
-            listed = pack((OWNED, owner_component(owner, "conversation", self._store), name))
+            listed = pack((chat_keys.OWNED, owner_component(owner, "conversation", self._store), name))
             label = msgspec.msgpack.decode(decode_row(found.value, LogHead, "a conversation").label)[:2]
             puts.append(Put(listed, msgspec.msgpack.encode(label), owner=owner))
         return Change((unmoved(key, found),), (Delete(row.key), *puts))

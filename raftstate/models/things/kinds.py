@@ -26,7 +26,7 @@ from raftstate.models.base.ttl import WRITTEN
 from raftstate.models.base.tuples import pack, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation import index as chats
-from raftstate.models.conversation.notes import NOTES
+from raftstate.models.conversation import keys as chat_keys
 from raftstate.models.files import files
 from raftstate.models.maintenance import langgraph_expiry as threads
 from raftstate.models.maintenance.cache_rows import CacheRows
@@ -45,23 +45,22 @@ class Conversations(Model):
     """Conversations. A fork is a thing of its own."""
 
     KIND = "conversation"
-    _OWN_PLACES = (KIND, chats.INDEX_ROWS, chats.PENDING, NOTES)
-    PLACES = (*_OWN_PLACES, chats.OWNED, chats.RECENT)
+    PLACES = (*chat_keys.OWN_PLACES, chat_keys.OWNED, chat_keys.RECENT)
 
     def path_of(self, names: Names) -> Names:
         return names[-1:] if self.is_list_row(names) else names[1:2]
 
     def path_named(self, name: str) -> Names:
-        return (chats.component(name, self.KIND),)
+        return (chat_keys.component(name, self.KIND),)
 
     def is_list_row(self, names: Names) -> bool:
-        return names[0] not in self._OWN_PLACES
+        return names[0] not in chat_keys.OWN_PLACES
 
     def root(self, path: Names) -> bytes:
-        return pack((self.KIND, *path, "head"))
+        return chat_keys.head_key(*path)
 
     def prefixes(self, path: Names) -> list[Names]:
-        return [(place, *path) for place in self._OWN_PLACES]
+        return [(place, *path) for place in chat_keys.OWN_PLACES]
 
     async def logs(self, path: Names) -> list[LogRows]:
         return [LogRows(self.store, (self.KIND, *path), what="a conversation", unit="message")]
@@ -93,7 +92,7 @@ class Conversations(Model):
     async def repair_lists(self, path: Names, listed: Collection[bytes]) -> None:
         await super().repair_lists(path, listed)
         label = await self._label(path)
-        if label is not None and await self.store.get(pack((chats.INDEX_ROWS, *path))) is None:
+        if label is not None and await self.store.get(chat_keys.index_key(*path)) is None:
             await chats.ConversationIndex(self.store, label.name).repair(None)
 
 

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 from raftstate.models.base.change import Change, claim_ended, commit
 from raftstate.models.base.scan import delete_in_batches, has_many
-from raftstate.models.base.tuples import pack, prefix_range
+from raftstate.models.base.tuples import prefix_range
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.workflow.events import AsyncEvents
+from raftstate.models.workflow.keys import ended_key, step_span
 from raftstate.models.workflow.pruning import delete_checkpoints
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.protocol.operations import Delete, Put
@@ -32,10 +33,10 @@ async def delete_workflow(rows: CheckpointRows, events: AsyncEvents, timeout: fl
         nonlocal is_done
         # Without events, nobody needs the right to delete them.
         has_events = await events.exist(timeout)
-        is_done = not has_events and not await has_many(rows.store, *_step_span(rows), timeout)
+        is_done = not has_events and not await has_many(rows.store, *_steps_and_attempts(rows), timeout)
         if is_done:
             return Change((events.missing(),), (everything,))
-        ended = Put(_ended_key(rows), encode_row([1, rows.workflow]))
+        ended = Put(ended_key(rows.prefix), encode_row([1, rows.workflow]))
         spans = (prefix_range((*rows.prefix, kind)) for kind in ("checkpoint", "tag"))
         change = Change((), (ended, *(Delete(start, range_end=end) for start, end in spans)))
         if has_events:
@@ -54,21 +55,17 @@ async def finish_delete(rows: CheckpointRows, events: AsyncEvents) -> None:
 
     Checkpoints and events that others have added since then stay. Steps need a claim, so none are new.
     """
-    if await rows.store.get(_ended_key(rows)) is not None:
+    if await rows.store.get(ended_key(rows.prefix)) is not None:
         await _delete_rest(rows, events, None)
-        await rows.store.txn().then(Delete(_ended_key(rows))).commit()
+        await rows.store.txn().then(Delete(ended_key(rows.prefix))).commit()
 
 
 async def _delete_rest(rows: CheckpointRows, events: AsyncEvents, timeout: float | None) -> None:
     if await events.exist(timeout):
         await events.clean(timeout)
-    await delete_in_batches(rows.store, *_step_span(rows), timeout)
+    await delete_in_batches(rows.store, *_steps_and_attempts(rows), timeout)
     await rows.chunks.clear(timeout)
 
 
-def _step_span(rows: CheckpointRows) -> tuple[bytes, bytes]:
-    return prefix_range((*rows.prefix, "step"))[0], prefix_range((*rows.prefix, "step attempt"))[1]
-
-
-def _ended_key(rows: CheckpointRows) -> bytes:
-    return pack((*rows.prefix, "ended"))
+def _steps_and_attempts(rows: CheckpointRows) -> tuple[bytes, bytes]:
+    return step_span(rows.prefix)[0], prefix_range((*rows.prefix, "step attempt"))[1]

@@ -17,7 +17,7 @@ import msgspec
 
 from raftstate._util.loop_lock import LoopLock
 from raftstate.errors import DataLossError, PermissionDeniedError
-from raftstate.models.base.arguments import name_component, plain_owner
+from raftstate.models.base.arguments import plain_owner
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.filters import microseconds
 from raftstate.models.base.index.lists import Index
@@ -32,6 +32,7 @@ from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.workflow.deletion import delete_workflow
 from raftstate.models.workflow.events import AsyncEvents
+from raftstate.models.workflow.keys import claim_key, prefix_of
 from raftstate.models.workflow.owner import WorkflowOwner, owner_named_in
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.runs import Run, decode_run, read_runs
@@ -58,7 +59,7 @@ class WorkflowExpiry(Indexed):
     PLACE = INDEX
 
     def __init__(self, store: Store, name: str, keep_ms: int | None = None, owner: str | None = None) -> None:
-        super().__init__(store, ("workflow", name_component(name)), name)
+        super().__init__(store, prefix_of(name), name)
         self.owner = WorkflowOwner(store, name, owner)
         self._keep_ms = keep_ms
         self._should_clear_others = keep_ms is not None
@@ -75,10 +76,6 @@ class WorkflowExpiry(Indexed):
     @cached_property
     def _has_no_stamp(self) -> Any:
         return where(self._key).missing()
-
-    @property
-    def _owner_key(self) -> bytes:
-        return pack((*self._prefix, "owner"))
 
     @property
     def keep_ms(self) -> int | None:
@@ -211,7 +208,7 @@ class WorkflowExpiry(Indexed):
         runs, owner, claim, _ = await asyncio.gather(
             _unless_damaged(read_runs(rows, 1, timeout)),
             self.owner.stored(timeout),
-            self._store.get(self._owner_key, timeout=timeout),
+            self._store.get(claim_key(self._prefix), timeout=timeout),
             self.refresh(timeout),
         )
         run = None if runs is None else runs.last
@@ -243,7 +240,7 @@ class WorkflowExpiry(Indexed):
         return where(self._key).value > begin, where(self._key).value < begin + b"\xff"
 
     async def _intervals(self, timeout: float | None) -> list[Interval] | None:
-        if await self._store.get(self._owner_key, timeout=timeout) is not None:
+        if await self._store.get(claim_key(self._prefix), timeout=timeout) is not None:
             return None
         return await self._all_rows(timeout)
 
@@ -259,7 +256,7 @@ class WorkflowExpiry(Indexed):
         return [prefix_range(self._prefix), events.interval]
 
     def _unused(self) -> tuple[Any, ...]:
-        return (where(self._owner_key).missing(),)
+        return (where(claim_key(self._prefix)).missing(),)
 
     async def _delete(self, store: Store, timeout: float | None) -> None:
         await delete_workflow(CheckpointRows(store, self._name), _events(store, self._name), timeout)
@@ -267,7 +264,7 @@ class WorkflowExpiry(Indexed):
 
 def owned_workflow(store: Store, name: str, owner: str | None) -> Store:
     """Return the store through which a workflow is written; see `base.ownership`."""
-    span = prefix_range(("workflow", name_component(name)))
+    span = prefix_range(prefix_of(name))
     return owned(store, span, owner, what=f"workflow {name!r}", named=owner_named_in, keeps_owner=True)
 
 

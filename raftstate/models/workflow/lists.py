@@ -15,12 +15,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from raftstate.errors import (
-    DataLossError,
-    InvalidArgumentError,
-    NotFoundError,
-    PermissionDeniedError,
-)
+from raftstate.errors import DataLossError, InvalidArgumentError, NotFoundError, PermissionDeniedError
 from raftstate.models.base.arguments import Choice, check_whole, name_component, owner_component, plain_owner
 from raftstate.models.base.filters import (
     MICROSECOND,
@@ -37,8 +32,9 @@ from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.workflow.checkpoints import Checkpoint
 from raftstate.models.workflow.expiry import WorkflowExpiry, active_at, workflow_index
+from raftstate.models.workflow.keys import claim_key, prefix_of
 from raftstate.models.workflow.rows import TOGETHER, CheckpointRows
-from raftstate.models.workflow.runs import OUTCOMES, Outcome, Runs, claim_key, read_runs
+from raftstate.models.workflow.runs import OUTCOMES, Outcome, Runs, read_runs
 
 Status = Literal["running", "idle"]
 
@@ -125,7 +121,7 @@ def workflows(
 
     async def is_listed(name: str) -> bool:
         """Check a workflow without the index, which saves nothing if nearly all workflows match."""
-        if wanted.status and await store.get(claim_key(CheckpointRows(store, name))) is not None:
+        if wanted.status and await store.get(claim_key(prefix_of(name))) is not None:
             return False
         return not await WorkflowExpiry(store, name).has_expired(None)
 
@@ -234,7 +230,7 @@ async def _runs(rows: CheckpointRows) -> Runs:
     try:
         return await read_runs(rows, 1, None)
     except DataLossError:
-        claim = await rows.store.get(claim_key(rows))
+        claim = await rows.store.get(claim_key(rows.prefix))
         return Runs(None if claim is None else claim.value.decode(errors="replace"), [])
 
 

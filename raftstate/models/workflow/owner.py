@@ -20,6 +20,7 @@ from raftstate.models.base.ownership import check_owner
 from raftstate.models.base.store import Committed, Row, Store
 from raftstate.models.base.tuples import pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row, encode_row
+from raftstate.models.workflow.keys import claim_key
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
 
@@ -54,7 +55,7 @@ class WorkflowOwner:
         """Return the owner; None: the workflow has none, or does not exist."""
         page = await self._store.range(*prefix_range(self._prefix), limit=1, skip_count=True, timeout=timeout)
         # A claim comes before the first write.
-        self._exists = page.more or any(row.key != self._claim_key for row in page.kvs)
+        self._exists = page.more or any(row.key != claim_key(self._prefix) for row in page.kvs)
         return next((row.owner or owner_named_in(row) for row in page.kvs), None)
 
     async def named(self, timeout: float | None) -> str | None:
@@ -72,10 +73,6 @@ class WorkflowOwner:
         if owner is not None or self._exists:
             check_owner(f"workflow {self._name!r}", owner, self.given)
 
-    @property
-    def _claim_key(self) -> bytes:
-        return pack((*self._prefix, "owner"))
-
     def enforcing(self, store: Store, is_write: Callable[[Change], bool]) -> Store:
         """Return a store that names the owner with the first write, and compares it with each later one."""
         if self.given is None:
@@ -83,7 +80,7 @@ class WorkflowOwner:
         start, end = prefix_range(self._prefix)
         key = pack((*self._prefix, ABOUT))
         value = encode_row(_About(self._name, self.given))
-        others = (start, self._claim_key), (self._claim_key + b"\x00", end)
+        others = (start, claim_key(self._prefix)), (claim_key(self._prefix) + b"\x00", end)
         on_create = Change(tuple(where(a, range_end=b).missing() for a, b in others), (Put(key, value),))
         on_update = Change((where(key).value == value,))
 

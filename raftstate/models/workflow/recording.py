@@ -26,12 +26,12 @@ from raftstate.models.base.tuples import prefix_range
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.codec.datetimes import real_datetime
 from raftstate.models.workflow.expiry import WorkflowExpiry
+from raftstate.models.workflow.keys import claim_key
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.runs import (
     RUNS_KEPT,
     Outcome,
     RunRecord,
-    claim_key,
     decode_run,
     number_of,
     run_key,
@@ -118,7 +118,7 @@ class Recording:
         if error is not None:
             failure = failure_of(error)
             record = msgspec.structs.replace(record, error=failure.text, traceback=failure.traceback)
-        change = Change((), (Put(self._key, encode_row(record)), Delete(claim_key(self._rows))))
+        change = Change((), (Put(self._key, encode_row(record)), Delete(claim_key(self._rows.prefix))))
         # A failure restarts the `keep`, so that there is time to look at it.
         same_stamp = await self._expiry.same_stamp() if error is None else None
         unstamped = self._expiry.with_index(self._fenced)
@@ -130,5 +130,6 @@ class Recording:
         start, end = prefix_range(self._rows.prefix)
         everything = Change(tuple(not_after(self._revision, [(start, end)])), (Delete(start, range_end=end),))
         if not self._is_first or not (await send(self._rows.store, everything, None)).succeeded:
-            await send(self._fenced, Change((), (Delete(self._key), Delete(claim_key(self._rows)))), None)
+            deletes = Delete(self._key), Delete(claim_key(self._rows.prefix))
+            await send(self._fenced, Change((), deletes), None)
             await self._expiry.update_entry(None)

@@ -29,7 +29,7 @@ from raftstate.models.base.chunks import Chunks
 from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.scan import has_keys, scan
 from raftstate.models.base.store import Row, Store
-from raftstate.models.base.tuples import Element, pack, prefix_range
+from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.workflow.checkpoints import (
     Checkpoint,
@@ -41,6 +41,7 @@ from raftstate.models.workflow.checkpoints import (
     parse_id,
     read_row,
 )
+from raftstate.models.workflow.keys import prefix_of
 from raftstate.models.workflow.large_rows import RowWriter, whole_payload
 
 TAG_BYTES_MAX = 100
@@ -72,7 +73,7 @@ class CheckpointRows:
     def __init__(self, store: Store, name: str) -> None:
         self.store = store
         self.workflow = name
-        self.prefix: tuple[Element, ...] = ("workflow", name_component(name))
+        self.prefix = prefix_of(name)
         self.span = prefix_range((*self.prefix, "checkpoint"))
         self._key_prefix = pack((*self.prefix, "checkpoint"))
         self.pruned_key = pack((*self.prefix, "pruned"))

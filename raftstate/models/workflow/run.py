@@ -18,7 +18,7 @@ from typing import Any, Self
 
 from raftstate._util.sync_wrapper import same_arguments
 from raftstate.errors import ConflictError, FailedPreconditionError
-from raftstate.models.base.arguments import duration_s, name_component, plain_name
+from raftstate.models.base.arguments import duration_s, plain_name
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.claim import Claim, FencedStore
 from raftstate.models.base.failures import Failure
@@ -29,10 +29,10 @@ from raftstate.models.base.steps.runner import StepRunner, last_step
 from raftstate.models.base.steps.running import RunningSteps
 from raftstate.models.base.steps.stored import StoredRows
 from raftstate.models.base.store import Store
-from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec.migrations import Migrations
 from raftstate.models.workflow.deletion import finish_delete
 from raftstate.models.workflow.expiry import WorkflowExpiry
+from raftstate.models.workflow.keys import claim_key, prefix_of, step_span
 from raftstate.models.workflow.recording import Recording
 from raftstate.models.workflow.reports import Listener
 from raftstate.models.workflow.rows import CheckpointRows, Loaded
@@ -86,14 +86,14 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
         expiry: WorkflowExpiry | None = None,
         record: bool = True,
     ) -> None:
-        prefix, what = ("workflow", name_component(name)), f"workflow {name!r}"
+        prefix, what = prefix_of(name), f"workflow {name!r}"
         self._unfenced = store
-        self._claim = Claim(store, pack((*prefix, "owner")), what, as_seconds(ttl))
+        self._claim = Claim(store, claim_key(prefix), what, as_seconds(ttl))
         self._timeout_s = None if timeout is None else duration_s(timeout, "timeout")
         self._sigterm = Sigterm()
         StepRunner.__init__(self, what, RunningSteps(what, ("workflow", plain_name(name))))
         self._strict = strict
-        self._stored = StoredRows(prefix_range((*prefix, "step")), is_only_writer=False)
+        self._stored = StoredRows(step_span(prefix), is_only_writer=False)
         self._earlier_steps: list[set[str]] = []
         """One set of the steps that already had a result before this run; empty: not read yet. Copies of the
         run share the list.

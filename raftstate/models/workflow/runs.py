@@ -19,6 +19,7 @@ from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.codec.datetimes import is_datetime
+from raftstate.models.workflow.keys import claim_key
 from raftstate.models.workflow.rows import CheckpointRows
 
 Outcome = Literal["done", "failed", "abandoned"]
@@ -95,11 +96,6 @@ def number_of(row: Row) -> int:
     return -cast(int, unpack(row.key)[-1])
 
 
-def claim_key(rows: CheckpointRows) -> bytes:
-    """Return the key of a workflow's claim."""
-    return pack((*rows.prefix, "owner"))
-
-
 def decode_run(value: bytes) -> RunRecord:
     """Decode the row of a run. Raises DataLossError."""
     record = decode_row(value, RunRecord, "a run of a workflow")
@@ -110,7 +106,7 @@ def decode_run(value: bytes) -> RunRecord:
 
 async def read_runs(rows: CheckpointRows, limit: int, timeout: float | None) -> Runs:
     """Return the claim and up to `limit` runs. Raises DataLossError."""
-    key = claim_key(rows)
+    key = claim_key(rows.prefix)
     claim, page = await asyncio.gather(
         rows.store.get(key, timeout=timeout),
         rows.store.range(*run_span(rows), limit=limit, skip_count=True, timeout=timeout),

@@ -29,6 +29,7 @@ from raftstate.models.codec import codec
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.codec.datetimes import is_datetime, real_datetime
 from raftstate.models.workflow.checkpoints import ROW_BYTES_MAX
+from raftstate.models.workflow.keys import step_span
 from raftstate.models.workflow.large_rows import (
     SMALL_BYTES_MAX,
     Planned,
@@ -195,7 +196,7 @@ async def list_steps(rows: CheckpointRows, timeout: float | None) -> list[Step]:
 
 async def steps_with_rows(rows: CheckpointRows, timeout: float | None) -> list[tuple[Step, Row]]:
     """Return the steps of `list_steps`, each with its row for `whole_step`."""
-    stored = scan(rows.store, *prefix_range((*rows.prefix, "step")), timeout=timeout)
+    stored = scan(rows.store, *step_span(rows.prefix), timeout=timeout)
     return sorted([(step_of(row), row) async for row in stored], key=lambda each: each[0].revision)
 
 
@@ -229,7 +230,7 @@ def _attempt_of(row: Row) -> FailedAttempt:
 
 async def last_done_at(rows: CheckpointRows) -> datetime | None:
     """Return when the workflow's last step was done; None: none has a result."""
-    keys = [row async for row in scan(rows.store, *prefix_range((*rows.prefix, "step")), keys_only=True)]
+    keys = [row async for row in scan(rows.store, *step_span(rows.prefix), keys_only=True)]
     row = await rows.store.get(max(keys, key=lambda each: each.create_revision).key) if keys else None
     return None if row is None else _decode(row.value).done_at
 
@@ -238,7 +239,7 @@ async def copy_steps(
     source: CheckpointRows, target: CheckpointRows, revision: int, timeout: float | None
 ) -> None:
     """Copy the results of all steps done up to this revision of the store to another workflow."""
-    async for row in scan(source.store, *prefix_range((*source.prefix, "step")), timeout=timeout):
+    async for row in scan(source.store, *step_span(source.prefix), timeout=timeout):
         if row.create_revision > revision:
             continue
         stored = _decode(row.value)

@@ -42,13 +42,14 @@ from raftstate.models.workflow.deletion import delete_workflow
 from raftstate.models.workflow.events import AsyncEvents, NewEvent
 from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow
 from raftstate.models.workflow.follow import follow
+from raftstate.models.workflow.keys import claim_key
 from raftstate.models.workflow.lists import checkpoints, find
 from raftstate.models.workflow.migrations import state_in
 from raftstate.models.workflow.owner import WorkflowOwner
 from raftstate.models.workflow.pruning import Retention, prune
 from raftstate.models.workflow.reports import Listener, Reporter
 from raftstate.models.workflow.rows import CheckpointRows, Damaged, Loaded
-from raftstate.models.workflow.runs import Run, claim_key, read_runs
+from raftstate.models.workflow.runs import Run, read_runs
 from raftstate.models.workflow.saving import Saver, encode_state
 from raftstate.models.workflow.steps import FailedAttempt, Step, copy_steps, list_attempts, list_steps
 from raftstate.protocol.limits import as_seconds
@@ -420,7 +421,7 @@ class AsyncWorkflow:
 
     async def owner(self, *, timeout: float | None = None) -> str | None:
         """Return who has claimed the workflow, as readable text: process and machine. None: nobody."""
-        row = await self._store.get(claim_key(self._rows), timeout=timeout)
+        row = await self._store.get(claim_key(self._rows.prefix), timeout=timeout)
         return None if row is None else row.value.decode(errors="replace")
 
     async def prune(

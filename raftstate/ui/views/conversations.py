@@ -14,10 +14,11 @@ from raftstate.models import Message, Part
 from raftstate.models.base.arguments import owner_component
 from raftstate.models.base.log.rows import OPEN, LogHead
 from raftstate.models.base.store import Row
-from raftstate.models.base.tuples import pack, prefix_range, unpack
+from raftstate.models.base.tuples import prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
-from raftstate.models.conversation.index import PENDING, RECENT, Label, component
-from raftstate.models.conversation.notes import NOTES, Summary, with_text
+from raftstate.models.conversation.index import Label
+from raftstate.models.conversation.keys import LOG, NOTES, PENDING, RECENT, component, head_key
+from raftstate.models.conversation.notes import Summary, with_text
 from raftstate.ui.arguments import Input
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
@@ -76,7 +77,7 @@ async def conversations(
         await lists.prepare_owner(visitor, owner)
         span, source = lists.named(RECENT, owner_component(owner, "conversation", store)), lists.rows_of
     else:
-        span, source = lists.named(PENDING if waiting else "conversation", prefix=prefix), lists.first_rows_of
+        span, source = lists.named(PENDING if waiting else LOG, prefix=prefix), lists.first_rows_of
 
     async def shown(row: Row) -> ConversationLine | None:
         name = await _name_in(visitor, row)
@@ -101,7 +102,7 @@ async def _name_in(visitor: Visitor, row: Row) -> str | None:
         return row.value.decode(errors="replace")
     if isinstance(name, str):
         return name
-    whole = await visitor.client.get(row.key if place == PENDING else pack((place, name, "head")))
+    whole = await visitor.client.get(row.key if place == PENDING else head_key(name))
     if whole is None:
         return None
     label = whole.value if place == PENDING else decode_row(whole.value, LogHead, "a conversation").label
@@ -140,7 +141,7 @@ async def conversation(
 def conversation_keys(_visitor: Visitor, arguments: Any) -> list[Span]:
     """Return the keys that change with what `conversation` shows."""
     name = component(arguments.name, "conversation")
-    return [prefix_range((place, name)) for place in ("conversation", PENDING, NOTES)]
+    return [prefix_range((place, name)) for place in (LOG, PENDING, NOTES)]
 
 
 def grown(view: Conversation, event: WatchEvent) -> Conversation | None:

@@ -20,9 +20,10 @@ from raftstate.models.base.tuples import Element, prefix_range
 from raftstate.models.codec.diff import differences, path_text
 from raftstate.models.workflow.checkpoints import is_checkpoint_id
 from raftstate.models.workflow.expiry import WorkflowExpiry, workflow_index
+from raftstate.models.workflow.keys import claim_key
 from raftstate.models.workflow.lists import Status, Wanted, WorkflowSummary, newest_of, summary_of
 from raftstate.models.workflow.rows import CheckpointRows
-from raftstate.models.workflow.runs import Outcome, claim_key
+from raftstate.models.workflow.runs import Outcome
 from raftstate.models.workflow.steps import get_step, result_in, step_key, steps_with_rows
 from raftstate.ui.arguments import Input
 from raftstate.ui.logins import Visitor
@@ -166,7 +167,7 @@ async def _page(
 
     async def shown(name: str, entry: IndexEntry | None) -> WorkflowLine | None:
         rows = CheckpointRows(store, name)
-        if wanted.status == "running" and await store.get(claim_key(rows)) is None:
+        if wanted.status == "running" and await store.get(claim_key(rows.prefix)) is None:
             return None  # most are idle, and this takes one read
         item = await summary_of(store, name, entry, reads_owner=wanted.owner is not None)
         if item is None or not fits(item):

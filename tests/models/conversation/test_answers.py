@@ -19,7 +19,7 @@ from raftstate import (
 from raftstate.models import Part
 from raftstate.models.base.tuples import pack
 from raftstate.models.conversation import answers
-from raftstate.models.conversation.notes import NOTES
+from raftstate.models.conversation.keys import NOTES, pending_key
 from tests.models.base.test_follow import WAIT_S, take
 from tests.models.queue import queues
 
@@ -184,7 +184,7 @@ async def test_a_conversation_expires_whatever_its_last_write_was(store, clock, 
 async def test_an_answer_is_dropped_when_an_older_release_acknowledges_its_question(store, chat):
     follower, answer = chat.follow(after=1), await chat.answer("q").__aenter__()
     await take(follower, 1)
-    await store.delete(chat._key_of_pending("q"))  # it knows no other row
+    await store.delete(pending_key(chat.name, "q"))  # it knows no other row
     assert await chat.unfinished() == []
     assert (await follower.next(WAIT_S)).kind == "dropped"
 

@@ -1,0 +1,35 @@
+"""Builds the keys of a workflow that several modules or tools need. Each begins with the workflow's prefix.
+
+    ("workflow", name, "owner")         the claim of the worker that runs it, not its `owner=`
+    ("workflow", name, "step", step)    a step's result; see `steps`
+    ("workflow", name, "ended")         its deletion has begun; see `deletion`
+
+`rows` has the keys of checkpoints, and `runs` those of runs.
+"""
+
+from __future__ import annotations
+
+from raftstate.models.base.arguments import name_component
+from raftstate.models.base.tuples import Element, pack, prefix_range
+
+Prefix = tuple[Element, ...]
+
+
+def prefix_of(name: str) -> Prefix:
+    """Return the first elements of a workflow's keys. Raises InvalidArgumentError."""
+    return ("workflow", name_component(name))
+
+
+def claim_key(prefix: Prefix) -> bytes:
+    """Return the key of a workflow's claim."""
+    return pack((*prefix, "owner"))
+
+
+def step_span(prefix: Prefix) -> tuple[bytes, bytes]:
+    """Return [start, end) of the results of a workflow's steps."""
+    return prefix_range((*prefix, "step"))
+
+
+def ended_key(prefix: Prefix) -> bytes:
+    """Return the key that exists while a workflow is being deleted."""
+    return pack((*prefix, "ended"))
