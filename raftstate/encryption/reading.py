@@ -32,16 +32,21 @@ def key_rows_within(start: bytes, end: bytes) -> tuple[bytes, bytes] | None:
     return (first, last) if end and first < last else None
 
 
+def _is_key_row(row: KeyValue) -> bool:
+    """Return whether a row is one of those that hold the encryption keys."""
+    return START <= row.key < END
+
+
 async def visible_rows(
     keys: Keys, rows: tuple[KeyValue, ...], *, keys_only: bool, has_values: bool, timeout: float | None
 ) -> list[KeyValue]:
     """Return the rows that a caller gets. `has_values`: whether they were read with their values."""
     if not has_values:
-        return [row for row in rows if not START <= row.key < END]
+        return [row for row in rows if not _is_key_row(row)]
     if not keys_only:
         return await keys.opened(rows, timeout)
     cache = await keys.for_rows(rows, timeout)
-    visible = (row for row in rows if not cache.is_forgotten(row) and not START <= row.key < END)
+    visible = (row for row in rows if not cache.is_forgotten(row) and not _is_key_row(row))
     return [replace(row, value=b"") for row in visible]
 
 
@@ -90,7 +95,7 @@ async def fill_page(
             request.limit, request.skip_count = min(2 * len(page.kvs), limits.PAGE_PAIRS_MAX), True
             before = page.kvs
             if first.by_key:
-                request.key = END if START <= before[-1].key < END else before[-1].key + b"\x00"
+                request.key = END if _is_key_row(before[-1]) else before[-1].key + b"\x00"
             page, _ = await keys.raw._page(request, timeout)
             more = await visible_rows(
                 keys, page.kvs, keys_only=keys_only, has_values=has_values, timeout=timeout
@@ -115,4 +120,4 @@ def _count_forgotten(page: RangeResult, rows: list[KeyValue]) -> int:
     left_out = len(page.kvs) - len(rows)
     if not left_out:
         return 0
-    return left_out - sum(START <= row.key < END for row in page.kvs)
+    return left_out - sum(_is_key_row(row) for row in page.kvs)

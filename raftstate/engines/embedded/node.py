@@ -349,7 +349,7 @@ class EmbeddedNode:
                 self._check_exists()
                 await self._helper.start()
         except StorageError as error:
-            if not restarts.may_follow(error):
+            if not restarts.should_restart(error):
                 raise
             self._problem = error.message
             await restarts.wait(self._stop)

@@ -25,7 +25,7 @@ from typing import cast
 from raftstate.errors import ConflictError, RaftstateError
 from raftstate.models.base.change import Change, commit_all, unmoved
 from raftstate.models.base.names import gather_in_batches
-from raftstate.models.base.ownership import fits
+from raftstate.models.base.ownership import has_same_owner
 from raftstate.models.base.scan import delete_in_batches, scan
 from raftstate.models.base.store import Lease, Row, Store
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
@@ -35,12 +35,12 @@ from raftstate.protocol.operations import Delete, Put
 CHUNK_BYTES = 1 << 20
 """The size of the largest chunk. It fits into a transaction of an etcd, and leaves room for the holder."""
 ID_BYTES = 16
-WRITER_S = 60.0
+WRITER_TTL_S = 60.0
 """How long a dead or disconnected writer's chunks are kept."""
 _FEW_CHUNKS = 100
 """So many can be deleted in the transaction that changes their holder."""
 _PAGE_ROWS = 1_000
-_CLEARED_AT_ONCE = 16
+_COLLECTED_AT_ONCE = 16
 
 
 class Chunks:
@@ -72,7 +72,7 @@ class Chunks:
 
     def release(self, id: bytes, size: int, count: int) -> Change:
         """Return the change that discards a content of `count` chunks. A large one is only marked, for
-        `clear`.
+        `collect_garbage`.
         """
         if count <= _FEW_CHUNKS and not self.store.is_one_commit:
             return self.cut(id, 0, size) if size else Change()
@@ -106,16 +106,16 @@ class Chunks:
             start += len(parts[-1])
         return b"".join(parts)
 
-    async def clear(self, timeout: float | None) -> None:
+    async def collect_garbage(self, timeout: float | None) -> None:
         """Delete the contents that are garbage."""
         if self.store.is_one_commit:
             return  # each chunk would count as a part of the one commit
         rows = {row.key: row async for row in scan(self.store, *self._span("note"), timeout=timeout)}
         writer = pack(("writer",))
         notes = [row for key, row in rows.items() if unpack(key)[-1] != "writer" and key + writer not in rows]
-        await gather_in_batches(lambda note: self._clear_one(note, timeout), notes, _CLEARED_AT_ONCE)
+        await gather_in_batches(lambda note: self._collect_one(note, timeout), notes, _COLLECTED_AT_ONCE)
 
-    async def _clear_one(self, note: Row, timeout: float | None) -> None:
+    async def _collect_one(self, note: Row, timeout: float | None) -> None:
         id = cast(bytes, unpack(note.key)[-1])
         if note.value:
             holder = await self.store.get(note.value, timeout=timeout)
@@ -174,14 +174,14 @@ class ChunkWriter:
     async def _begin(self) -> Change:
         puts = [Put(self.note, self._holder)]
         if not self._chunks.store.is_one_commit:
-            self._lease = await self._chunks.store.lease(WRITER_S).__aenter__()
+            self._lease = await self._chunks.store.lease(WRITER_TTL_S).__aenter__()
             puts.append(Put(self._chunks.key("note", self.id, "writer"), b"", lease=self._lease.id))
         return Change((), tuple(puts))
 
     def _note_is_unchanged(self) -> Change:
         return Change((where(self.note).value == self._holder,))
 
-    async def intact(self) -> Change:
+    async def commit_guard(self) -> Change:
         """Return the compare for the transaction that writes the holder. Raises ConflictError if the chunks
         were deleted, or are under another key than the holder would be.
         """
@@ -190,7 +190,7 @@ class ChunkWriter:
         note = await self._chunks.store.get(self.note, timeout=self._timeout)
         if note is None or not note.value:
             raise self._lost_error()
-        if not await fits(self._chunks.store, note, self._timeout):
+        if not await has_same_owner(self._chunks.store, note, self._timeout):
             raise ConflictError(
                 f"{self._what} was not stored: it has got another owner meanwhile. Write it again"
             )

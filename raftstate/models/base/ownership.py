@@ -85,7 +85,7 @@ def unowned(store: Store) -> Store:
     return store.inner if isinstance(store, OwnedStore) else store
 
 
-async def fits(store: Store, row: Row, timeout: float | None) -> bool:
+async def has_same_owner(store: Store, row: Row, timeout: float | None) -> bool:
     """Return whether a row has the owner that the next write of a thing would get."""
     return not isinstance(store, OwnedStore) or row.owner == (await store.owner(timeout) or None)
 

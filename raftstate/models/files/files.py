@@ -205,8 +205,9 @@ class Files:
                 new = replace(new, changed_ms=changed_ms, until_ms=until_ms)
             change = self._replace_change(old, new)
             change += self.chunks.put(draft.id, draft.size, rest)
-            # Without its note, the content is not looked at by each `clear`.
-            return change + await draft.intact() + Change((), (Delete(draft.note),) if draft.count else ())
+            change += await draft.commit_guard()
+            # Deleting the note saves `collect_garbage` from checking this content again and again.
+            return change + Change((), (Delete(draft.note),) if draft.count else ())
 
         await commit(self._store, prepare, timeout=self.timeout)
 
@@ -274,7 +275,7 @@ class Files:
 
         async def clear() -> None:
             await others._expire(_EXPIRED_PER_WRITE)
-            await others.chunks.clear(self.timeout)
+            await others.chunks.collect_garbage(self.timeout)
 
         if not self._store.is_one_commit:  # the commit should not depend on other files
             await clean_up(clear())
@@ -285,7 +286,7 @@ class Files:
         while more:
             count, more = await self._expire(_EXPIRED_AT_ONCE)
             deleted += count
-        await self.chunks.clear(self.timeout)
+        await self.chunks.collect_garbage(self.timeout)
         return deleted
 
     async def _expire(self, limit: int) -> tuple[int, bool]:

@@ -207,7 +207,7 @@ class JobRunner:
                         await self._take(schedule)
                 continue
             # A job waits for the thread of its earlier try, which may still run here.
-            left = [id for queue, id in pool.left_behind if queue == self._rules.name]
+            left = [id for queue, id in pool.abandoned_calls if queue == self._rules.name]
             hung = {id: self._gives_up_at_s(id) for id in left if self._gives_up_at_s(id) > now_s}
             jobs = await self._finder.poll(room, [*self._set_aside, *hung])
             if not jobs:
@@ -224,8 +224,8 @@ class JobRunner:
 
     def _gives_up_at_s(self, id: str) -> float:
         """Return when a job stops waiting for the thread of its earlier try: never, without a timeout."""
-        timeout_s, left_at_s = self._rules.timeout_s, self._pool.left_at_s[self._rules.name, id]
-        return math.inf if timeout_s is None else left_at_s + max(timeout_s, self._ttl_s)
+        timeout_s, abandoned_at_s = self._rules.timeout_s, self._pool.abandoned_at_s[self._rules.name, id]
+        return math.inf if timeout_s is None else abandoned_at_s + max(timeout_s, self._ttl_s)
 
     async def _until_try_ends(self, until_s: float) -> None:
         self._merger.flush()
@@ -292,7 +292,7 @@ class JobRunner:
         limits, extra = rows.limits, rows.same_limits + self._finder.still_next
         if job.id in self._tries or limits.paused or self._pool.is_stopping:
             return True
-        if (self._rules.name, job.id) in self._pool.left_behind:
+        if (self._rules.name, job.id) in self._pool.abandoned_calls:
             return self._loop.time() < self._gives_up_at_s(job.id) or await self._fail_hung(job)
         try:
             if (data := await rows.data_of(job)) is None:
@@ -336,7 +336,7 @@ class JobRunner:
         """Count a try against a job that no other worker has taken. It must not run beside its thread."""
         why = Failure("the thread of an earlier try still runs, and no other worker has taken the job")
         after = outcomes.after_try(self._rules, replace(job.without_waits(), tries=job.tries + 1), why)
-        self._pool.left_at_s[self._rules.name, job.id] = self._loop.time()
+        self._pool.abandoned_at_s[self._rules.name, job.id] = self._loop.time()
         if is_moved := await self._rows.move(job, after):
             await self._report_failure(after)
         return is_moved

@@ -11,7 +11,7 @@ from raftstate.models.base.records import id_component
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.pools.pool import Late, Pool
+from raftstate.models.queue.pools.pool import OnLateResult, Pool
 from raftstate.models.queue.stored.wait_record import Ending
 
 
@@ -33,7 +33,7 @@ class RunningJob:
             self.task.cancel()
 
     async def run(
-        self, pool: Pool, timeout_s: float | None, record_late: Late
+        self, pool: Pool, timeout_s: float | None, record_late: OnLateResult
     ) -> bytes | Failure | Ending | None:
         """Call the function, and let its steps finish. Return how the try has ended; None: it was stopped."""
         await pool.ready()

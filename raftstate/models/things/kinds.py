@@ -145,7 +145,7 @@ class Files(RecordModel):
         for prefix in contents:
             await delete_in_batches(self.store, *span_of(prefix))
         # An unfinished delete would otherwise take the content of a file that comes back.
-        await files.Files(self.store, None).chunks.clear(None)
+        await files.Files(self.store, None).chunks.collect_garbage(None)
 
 
 class WebSessions(RecordModel):

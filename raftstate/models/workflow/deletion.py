@@ -64,7 +64,7 @@ async def _delete_rest(rows: CheckpointRows, events: AsyncEvents, timeout: float
     if await events.exist(timeout):
         await events.clean(timeout)
     await delete_in_batches(rows.store, *_steps_and_attempts(rows), timeout)
-    await rows.chunks.clear(timeout)
+    await rows.chunks.collect_garbage(timeout)
 
 
 def _steps_and_attempts(rows: CheckpointRows) -> tuple[bytes, bytes]:

@@ -3,7 +3,7 @@
 The payload then goes into chunks among the workflow's own keys, and a reference takes its place in the row.
 Earlier releases can read the rest of such a row. They treat the payload as damaged: so they refuse to restore
 it, and their prunes keep what it depends on. They also delete rows without their chunks. That is why the note
-of each content stays, and `Chunks.clear` checks whether its row still exists.
+of each content stays, and `Chunks.collect_garbage` checks whether its row still exists.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class RowWriter:
         finally:
             if self._chunk_writer is not None:
                 await self._chunk_writer.end()
-                await clean_up(self._chunks.clear(self._timeout))
+                await clean_up(self._chunks.collect_garbage(self._timeout))
 
     def _change(self, planned: Planned, payload: bytes) -> Change:
         row = planned.encode(payload)
@@ -128,4 +128,4 @@ class RowWriter:
         change = self._change(planned, _REFERENCE.pack(_MARK, writer.id, len(payload)))
         while writer.size < len(payload):
             await writer.add(payload[writer.size : writer.size + CHUNK_BYTES])
-        return change + await writer.intact()
+        return change + await writer.commit_guard()

@@ -84,7 +84,7 @@ async def delete_checkpoints(rows: CheckpointRows, ids: Sequence[str], timeout: 
     deletes = [Change((), (Delete(rows.key(each)),)) for each in ids if each in to_delete]
     if not await commit_all(rows.store, deletes, at_once=_DELETED_AT_ONCE, timeout=timeout):
         raise claim_ended()
-    await rows.chunks.clear(timeout)
+    await rows.chunks.collect_garbage(timeout)
     return len(deletes)
 
 

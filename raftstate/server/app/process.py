@@ -94,7 +94,7 @@ async def _serve_with_restarts(
             )
             return
         except StorageError as error:
-            if not restarts.may_follow(error):
+            if not restarts.should_restart(error):
                 raise
             await restarts.wait(stop)
             if stop.is_set():
@@ -246,7 +246,7 @@ class Restarts:
         self.distrust.clear()
         self._pause_s = RESTART_S_MIN
 
-    def may_follow(self, failure: StorageError) -> bool:
+    def should_restart(self, failure: StorageError) -> bool:
         """Return whether to start the node again after this failure.
 
         If it has never run, this is only true in two cases. Either some data is damaged, and the next start

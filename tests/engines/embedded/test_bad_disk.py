@@ -143,14 +143,14 @@ def full() -> StorageError:
 def test_a_failed_first_start_is_reported_unless_a_repair_waits_for_disk_space(
     settings: NodeSettings,
 ) -> None:
-    assert not Restarts(settings).may_follow(full())
+    assert not Restarts(settings).should_restart(full())
     directory.mark_eio(settings.data_path, "failed")
-    assert Restarts(settings).may_follow(full())
+    assert Restarts(settings).should_restart(full())
     for distrusted in ({}, {"distrust": "log"}):
         gone = StorageError("gone", detail={"errno": errno.EIO} | distrusted)
-        assert not Restarts(settings).may_follow(gone)
+        assert not Restarts(settings).should_restart(gone)
     # If a start finds damage, the next one repairs it, or finds that the data are lost.
-    assert Restarts(settings).may_follow(StorageError("damaged", detail={"errno": 0, "distrust": "log"}))
+    assert Restarts(settings).should_restart(StorageError("damaged", detail={"errno": 0, "distrust": "log"}))
 
 
 async def test_the_pauses_between_restarts_grow_until_a_start_works(settings: NodeSettings) -> None:
@@ -158,7 +158,7 @@ async def test_the_pauses_between_restarts_grow_until_a_start_works(settings: No
     restarts.started()
     waits = []
     for _ in range(9):
-        assert restarts.may_follow(full())
+        assert restarts.should_restart(full())
         waits.append(restarts._pause_s)
         stop = asyncio.Event()
         stop.set()
@@ -173,8 +173,8 @@ def test_files_that_must_be_copied_are_remembered_until_a_start_works(settings: 
     restarts = Restarts(settings)
     restarts.started()
     failure = StorageError("failed", detail={"errno": errno.EIO, "distrust": "log"})
-    assert restarts.may_follow(failure)
-    assert restarts.may_follow(full())
+    assert restarts.should_restart(failure)
+    assert restarts.should_restart(full())
     assert restarts.distrust == {"log"}
     restarts.started()
     assert restarts.distrust == set()

@@ -193,7 +193,7 @@ def test_threads_have_a_bound_and_hooks(tmp_path: Path) -> None:
             for job in jobs[:3]:
                 began.acquire()
                 assert [job.cancel(), job.retry()] == [True, True]
-            while len(pool.left_behind) < 3:
+            while len(pool.abandoned_calls) < 3:
                 queue.stats()
             assert (pool.idle, told) == (0, ["start", "a", "start", "b", "start", "c"])
             release.set()

@@ -109,14 +109,14 @@ def test_a_missing_piece_is_damage(store: raftstate.Client) -> None:
 def test_a_worker_that_loses_its_claim_after_the_pieces_saves_nothing(
     store: raftstate.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    intact = chunks.ChunkWriter.intact
+    commit_guard = chunks.ChunkWriter.commit_guard
 
     async def lose_the_claim(draft: chunks.ChunkWriter) -> Any:
         await store._async.delete(pack(("workflow", "w", "owner")))
-        return await intact(draft)
+        return await commit_guard(draft)
 
     with store.workflow("w").claim(ttl=120) as run, monkeypatch.context() as patch:
-        patch.setattr(chunks.ChunkWriter, "intact", lose_the_claim)
+        patch.setattr(chunks.ChunkWriter, "commit_guard", lose_the_claim)
         with pytest.raises(ConflictError, match="claim"):
             run.checkpoint(LARGE)
     assert (store.workflow("w").list(), len(piece_keys(store))) == ([], 4)

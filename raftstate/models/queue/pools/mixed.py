@@ -7,7 +7,7 @@ from contextvars import copy_context
 
 from raftstate.models.base.failures import Failure
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.pools.pool import Calls, Late, TaskPool
+from raftstate.models.queue.pools.pool import Calls, OnLateResult, TaskPool
 from raftstate.models.queue.pools.threads import ThreadPool
 
 
@@ -24,7 +24,9 @@ class MixedPool(ThreadPool):
         await self._tasks.start()
         await super().start()
 
-    async def call(self, job: AsyncJob, late: Late | None, *, has_ended: bool = False) -> bytes | Failure:
+    async def call(
+        self, job: AsyncJob, late: OnLateResult | None, *, has_ended: bool = False
+    ) -> bytes | Failure:
         """See `Pool.call`."""
         if has_ended or self._calls.is_async(job.queue):
             return await self._tasks.call(job, late, has_ended=has_ended)

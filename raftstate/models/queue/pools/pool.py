@@ -28,7 +28,7 @@ from raftstate.protocol.sealed import acting_for
 STOP_S = 5.0
 """How long a worker that ends waits for `on_stop`."""
 
-Late = Callable[[bytes], Coroutine[Any, Any, None]]
+OnLateResult = Callable[[bytes], Coroutine[Any, Any, None]]
 """A callback for the result of a call that was cancelled, but has returned anyway."""
 
 
@@ -79,9 +79,9 @@ class Pool(ABC):
         self._background: set[asyncio.Task[None]] = set()
         self.size = size
         self.has_on_end = calls.on_end is not None
-        self.left_behind: list[tuple[str, str]] = []
+        self.abandoned_calls: list[tuple[str, str]] = []
         """The queues and ids of jobs whose calls were cancelled, and still run."""
-        self.left_at_s: dict[tuple[str, str], float] = {}
+        self.abandoned_at_s: dict[tuple[str, str], float] = {}
         """Since when each of these calls has blocked its job in this worker, on the loop's clock."""
         self.is_stopping = False
         """Whether no new job or step may begin. A signal's handler sets it."""
@@ -108,7 +108,7 @@ class Pool(ABC):
 
     @abstractmethod
     async def call(
-        self, job: AsyncJob, late: Late | None, *, has_ended: bool = False
+        self, job: AsyncJob, late: OnLateResult | None, *, has_ended: bool = False
     ) -> bytes | Failure | Ending:
         """Return the encoded result of `Calls.for_job`, or why there is none. See `JobRun.outcome`."""
 
@@ -187,7 +187,9 @@ class TaskPool(Pool):
         if self._has_started and self._calls.on_stop is not None:
             await _await_if_needed(self._calls.on_stop())
 
-    async def call(self, job: AsyncJob, late: Late | None, *, has_ended: bool = False) -> bytes | Failure:
+    async def call(
+        self, job: AsyncJob, late: OnLateResult | None, *, has_ended: bool = False
+    ) -> bytes | Failure:
         """See `Pool.call`."""
         acting_for.set(job._record.sealed_for)
         job._run.begin_task()

@@ -29,7 +29,7 @@ from raftstate.models.base.failures import Failure
 from raftstate.models.base.middleware import send
 from raftstate.models.base.store import Store
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.pools.pool import STOP_S, Calls, Late, Pool, cannot_start
+from raftstate.models.queue.pools.pool import STOP_S, Calls, OnLateResult, Pool, cannot_start
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_record import Ending
@@ -320,7 +320,7 @@ class ProcessPool(Pool):
             self.on_change()
 
     async def call(
-        self, job: AsyncJob, late: Late | None, *, has_ended: bool = False
+        self, job: AsyncJob, late: OnLateResult | None, *, has_ended: bool = False
     ) -> bytes | Failure | Ending:
         """See `Pool.call`."""
         await self.ready()

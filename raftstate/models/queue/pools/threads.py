@@ -17,7 +17,7 @@ from queue import SimpleQueue
 from raftstate.models.base.failures import Failure
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pools.forks import ForksEnd
-from raftstate.models.queue.pools.pool import STOP_S, Calls, Late, Pool, cannot_start, observe_call
+from raftstate.models.queue.pools.pool import STOP_S, Calls, OnLateResult, Pool, cannot_start, observe_call
 from raftstate.models.queue.stored.failures import encode_error, encode_result
 from raftstate.models.queue.stored.rows import log
 from raftstate.protocol.sealed import acting_for
@@ -104,7 +104,9 @@ class ThreadPool(Pool):
         self._idle.put_nowait(thread)
         self.on_change()
 
-    async def call(self, job: AsyncJob, late: Late | None, *, has_ended: bool = False) -> bytes | Failure:
+    async def call(
+        self, job: AsyncJob, late: OnLateResult | None, *, has_ended: bool = False
+    ) -> bytes | Failure:
         """See `Pool.call`."""
         thread, context = await self._idle.get(), self._context.copy()
         context.run(acting_for.set, job._record.sealed_for)
@@ -113,11 +115,11 @@ class ThreadPool(Pool):
             outcome = await asyncio.shield(running)
         except asyncio.CancelledError:
             left = job.queue, job.id
-            self.left_behind.append(left)
-            self.left_at_s[left] = asyncio.get_running_loop().time()
+            self.abandoned_calls.append(left)
+            self.abandoned_at_s[left] = asyncio.get_running_loop().time()
             self._places -= 1
             running.add_done_callback(partial(self._on_late_return, thread, left, late))
-            if self._places + len(self.left_behind) < _THREADS_PER_PLACE * self.size:
+            if self._places + len(self.abandoned_calls) < _THREADS_PER_PLACE * self.size:
                 self._places += 1
                 self.in_background(self._add_thread())
             raise
@@ -134,11 +136,11 @@ class ThreadPool(Pool):
             raise
 
     def _on_late_return(
-        self, thread: _Thread, left: tuple[str, str], late: Late | None, running: _Outcome
+        self, thread: _Thread, left: tuple[str, str], late: OnLateResult | None, running: _Outcome
     ) -> None:
-        self.left_behind.remove(left)
-        if left not in self.left_behind:
-            del self.left_at_s[left]
+        self.abandoned_calls.remove(left)
+        if left not in self.abandoned_calls:
+            del self.abandoned_at_s[left]
         if self._is_closed or self._places >= self.size:
             self._end(thread)
         else:

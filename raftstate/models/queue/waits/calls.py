@@ -25,7 +25,7 @@ from raftstate.models.queue.stored.wait_record import NEVER_MS, Again, Tidied, W
 from raftstate.models.queue.waits import children as child_calls
 from raftstate.models.queue.waits.run import JobRun
 from raftstate.models.queue.waits.steps import JobSteps
-from raftstate.models.queue.waits.waiting import PollForEnd, PollResult, nothing, oldest_message, wait
+from raftstate.models.queue.waits.waiting import PollForEnd, PollResult, oldest_message, poll_sleep, wait
 from raftstate.protocol.limits import as_seconds, check_flag
 from raftstate.protocol.operations import Put
 
@@ -181,7 +181,7 @@ class WorkerCalls:
             name: the wait's name.
             time: seconds, a `timedelta`, or a `datetime` with a time zone. A time that is over counts as 0.
         """
-        await self._wait(_new_wait("sleep", name, time, "time"), nothing)
+        await self._wait(_new_wait("sleep", name, time, "time"), poll_sleep)
 
     async def _wait(self, new: WaitRecord, poll: PollForEnd) -> WaitRecord:
         with self._steps.named_call(new.name, "wait"):

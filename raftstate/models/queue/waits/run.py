@@ -94,7 +94,7 @@ class JobRun(JobClaim):
     """Is set when the function is suspended."""
     is_cancelled = False
     """Whether this run or an earlier one has got `JobCancelledError`."""
-    looks = 0
+    polls_in_flight = 0
     """How many open waits are polling the store."""
     thread = 0
     """The id of the function's thread, if it is no coroutine."""
@@ -329,10 +329,10 @@ class JobRun(JobClaim):
             while self.ending is None:
                 await self.require_function()
                 is_busy = tasks.is_busy
-                if is_busy or self.looks or (tasks.is_shared and seen != tasks.changes):
+                if is_busy or self.polls_in_flight or (tasks.is_shared and seen != tasks.changes):
                     if time.monotonic() >= (min(due_s, poll_s) if is_busy else due_s):
                         return False
-                    seen = None if is_busy or self.looks else tasks.changes
+                    seen = None if is_busy or self.polls_in_flight else tasks.changes
                     await asyncio.sleep(LINGER_S)
                 elif caught := self.caught:
                     await self.store_caught(caught, is_held=bool(self.calls.refused))

@@ -26,7 +26,7 @@ from raftstate.models.queue.waits.arguments import describe_arguments
 from raftstate.models.queue.waits.run import JobRun
 from raftstate.models.queue.waits.strict import StrictOrder
 from raftstate.models.queue.waits.timeline import TimelineRow
-from raftstate.models.queue.waits.waiting import POLL_S, nothing, wait
+from raftstate.models.queue.waits.waiting import POLL_S, poll_sleep, wait
 from raftstate.protocol.operations import Put
 
 _MANY_STEPS = 10_000
@@ -232,4 +232,4 @@ class JobSteps(StepRunner):
 
     async def _wait(self, pause: WaitRecord) -> None:
         self.run.calls.pauses.add(pause.name)
-        await wait(self.run, pause, nothing, [])
+        await wait(self.run, pause, poll_sleep, [])

@@ -56,7 +56,7 @@ PollForEnd = Callable[[bool], Awaitable[PollResult]]
 """Checks whether a wait can end. Its argument: whether the wait has just begun."""
 
 
-async def nothing(is_new: bool) -> PollResult:
+async def poll_sleep(is_new: bool) -> PollResult:
     """Find nothing, for a wait that only its time ends."""
     return PollResult(None)
 
@@ -64,7 +64,9 @@ async def nothing(is_new: bool) -> PollResult:
 async def oldest_message(run: JobRun, topic: str, is_new: bool) -> PollResult:
     """Look for a message."""
     start, end = below(run.keys.message(topic))
-    for row in (await run.rows.store.range(start, end, limit=1, skip_count=True)).kvs:
+    page = await run.rows.store.range(start, end, limit=1, skip_count=True)
+    if page.kvs:
+        [row] = page.kvs
         return PollResult(row.value, Change((unmoved(row.key, row),), (Delete(row.key),)))
     return PollResult(None, Change((where(start, range_end=end).missing(),)))
 
@@ -108,12 +110,12 @@ async def wait(run: JobRun, new: WaitRecord, poll: PollForEnd, caught: list[Rais
             if await run.until_quiet(due_s, now_s + POLL_S):
                 run.suspend(_merge_waits(open_waits, run.calls.pauses))
             # Another task keeps the job at its worker, so nothing else would wake this one.
-            run.looks += 1
+            run.polls_in_flight += 1
             try:
                 with run.calls.tasks.idle():
                     parked = await _poll_until_ended_or_long(run, await run.rows.store.get(key), new, poll)
             finally:
-                run.looks -= 1
+                run.polls_in_flight -= 1
     finally:
         open_waits.pop(name, None)
     await run.end_replay(name)
@@ -183,6 +185,6 @@ async def _poll_until_ended_or_long(
             return Parked((replace(wait, child=found.child),), unchanged.compares)
         end_s = min(end_s, now_s() + left_ms / 1_000)
         left_s = end_s - now_s()
-        await asyncio.sleep(left_s if poll is nothing else min(_SHORT_POLL_S, left_s))
+        await asyncio.sleep(left_s if poll is poll_sleep else min(_SHORT_POLL_S, left_s))
         await run.require_function()
     return wait
