@@ -134,7 +134,7 @@ class ConversationQuestions(ConversationDetails):
         if row is None:
             raise ConflictError(
                 f"message {question!r:.80} of {self._what} does not wait for an answer: it has one, or was"
-                " not appended with pending=True; nothing was stored"
+                " not appended with pending=True, or does not exist; nothing was stored"
             )
         return Change((unmoved(key, row),))
 
