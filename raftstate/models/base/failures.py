@@ -12,7 +12,6 @@ from typing import Any
 
 import msgspec
 
-from raftstate.errors import InvalidArgumentError
 from raftstate.models.codec import codec
 
 _TEXT_MAX, _TRACEBACK_MAX, _ARGUMENTS_BYTES_MAX = 1_000, 4_000, 2_000
@@ -38,20 +37,35 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def failure_of(error: BaseException) -> Failure:
-    """Return what is stored of an exception."""
+    """Return what is stored of an exception. This never raises, because that would end a worker."""
     kind = type(error)
-    frames = skip_worker_frames(error.__traceback__)
-    formatted = traceback.TracebackException(kind, error, frames, compact=True)
-    _drop_own_frames(formatted)
-    text = escape_surrogates(f"{kind.__name__}: {formatted}".removesuffix(": "))[:_TEXT_MAX]
-    trace = escape_surrogates("".join(formatted.format()))[-_TRACEBACK_MAX:]
+    text = f"{kind.__name__}: {message_of(error)}".removesuffix(": ")[:_TEXT_MAX]
+    trace = escape_surrogates(_format_traceback(error, text))[-_TRACEBACK_MAX:]
     try:
         arguments = codec.encode(error.args)
-    except InvalidArgumentError:
+    except Exception:  # noqa: BLE001 - they are no data, or they refuse to be read
         arguments = b""
     is_small = len(arguments) <= _ARGUMENTS_BYTES_MAX
     module = "__main__" if kind.__module__ == "__mp_main__" else kind.__module__  # its name in a child
     return Failure(text, trace, module, kind.__qualname__, arguments if is_small else b"")
+
+
+def message_of(error: BaseException) -> str:
+    """Return `str(error)` in a form that can be stored, even if its `__str__` fails."""
+    try:
+        return escape_surrogates(str(error))
+    except Exception:  # noqa: BLE001 - the text says so, in the words of Python's tracebacks
+        return "<exception str() failed>"
+
+
+def _format_traceback(error: BaseException, text: str) -> str:
+    frames = skip_worker_frames(error.__traceback__)
+    try:
+        formatted = traceback.TracebackException(type(error), error, frames, compact=True)
+        _drop_own_frames(formatted)
+        return "".join(formatted.format())
+    except Exception:  # noqa: BLE001 - its `__getattr__`, or a cause's, has failed; the frames are still known
+        return f"Traceback (most recent call last):\n{''.join(traceback.format_tb(frames))}{text}\n"
 
 
 def skip_worker_frames(trace: TracebackType | None) -> TracebackType | None:

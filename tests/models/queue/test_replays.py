@@ -17,6 +17,7 @@ from unittest.mock import Mock
 from urllib.error import HTTPError, URLError
 
 import httpx
+import pydantic
 import pytest
 
 import raftstate
@@ -57,7 +58,56 @@ def caused() -> Exception:
     return error
 
 
+@dataclass(slots=True)
+class SlotsError(Exception):
+    code: int
+
+
+class OwnNewError(OSError):
+    def __new__(cls, *, code: int) -> OwnNewError:
+        return super().__new__(cls)
+
+    def __init__(self, *, code: int) -> None:
+        self.code = code
+
+
+class ProxyError(Exception):
+    """Python 3.11 can't format it, because asking for its notes raises a KeyError."""
+
+    def __getattr__(self, name: str) -> int:
+        return {"code": 402}[name]
+
+
+class Order(pydantic.BaseModel):
+    counts: list[pydantic.PositiveInt]
+
+
+class Login(pydantic.BaseModel, hide_input_in_errors=True):
+    pin: int
+
+
+def raised_by(function: Any, **arguments: object) -> Exception:
+    with pytest.raises(ValueError) as caught:  # noqa: PT011 - any will do
+        function(**arguments)
+    return caught.value.with_traceback(None)
+
+
 READS = {
+    "slots": (SlotsError(code=402), lambda e: e.code),
+    "own __new__": (OwnNewError(code=402), lambda e: e.code),
+    "own __getattr__": (ProxyError("declined"), lambda e: (e.code, str(e))),
+    "unicode": (raised_by((b"a" * 9_000 + b"\xff").decode), lambda e: (e.encoding, e.start, e.end, e.reason)),
+    "pydantic": (
+        raised_by(Order, counts=["x", 0]),
+        lambda e: (e.title, e.errors(include_url=False), "2 validation errors for Order" in str(e)),
+    ),
+    "pydantic, large input": (
+        raised_by(Order, counts="x" * 200_000),
+        lambda e: e.errors(include_url=False, include_input=False),
+    ),
+    "pydantic, no JSON": (raised_by(Order, counts=b"\xff"), lambda e: e.errors()[0]["type"]),
+    "pydantic, many errors": (raised_by(Order, counts=[0] * 5_000), lambda e: e.errors()[9]["loc"]),
+    "pydantic, hidden input": (raised_by(Login, pin="secret"), lambda e: e.errors()[0]["loc"]),
     "http": (
         refusal(),
         lambda e: (

@@ -150,6 +150,29 @@ class FrozenError(Exception):
     code: int
 
 
+class ProxyError(Exception):
+    def __getattr__(self, name: str) -> object:
+        raise KeyError(name)
+
+
+@pytest.mark.parametrize("is_cause", [False, True])
+def test_an_error_that_python_cant_format_fails_only_its_job(tmp_path: Path, is_cause: bool) -> None:
+    def run(job: Job) -> None:
+        if job.data and is_cause:
+            raise RuntimeError("declined") from ProxyError()
+        if job.data:
+            raise ProxyError("declined")
+
+    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+        queue = store.queue("q", retries=0)
+        bad, good = queue.add(True), queue.add(False)
+        with queue.worker(run, threads=1):
+            good.result(30)
+        bad.refresh()
+    assert (bad.status, bad.error) == ("dead", f"{'Runtime' if is_cause else 'Proxy'}Error: declined")
+    assert "in run" in bad.traceback
+
+
 class ProblemsError(Exception):
     def __len__(self) -> int:
         return len(self.args)

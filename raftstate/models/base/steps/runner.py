@@ -14,7 +14,7 @@ from typing import Any, ParamSpec
 from raftstate.errors import ConflictError, InvalidArgumentError, JobCancelledError, RaftstateError
 from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import plain_name, unwrap_partial
-from raftstate.models.base.failures import Failure, escape_surrogates, failure_of
+from raftstate.models.base.failures import Failure, failure_of, message_of
 from raftstate.models.base.steps.blocks import KeepingError
 from raftstate.models.base.steps.kept import UNSTORABLE, StepResult
 from raftstate.models.base.steps.options import Options
@@ -218,7 +218,7 @@ class StepRunner:
         if isinstance(error, JobCancelledError):  # from a step within this one
             raise error
         if isinstance(error, self.options.keep_errors):
-            message, kind = escape_surrogates(str(error)), type(error).__qualname__
+            message, kind = message_of(error), type(error).__qualname__
 
             async def note_and_store(seconds: float | None) -> StepResult:
                 await self._note_attempt(name, attempt, error)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from types import MemberDescriptorType
 from typing import Any, NoReturn
 
 import msgspec
@@ -16,11 +17,12 @@ from raftstate.errors import JobFailedError
 from raftstate.models.base.failures import Failure, add_note, failure_of, loaded_class, rebuild_exception
 from raftstate.models.codec import codec
 from raftstate.models.queue.stored.http_parts import Headers, HttpPart, StoredHttp, headers_in
+from raftstate.models.queue.stored.validation_errors import VALIDATION_ERROR, Validation
 
 _ATTRIBUTE_BYTES_MAX, _ALL_BYTES_MAX, _ATTRIBUTES_MAX = 8_000, 24_000, 30
 _MEMBERS_MAX, _DEPTH_MAX, _HTTP_PARTS_MAX = 8, 2, 3
-_BUILT_IN = "errno", "strerror", "filename", "filename2", "name", "path"
-"""Attributes of Python's own exceptions, which `vars` does not show."""
+_WITH_DATA = OSError, ImportError, SyntaxError, UnicodeDecodeError, UnicodeEncodeError
+"""Python's own exceptions whose slots hold data that handlers read."""
 _PLAIN_TYPES = type(None), bool, int, float, str, bytes, list, dict
 
 
@@ -43,16 +45,19 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
     """Errors come back in this order; 0: an earlier release has stored it."""
     is_held: bool = False
     """It was stored by a stopping worker, and not by a wait. So it applies to the next run only."""
+    validation: Validation | None = None
 
     @classmethod
     def of(cls, error: Exception, depth: int = 0) -> Caught:
         """Return what is stored of an exception."""
         caught = cls(failure_of(error), [_path(each) for each in type(error).__mro__], {}, {}, {}, {})
-        built_in = {name: getattr(error, name, None) for name in _BUILT_IN if _is_built_in(error, name)}
-        named = {name: value for name, value in built_in.items() if value is not None} | vars(error)
+        named = _slot_values(error) | vars(error)
         for name, value in list(named.items())[:_ATTRIBUTES_MAX]:
             with suppress(Exception):  # it is no data, or it refuses to be read
                 caught._add_attribute(name, value)
+        if VALIDATION_ERROR in caught.classes:
+            with suppress(Exception):  # an input refuses to be shown; the replay still gets the class
+                caught = replace(caught, validation=Validation.of(error))
         if depth:  # the outermost traceback shows them all
             caught = replace(caught, failure=replace(caught.failure, traceback=""))
         if depth == _DEPTH_MAX:
@@ -103,9 +108,10 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         values: dict[str, Any] = {name: self._decode_attribute(name) for name in self.attributes}
         values |= {name: StoredHttp(part) for name, part in self.http.items()}
         values |= {name: Headers(pairs) for name, pairs in self.headers.items()}
+        slots = _slots_of(type(error))
         for name, value in values.items():
-            if _is_built_in(error, name):
-                object.__setattr__(error, name, value)
+            if name in slots:
+                slots[name].__set__(error, value)
             else:
                 vars(error)[name] = value
         if self.cause is not None:
@@ -134,11 +140,21 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
                 if issubclass(error_class, ExceptionGroup):
                     members = [each.exception() for each in self.members] or [Exception(text)]
                     return error_class(text.rpartition(" (")[0], members)
-                error = error_class.__new__(error_class)
+                error = self._allocate(error_class)
                 arguments = codec.decode(self.failure.arguments) if self.failure.arguments else (text,)
                 Exception.__init__(error, *arguments)  # a frozen dataclass refuses to set `args`
                 return error
         return Exception(text)
+
+    def _allocate(self, kind: type[Exception]) -> Exception:
+        """Return a bare instance. Raises TypeError for a compiled class that needs arguments."""
+        if VALIDATION_ERROR in map(_path, kind.__mro__):
+            return (self.validation or Validation("", [])).create(kind)
+        for base in kind.__mro__:
+            if issubclass(base, Exception):
+                with suppress(TypeError):  # its `__new__` needs arguments, so the next base's has to do
+                    return base.__new__(kind)
+        raise TypeError(f"{kind.__name__} can't be created without arguments")
 
     def for_replay(self) -> Exception:
         """Return the exception as a later run gets it."""
@@ -147,8 +163,27 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         return error
 
 
-def _is_built_in(error: Exception, name: str) -> bool:
-    return name in _BUILT_IN and isinstance(error, OSError | ImportError) and hasattr(type(error), name)
+def _slots_of(kind: type[Exception]) -> dict[str, MemberDescriptorType]:
+    """Return the slots of a class by name. They hold the attributes that `vars` does not show."""
+    return {
+        name: member
+        for base in reversed(kind.__mro__)
+        if base in _WITH_DATA or "__slots__" in vars(base)
+        for name, member in vars(base).items()
+        if isinstance(member, MemberDescriptorType)
+    }
+
+
+def _slot_values(error: Exception) -> dict[str, object]:
+    """Return the values of the slots that are set."""
+    values = {}
+    for name, slot in _slots_of(type(error)).items():
+        with suppress(AttributeError):  # it is not set
+            value = slot.__get__(error)
+            # Python's own slots read as None if they are not set. Setting them would change the error's text.
+            if value is not None or slot.__objclass__ not in _WITH_DATA:
+                values[name] = value
+    return values
 
 
 def _has_fields(value: object) -> bool:
