@@ -1,4 +1,4 @@
-"""Lets commands and pages read a store without making it: no folder, file, schema or encryption keys."""
+"""Lets commands and UI pages read a store without creating its folder, file, schema or encryption keys."""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Lists the backups in a place, reads and writes their files, and removes those that are not needed.
 
-A place is a folder or bucket. A chain is a full copy and the changes after it; see `layout`.
+A place is a folder or bucket. A chain is a full copy and the changes after it, stored in files called parts.
+A `chain` file lists the parts of a finished chain, and a `begun` file those of an unfinished copy; see
+`layout`.
 """
 
 from __future__ import annotations
@@ -130,7 +132,7 @@ class Catalog:
         base is older than changes that other chains got meanwhile.
 
         Args:
-            gone: a file that the previous attempt found in the listing, but could not read.
+            unreadable: a file that the previous attempt found in the listing, but could not read.
 
         Raises:
             DataLossError: a `chain` file is damaged, and there is no `warn`.

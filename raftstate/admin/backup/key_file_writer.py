@@ -1,4 +1,4 @@
-"""Keeps the key file of a place up to date while a backup runs. `key_file` has the format and the rules."""
+"""Keeps a backup's file of encryption keys up to date while the backup runs; `key_file` has the rules."""
 
 from __future__ import annotations
 

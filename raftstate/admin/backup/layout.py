@@ -1,5 +1,7 @@
 """The files of a backup, and how they are encoded. Old backups must stay readable, so change this with care.
 
+A *place*, the folder or bucket with the backups of one cluster, contains:
+
     backup.json                 the id of the place, and the id of the cluster that it belongs to
     <base revision>/            a chain: a full copy as of one revision, and the changes after it
         base-00000-W            the first part of the copy, sorted by key; then base-00001-W, ...

@@ -1,4 +1,8 @@
-"""Reads backups: finds the chain for a revision or a time, returns its content, and checks it for damage."""
+"""Reads backups: finds the chain for a revision or a time, returns its content, and checks it for damage.
+
+A *place* is the folder or bucket with the backups. A *chain* is a full copy of the store, its *base*, plus
+the changes after it, stored in files called *parts*. `layout` has the format.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,8 @@ class Selection:
     """A chain, and the revision up to which a restore reads it.
 
     `time_ms`: a time at which that revision existed. None: the user asked for a revision, not a time.
-    `keys`: the place's key file, with the current keys unless the revision is older than all. None: no file.
+    `keys`: the place's key file, which has the current encryption keys. It is emptied if all of them were
+    created after the revision. None: there is no key file.
     """
 
     chain: Chain
@@ -206,7 +211,7 @@ def verify(catalog: Catalog) -> tuple[list[Chain], list[str]]:
     problems: list[str] = []
     catalog = Catalog(catalog.files, problems.append)
     try:
-        catalog.place()  # if there is no backup, raise before `reader` writes to the place
+        catalog.place()  # if there is no backup, raise before `reading` writes to the place
     except DataLossError as error:
         problems.append(f"{error.message}. {PLACE_LOST}")
     with catalog.reading():
@@ -214,12 +219,12 @@ def verify(catalog: Catalog) -> tuple[list[Chain], list[str]]:
         if not chains and not problems:
             raise _nothing_finished(catalog)
         for chain in chains:
-            number = 0
+            good_parts = 0
             try:
                 for _ in read_parts(catalog, Selection(chain, chain.last)):
-                    number += 1
+                    good_parts += 1
             except DataLossError as error:
-                last_good = chain.parts[number - 1].last if number >= len(chain.base) else 0
+                last_good = chain.parts[good_parts - 1].last if good_parts >= len(chain.base) else 0
                 restorable = f"{chain.base_revision:,} to {last_good:,}" if last_good else "none"
                 problems.append(
                     f"{error.message}. Of revisions {chain.base_revision:,} to {chain.last:,} these can be"

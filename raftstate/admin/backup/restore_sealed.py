@@ -58,8 +58,8 @@ class SealedRestorer:
         for place in PLACES:
             async for row in self._writer.client.scan(prefix=pack((place,))):
                 self._present.add(row.key)
-                earlier, thing = self._saved.get(row.key), self._things.thing_of(row.key)
-                if earlier is not None and earlier.value == row.value:
+                saved_row, thing = self._saved.get(row.key), self._things.thing_of(row.key)
+                if saved_row is not None and saved_row.value == row.value:
                     continue
                 if thing is not None:
                     self._changed.add(thing)
@@ -96,7 +96,10 @@ class SealedRestorer:
         return [unit for unit in self._shared if unit[: len(prefix)] == prefix]
 
     def _log_keys(self, to_restore: dict[Thing, list[bytes]]) -> list[bytes]:
-        """Return the rows of the missing logs if all of them come back. Else leave out things with logs."""
+        """Return the keys of the missing logs' rows, if every missing log belongs to a thing being restored.
+
+        If that is not certain, remove all things with logs from `to_restore`, and report them as failed.
+        """
         heads = [thing for thing, keys in to_restore.items() for key in keys if _is_head(key)]
         rows, count, is_safe = [], 0, True
         for unit in self._units("log"):
@@ -167,9 +170,11 @@ class SealedRestorer:
         return [key for key in keys if key not in self._present]
 
     async def _write(self, keys: list[bytes]) -> None:
-        """Write rows in the order of their history, and then each root in one commit with its lists."""
+        """Write rows in their original order. A thing's root, the row that makes it visible, comes last, in
+        one commit with the thing's list rows.
+        """
         ordered: list[tuple[int, bytes]] = []
-        last: dict[bytes, list[bytes]] = {}
+        final_keys: dict[bytes, list[bytes]] = {}
         for row in self._saved.rows_of(keys):
             thing = self._things.thing_of(row.key)
             # The keys of logs don't show which of them hold a workflow's events.
@@ -178,15 +183,15 @@ class SealedRestorer:
             # Readers drop a list row that lacks its record. Memories have too many for one commit.
             is_last = row.key == root or (model.is_list_row(unpack(row.key)) and model.KIND != "memory")
             if root is not None and root not in self._present and is_last:
-                last.setdefault(root, []).append(row.key)
+                final_keys.setdefault(root, []).append(row.key)
             else:
                 ordered.append((model.order_of(row), row.key))
         await self._writer.write_each(self._saved.rows_of(key for _, key in sorted(ordered)))
 
         async def finish(root: bytes) -> None:
-            await self._writer.write_together([*self._saved.rows_of(last[root])], root)
+            await self._writer.write_together([*self._saved.rows_of(final_keys[root])], root)
 
-        async for _ in map_in_batches(as_async(last), finish):
+        async for _ in map_in_batches(as_async(final_keys), finish):
             pass
 
 
@@ -197,7 +202,10 @@ def _is_head(key: bytes) -> bool:
 
 
 def _unit_of(key: bytes) -> Names:
-    """Return a name for the shared rows that go together: a family of logs, a content, or a group."""
+    """Return the *unit* of a shared row: a name for the rows that must be restored together.
+
+    A unit is a log with its forks, the content of a file, or a group of jobs.
+    """
     names = unpack(key)
     if names[0] == "log":
         return names[:2]

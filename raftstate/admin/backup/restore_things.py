@@ -31,7 +31,7 @@ _ERRORS_OF_ONE_THING = ConflictError, DataLossError, InvalidArgumentError, Neede
 _APPEARED = "a program has created it anew during the restore"
 
 Plan = list[list[bytes]]
-"""The keys of each commit."""
+"""The commits that restore one thing, in order. Each is given as the keys of its rows."""
 
 
 class ThingRestorer:
@@ -84,11 +84,11 @@ class ThingRestorer:
         families: dict[Hashable, list[tuple[int, Thing]]] = {}
         for thing in things:
             try:
-                family, place = await self._in_backup.models[thing.kind].family(thing.path)
+                family, position = await self._in_backup.models[thing.kind].family(thing.path)
             except DataLossError as error:
                 self._fail(thing, error.message)
             else:
-                families.setdefault(family or thing, []).append((place, thing))
+                families.setdefault(family or thing, []).append((position, thing))
         waiting, restored = iter(families.values()), []
 
         async def work() -> None:
@@ -178,8 +178,10 @@ class ThingRestorer:
         plan: Plan = []
         # Commits are filled from the end, so that the root shares one with its lists.
         last_first = sorted(orders, key=orders.__getitem__)[::-1]
-        for _, of_turn in groupby(last_first, lambda key: orders[key][0]):
-            for batch in batches(self._saved.rows_of(of_turn), _COMMIT_KEYS, _COMMIT_BYTES, value_bytes):
+        for _, same_order_keys in groupby(last_first, lambda key: orders[key][0]):
+            for batch in batches(
+                self._saved.rows_of(same_order_keys), _COMMIT_KEYS, _COMMIT_BYTES, value_bytes
+            ):
                 plan.append([row.key for row in batch])
         return plan[::-1]
 

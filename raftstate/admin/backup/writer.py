@@ -1,4 +1,7 @@
-"""Takes backups into a place: a folder or a bucket. `layout` describes its chains and parts.
+"""Takes backups of a cluster into a folder or a bucket, which is called the *place*.
+
+A place holds *chains*. A chain is a full copy of the store, its *base*, plus the changes after it. Its data
+files are called *parts*, and a JSON file, the chain's *list*, names them. `layout` has the format.
 
 The first backup copies the base: all pairs as of one revision, read page by page from a follower. A watch
 delivers the changes after it. After an interruption, the next backup continues after the last part that a
@@ -167,18 +170,18 @@ class Backup:
         Then the next `take` copies everything again.
         """
         loop = asyncio.get_running_loop()
-        ends = loop.time() + for_s
+        end_at = loop.time() + for_s
         pending, times = PendingChanges(chain.last), Times(self._client, chain.parts[-1].time_ms)
         async with self._client.watch(prefix="", start_revision=chain.last + 1) as watch:
-            due = loop.time() + store_s
+            store_at = loop.time() + store_s
             while True:
                 self._lock.check()
-                await pending.wait(watch, until=min(due, ends))
-                is_last = loop.time() >= ends
-                if is_last or loop.time() >= due or pending.bytes >= PART_BYTES:
+                await pending.wait(watch, until=min(store_at, end_at))
+                is_last = loop.time() >= end_at
+                if is_last or loop.time() >= store_at or pending.bytes >= PART_BYTES:
                     await pending.settle(watch)
                     chain = await self._add_changes(chain, pending, times)
-                    due = loop.time() + store_s
+                    store_at = loop.time() + store_s
                 if is_last:
                     return chain
 
@@ -357,10 +360,10 @@ class Backup:
 
     async def _continue_base(self, chain: Chain) -> Chain:
         """Copy the pairs that are not in the chain's base yet."""
-        chain, page = self._keys.stamp(chain), _PAGE_PAIRS_FIRST
+        chain, page_size = self._keys.stamp(chain), _PAGE_PAIRS_FIRST
         while True:
             start = bytes.fromhex(chain.base[-1].last_key) + b"\0" if chain.base else b""
-            records = await self._read_pairs(start, chain.base_revision, page)
+            records = await self._read_pairs(start, chain.base_revision, page_size)
             if chain.base and not records:
                 break
             part = Part(records, await self._ttls_of(records))
@@ -372,9 +375,9 @@ class Backup:
             if not records:
                 break
             await self._save_begun(chain)
-            page = max(1, min(_PAGE_PAIRS_MAX, PAGE_BYTES * note.records // (note.content_bytes + 1)))
-            pairs = sum(part.records for part in chain.base)
-            self._progress(Progress(pairs, sum(part.content_bytes for part in chain.base)))
+            page_size = max(1, min(_PAGE_PAIRS_MAX, PAGE_BYTES * note.records // (note.content_bytes + 1)))
+            pair_count = sum(part.records for part in chain.base)
+            self._progress(Progress(pair_count, sum(part.content_bytes for part in chain.base)))
         await self._save(chain)
         return chain
 
@@ -475,11 +478,11 @@ class Backup:
         """Return the times to live, in ms, of the leases that records name. Leases that ended before this
         could read them are left out.
         """
-        named = {record.lease for record in records} - {0}
-        if named - self._ttls.keys():
+        lease_ids = {record.lease for record in records} - {0}
+        if lease_ids - self._ttls.keys():
             present = {lease.id: round(lease.ttl_s * 1_000) for lease in await self._client.leases()}
-            self._ttls = {id: ttl for id, ttl in self._ttls.items() if id in named} | present
-        return {id: self._ttls[id] for id in sorted(named) if id in self._ttls}
+            self._ttls = {id: ttl for id, ttl in self._ttls.items() if id in lease_ids} | present
+        return {id: self._ttls[id] for id in sorted(lease_ids) if id in self._ttls}
 
 
 @asynccontextmanager

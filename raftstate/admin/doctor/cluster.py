@@ -185,18 +185,18 @@ def _judge_members(nodes: Sequence[NodeStatus], nodes_up: Sequence[NodeStatus]) 
 
 def _judge_leader(nodes_up: Sequence[NodeStatus]) -> Finding:
     leaders = [node for node in nodes_up if node.role == "leader"]
-    newest = max((node.term for node in nodes_up), default=0)
-    current_leaders = [node for node in leaders if node.term == newest]
+    newest_term = max((node.term for node in nodes_up), default=0)
+    current_leaders = [node for node in leaders if node.term == newest_term]
     if len(current_leaders) == 1:
         not_following = [node for node in nodes_up if node.leader_id != current_leaders[0].node_id]
-        found = f"{current_leaders[0].name} leads term {newest}"
+        found = f"{current_leaders[0].name} leads term {newest_term}"
         if not_following:
             advice = "check the connections between the nodes"
             verb = "does" if len(not_following) == 1 else "do"
             return warning("leader", f"{found}; {_names(not_following)} {verb} not follow it", advice)
         return ok("leader", found)
     return failed(
-        "leader", f"no node leads term {newest}", "a majority of voters must run and reach each other"
+        "leader", f"no node leads term {newest_term}", "a majority of voters must run and reach each other"
     )
 
 
@@ -268,17 +268,19 @@ def _judge_disks(nodes_up: Sequence[NodeStatus]) -> Iterator[Finding]:
 
 
 def _judge_clocks(nodes_up: Sequence[NodeStatus], answers: Look) -> Finding:
-    """Each answer was made between request and response. A time outside of that means a wrong clock."""
-    wrong = {
+    """Check that each node's time lies between our request and its response. If not, a clock is wrong."""
+    skews_ms = {
         node.name: max(answers.asked_ms - node.wall_clock_ms, node.wall_clock_ms - answers.answered_ms, 0)
         for node in nodes_up
         if node.wall_clock_ms
     }
-    far = {name: off for name, off in wrong.items() if off > CLOCK_MS_MAX}
-    if far:
-        details = ", ".join(f"{name} by at least {off:,} ms" for name, off in far.items())
+    skewed = {name: skew_ms for name, skew_ms in skews_ms.items() if skew_ms > CLOCK_MS_MAX}
+    if skewed:
+        details = ", ".join(f"{name} by at least {skew_ms:,} ms" for name, skew_ms in skewed.items())
         return warning(
             "wall clocks", f"off from this machine's: {details}", "run a time service (chrony) everywhere"
         )
-    trip = answers.answered_ms - answers.asked_ms
-    return ok("wall clocks", f"within {max(wrong.values(), default=0) + trip:,} ms of this machine's")
+    round_trip_ms = answers.answered_ms - answers.asked_ms
+    return ok(
+        "wall clocks", f"within {max(skews_ms.values(), default=0) + round_trip_ms:,} ms of this machine's"
+    )

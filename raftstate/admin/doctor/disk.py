@@ -25,8 +25,8 @@ P50_S_DOUBTFUL = 0.000_020
 
 FREE_SOFT_BYTES = 1 << 30
 FREE_HARD_BYTES = 256 << 20
-"""The default floors below which a node refuses puts, and below which it only serves reads: a tenth and a
-25th of a small disk.
+"""The default minimums of free space. Below the soft one a node refuses puts, and below the hard one it only
+serves reads. On a small disk, they are lowered to a tenth and a 25th of its size.
 """
 
 _MEMORY = frozenset({"tmpfs", "ramfs", "devtmpfs"})
@@ -35,7 +35,7 @@ _WITHOUT_BARRIERS = frozenset({"nobarrier", "barrier=0", "nodiscard,nobarrier"})
 
 
 def diagnose(data: Path) -> Iterator[Finding]:
-    """Yield findings about the place of the data directory, whether it exists or not."""
+    """Yield findings about the disk that holds the data directory. The directory need not exist yet."""
     folder = nearest(data)
     try:
         mounts = read_mounts()
@@ -43,8 +43,8 @@ def diagnose(data: Path) -> Iterator[Finding]:
         yield note("file system", "unknown: this system has no /proc/self/mountinfo")
     else:
         mount = mount_of(folder.resolve(), mounts)
-        unseen = note("file system", "unknown: / is no mount here, as in a chroot")
-        yield unseen if mount is None else judge_mount(mount)
+        no_mount = note("file system", "unknown: / is no mount here, as in a chroot")
+        yield no_mount if mount is None else judge_mount(mount)
     yield from all_of("disk space", check_space(folder))
     yield check_syncs(folder)
 
@@ -126,7 +126,8 @@ def time_syncs(folder: Path, clock: Callable[[], float]) -> list[float]:
     times: list[float] = []
     with tempfile.TemporaryFile(dir=folder, prefix="raftstate-doctor-") as file:
         descriptor = file.fileno()
-        # Append the blocks: the file grows, and the sync has to write its new size, too, as for LMDB's files.
+        # Fill the file first, so that the timed writes overwrite blocks, as writes to LMDB's files do.
+        # After an append, the sync would also have to write the file's new size.
         os.pwrite(descriptor, bytes(WRITES * WRITE_BYTES), 0)
         sync_file(descriptor)
         until = clock() + PROBE_S_MAX

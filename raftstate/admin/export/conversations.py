@@ -39,7 +39,7 @@ from raftstate.protocol.operations import Put
 
 _PAGE = 100
 _MESSAGES_AT_ONCE = 18
-"""Each takes up to six operations, and an etcd allows 120."""
+"""Messages per transaction. Each takes up to six operations, and etcd allows 120."""
 
 _encode = msgspec.msgpack.encode
 

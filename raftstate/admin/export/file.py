@@ -1,4 +1,7 @@
-"""Reads the file of an import. `lines` has the format, and says what things and parts are.
+"""Reads and parses the file of an import.
+
+The file has a JSON line for each *thing*, such as a conversation, followed by a line for each of its *parts*,
+such as messages. `lines` has the format.
 
 Every mistake raises `InvalidArgumentError` with the number of its line.
 """
@@ -31,7 +34,7 @@ _HELD_BYTES = 1 << 20
 _PIECE_LENGTH = 1 << 20
 _MESSAGE_LENGTH_MAX = 1_000
 _JSON_GROWTH = 11
-"""JSON takes up to so many bytes for each that is stored: a dict with the key b"" takes 31 for 3."""
+"""The most JSON bytes per stored byte: a dict with the key b"" takes 31 bytes as JSON, and 3 when stored."""
 _LARGE_TYPES = re.compile(rb'"type"\s*:\s*"(checkpoint|step|memory|session|thread [a-z]+)"')
 """These lines are stored compressed, or in many rows. So they can hold more than a value."""
 _BLANK = " \t\r\n\ufeff\x1a\xa0"
@@ -44,9 +47,9 @@ class ExportedThing:
     def __init__(self, thing: Thing, number: int, size_bytes: int) -> None:
         self.thing = thing
         self.number = number
-        """The thing's line."""
+        """The line number of the thing."""
         self.current = number
-        """The line of the part that is in use, or else the thing's."""
+        """The line number for error messages: that of the part being iterated over, or else of the thing."""
         self.size_bytes = size_bytes
         """The size of its lines."""
         self._held: list[tuple[int, Part]] = []

@@ -227,7 +227,9 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
         if old is not None:
             present = scan(rows.store, *below(prefix), keys_only=True)
             deletes = [Delete(row.key) async for row in present if row.key not in values]
-        *early, last = operation_batches([*deletes, *(Put(*pair) for pair in sorted(values.items()))])
+        *early_batches, last_batch = operation_batches(
+            [*deletes, *(Put(*pair) for pair in sorted(values.items()))]
+        )
         has_same_lists = old is None or (old.owner_hash, old.group) == (job.owner_hash, job.group)
         staged = replace(job, status="cancelled", until_ms=LONG_AGO_MS, parent=None, waits=())
         may_keep_turn = has_same_lists and job.is_under_way
@@ -235,9 +237,9 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
             # If it ended, the later jobs of its group would overtake it. So it waits, and is never due.
             staged = replace(staged, status="waiting", until_ms=0, due_ms=NEVER_MS, turn=old.turn)
         still_intact = Change()
-        if not early and not has_same_lists:
-            early = [Change()]
-        for change in early:
+        if not early_batches and not has_same_lists:
+            early_batches = [Change()]
+        for change in early_batches:
             # The old job's end is not reported to its parent, which must wait for the new one.
             moved = await rows.prepare(None if old is None else replace(old, parent=None), staged)
             old = replace(staged, revision=await _commit(rows, change + moved + still_intact, old, staged))
@@ -245,7 +247,9 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
                 still_intact = _first_row_exists(change, rows.key_in(self.id, "log"))
         if old is not None and old.is_under_way and job.is_under_way:
             job = replace(job, turn=old.turn)
-        await _commit(rows, last + await rows.prepare(old, job) + rows.same_limits + still_intact, old, job)
+        await _commit(
+            rows, last_batch + await rows.prepare(old, job) + rows.same_limits + still_intact, old, job
+        )
 
     def _record(self) -> JobRecord:
         moments = {name: getattr(self, f"{name}_at") for name in _TIMES}
@@ -279,7 +283,10 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
 
 
 def _first_row_exists(change: Change, start: bytes) -> Change:
-    """Return a compare on the first row that `JobRows.delete_bulk_rows` deletes; the record stays."""
+    """Return a compare that fails once somebody has begun to delete the staged job.
+
+    `JobRows.delete_bulk_rows` leaves the record, so this compares the first row that it would delete.
+    """
     keys = [each.key for each in change.operations if isinstance(each, Put) and each.key >= start]
     return Change(tuple(where(key).exists() for key in keys[:1]))
 
@@ -291,7 +298,7 @@ async def _commit(rows: JobRows, change: Change, old: JobRecord | None, new: Job
 
 async def _collect_child_outcomes(rows: JobRows, id: str) -> None:
     """Give a job the outcomes of children that ended since its export. Later ones report as usual."""
-    job, has_news = await rows.get(id), False
+    job, has_ended_child = await rows.get(id), False
     if job is None or not job.is_under_way:
         return
     async for row in scan(rows.store, *below(rows.keys_of(job).of_run("step child"))):
@@ -300,12 +307,12 @@ async def _collect_child_outcomes(rows: JobRows, id: str) -> None:
         while child := await child_rows.get(link.id):
             if not child.parent or child.status not in ENDED:
                 break
-            has_news = True
+            has_ended_child = True
             change = await notify_parent(child_rows, child, child, None)
             if not change.operations or await rows.commit(change + Change((child_rows.unmoved(child),))):
                 break
     # A child that ended while this job was staged has stored its outcome, but could not wake the job.
-    while has_news and (job := await rows.get(id)):
+    while has_ended_child and (job := await rows.get(id)):
         if not any(each.kind == "children" for each in job.waits) or await rows.move(job, job.as_ready()):
             break
 
@@ -343,8 +350,8 @@ async def _in_group_order(jobs: AsyncIterator[JobRecord]) -> AsyncIterator[JobRe
 async def _job_lines(rows: JobRows, job: JobRecord) -> list[Line]:
     prefix = rows.key_in(job.id)
     values = {unpack(row.key[len(prefix) :]): row.value async for row in scan(rows.store, *below(prefix))}
-    large = values.pop(("data",), None)
-    data = job.data or large
+    data_row = values.pop(("data",), None)
+    data = job.data or data_row
     if data is None:
         raise DataLossError(f"job {job.id!r:.80} of queue {rows.name!r} has lost its data; delete it")
     times = {name: getattr(job, f"{name}_ms") for name in _TIMES}

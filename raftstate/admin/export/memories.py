@@ -1,6 +1,7 @@
 """Exports and imports memories. `lines` has the format.
 
-All memories of an owner are parts of one line, because they are written together.
+Each owner gets one line, followed by a line for each memory. They are grouped like this because an owner's
+memories are written together.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _EDITS_AT_ONCE = 24
 
 
 class VersionFields(Fields, frozen=True, kw_only=True):
-    """What a memory said before."""
+    """An earlier version of a memory."""
 
     at: Moment
     text: str
@@ -191,9 +192,9 @@ class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
             await delete_owner(rows)
         for batch in batches(_edits(parts), _EDITS_AT_ONCE, BATCH_BYTES, lambda edit: len(edit.value or b"")):
             while batch:
-                made = await write(rows, partial(_apply_some, batch))
-                is_written |= any(made)
-                del batch[: len(made)]
+                applied = await write(rows, partial(_apply_some, batch))
+                is_written |= any(applied)
+                del batch[: len(applied)]
         return is_written
 
 
@@ -240,8 +241,8 @@ def _edits(parts: Iterable[MemoryLine | LearnedLine]) -> Iterator[_Edit]:
             record, embedding = part.record(), part.embedding
             for version in part.versions(record):
                 yield _Edit(record, ("past", record.id, version.version), msgspec.msgpack.encode(version))
-            fits = embedding is not None and embedding.text_hash == _hash(part.text)
-            yield _Edit(record, None, embedding.base64 if embedding and fits else None)
+            matches_text = embedding is not None and embedding.text_hash == _hash(part.text)
+            yield _Edit(record, None, embedding.base64 if embedding and matches_text else None)
 
 
 def _first_key(draft: Draft, edit: _Edit) -> bytes:

@@ -102,7 +102,7 @@ def stamp_fields(stamp: Stamp | None) -> dict[str, Any]:
 
 
 async def sealed_for(store: Store, owner: str | None) -> str | None:
-    """Return the owner for the puts of a thing; None: it has none, or the store writes in clear."""
+    """Return the owner whose key encrypts a thing's rows; None: it has none, or writes are not encrypted."""
     encryption = store.encryption
     if owner is None or encryption is None or await encryption.phase(None) == "announced":
         return None

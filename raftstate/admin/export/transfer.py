@@ -1,4 +1,9 @@
-"""Runs `raftstate export` and `raftstate import`. `lines` has the format, and says what a thing is."""
+"""Runs `raftstate export` and `raftstate import`.
+
+A *thing* is one object of a model, such as a job or a conversation; `lines` has the file format. An import
+checks the whole file first, and then writes things concurrently. Only things with the same `Thing.lane` are
+written in the order of the file.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,7 @@ from raftstate.protocol.types import RangeResult
 Outcome = Literal["imported", "replaced", "present", "expired"]
 
 _AT_ONCE, _AT_ONCE_BYTES = 2 * ITEMS_MAX, 2 << 20
-"""So many things, with lines of about this size, are written at once and share their requests."""
+"""The limits of a batch, in things and in bytes of their lines. Its things share requests to the store."""
 _ATTEMPTS = 5
 
 

@@ -1,7 +1,7 @@
 """Exports and imports workflows. `lines` has the format.
 
-The parts of a workflow are in the order in which they were stored, because a fork takes the steps and events
-from before its checkpoint.
+A workflow's line is followed by its *parts*: checkpoints, steps, failed attempts, events and runs. They keep
+the order in which they were stored, because a fork takes the steps and events from before its checkpoint.
 """
 
 from __future__ import annotations
@@ -232,8 +232,8 @@ async def _export_parts(rows: CheckpointRows, expiry: WorkflowExpiry) -> AsyncIt
     async for row in scan(store, *runs.run_span(rows)):
         run = same_fields(runs.decode_run(row.value), *_RUN_FIELDS)
         stored.append(_StoredPart((row.mod_revision, 2), RunLine(of=name, number=runs.number_of(row), **run)))
-    done = scan(store, *step_span(rows.prefix), keys_only=True)
-    stored += [_StoredPart((row.create_revision, 0), row.key) async for row in done]
+    step_rows = scan(store, *step_span(rows.prefix), keys_only=True)
+    stored += [_StoredPart((row.create_revision, 0), row.key) async for row in step_rows]
     checkpoints = scan(store, *rows.span, keys_only=True)
     stored += [_StoredPart((row.create_revision, 1), id_of_key(row.key)) async for row in checkpoints]
     stored.sort(key=lambda each: each.order, reverse=True)
@@ -295,7 +295,7 @@ class _Writer:
         self._waiting_bytes = 0
 
     async def flush(self) -> None:
-        """Store the parts that wait."""
+        """Store the buffered parts."""
         change, items = self._waiting, self._waiting_events
         self._waiting, self._waiting_events, self._waiting_bytes = Change(), [], 0
         if items:
@@ -306,7 +306,7 @@ class _Writer:
             await apply(self.rows.store, change)
 
     async def write(self, part: WorkflowPart) -> None:
-        """Store a part, or let it wait for the next ones."""
+        """Store a part, or buffer it so that it shares a transaction with the next ones."""
         rows = self.rows
         if not isinstance(part, CheckpointLine | EventLine):
             await self.flush()

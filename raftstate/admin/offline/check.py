@@ -98,7 +98,7 @@ class LogContent(NamedTuple):
 
 
 class Examination(NamedTuple):
-    """A report and the data behind it; None: unreadable."""
+    """A report, and the identity, log and state that were read for it. Each is None if it is unreadable."""
 
     report: Report
     identity: Identity | None
@@ -216,9 +216,9 @@ def _check_log(data_file: Path, report: Report, on_progress: OnProgress) -> LogC
         newest, older = check_data_file(data_file)
         with mapped(data_file) as content:
             tree = PageTree(content, newest.page_bytes, newest.main)
-            row, hard_state = tree.get(META_KEY), tree.get(HARD_STATE_KEY)
-            meta = format.decode_meta(None if row is None else memoryview(row))
-            saved = format.decode_hard_state(None if hard_state is None else memoryview(hard_state))
+            raw_meta, raw_hard_state = tree.get(META_KEY), tree.get(HARD_STATE_KEY)
+            meta = format.decode_meta(None if raw_meta is None else memoryview(raw_meta))
+            saved = format.decode_hard_state(None if raw_hard_state is None else memoryview(raw_hard_state))
             check_rows(
                 meta,
                 saved,
@@ -234,9 +234,9 @@ def _check_log(data_file: Path, report: Report, on_progress: OnProgress) -> LogC
         report.findings.append(Finding("log", error.message, LOG_LOST))
         return None
     count = meta.last_index - meta.boundary_index
-    sound = f"{count - len(damaged)} of {count} records" if damaged else f"all {count} records"
+    intact = f"{count - len(damaged)} of {count} records" if damaged else f"all {count} records"
     report.fine.append(
-        f"log: meta pages, page walk, hard state (term {saved.term}, commit index {saved.commit}), {sound}; "
+        f"log: meta pages, page walk, hard state (term {saved.term}, commit index {saved.commit}), {intact}; "
         f"entries {meta.boundary_index + 1} to {meta.last_index}"
     )
 
@@ -312,6 +312,7 @@ def _report_records(log: LogContent, state: Meta | None, report: Report) -> None
 
 
 def _check_fit(log: LogContent, state: Meta, report: Report) -> None:
+    """Check that the log and the state agree on the term of the last applied entry."""
     index, term = state.applied_index, state.applied_term
     log_term = log.term_of(index)
     if log_term is None or log_term == term:

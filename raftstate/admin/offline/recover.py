@@ -8,8 +8,10 @@ All readable log entries are applied, even beyond the commit index. The lost nod
 and none of them was ever refused for certain. A damaged record ends this, because the entries after it can't
 be applied.
 
-    recovering   durable: holds the new identity. From here on only another `recover` opens the directory
-    (damaged)    what is whole goes into another state, which is the new cluster's: see `salvage`
+The steps, in order, each with the file that it writes:
+
+    recovering   a durable marker with the new identity. From here on only `recover` opens the directory
+    (if damaged) the intact data is copied into a fresh state for the new cluster: see `salvage`
     state        the log's tail is applied, the history is swept; then, in one transaction, the state becomes
                  the new cluster's, with revisions far above all that the old one gave out
     log          restarted after the last applied entry
@@ -65,7 +67,7 @@ from raftstate.server.storage.replacement import FOUNDING, REPLACING
 from raftstate.server.storage.state.state import StateStore
 
 LOG_MAP_BYTES = 16 << 30
-"""The default of the setting, for a node whose settings are not available."""
+"""The default of the setting `log_map_bytes`, for a node whose settings are not available."""
 _NO_LIMIT = 1 << 62
 _SWEPT_AT_ONCE = 32_768
 _DIRTIED_BYTES_MAX = 64 << 20
@@ -134,7 +136,7 @@ def _plan(folder: Path, backup: Catalog | None) -> Recovery:
 
 
 def _needs_salvage(found: Examination) -> bool:
-    """Return whether the state is damaged, or the log of a lone node."""
+    """Return whether the state is damaged, or the log is damaged and the cluster has only this node."""
     if found.state is None:
         return any(each.part == "state" for each in found.report.findings)
     return len(found.state.members) == 1 and (found.log is None or bool(found.log.damaged))
@@ -403,15 +405,15 @@ def _renew_settings(settings: NodeSettings, identity: Identity) -> list[Path]:
     """
     file = settings.config_file
     assert file is not None  # `find` reads settings from files only
-    kept = file.with_name(file.name + ".before-recover")
+    backup_file = file.with_name(file.name + ".before-recover")
     with disk_errors("reading the settings", file):
         old = file.read_bytes()
     if settings.cluster.cluster_id != identity.cluster_id:
-        durable_write(kept, old)
+        durable_write(backup_file, old)
     values = read_toml(file)
     member = settings.member.model_dump() | {"incarnation": identity.incarnation}
     values["cluster"] = values.get("cluster", {}) | {"cluster_id": identity.cluster_id, "members": [member]}
     values.pop("join", None)
     values.pop("peer_addresses", None)
     durable_write(file, dump_toml(values).encode())
-    return [file, kept]
+    return [file, backup_file]

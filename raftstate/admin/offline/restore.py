@@ -80,10 +80,10 @@ def check_target(folder: Path, config: ClusterConfig) -> None:
         check_unused(folder, [member.name for member in config.members])
     for member in others:
         check_joinable(node_folder(folder, config, member.name))
-    home = node_folder(folder, config, first.name)
-    _check_is_folder(home)
-    cut_short = (home / RESTORING).exists() and not (home / "node.toml").exists()
-    check_unused(home, (RESTORING, "data") if cut_short else ())
+    first_folder = node_folder(folder, config, first.name)
+    _check_is_folder(first_folder)
+    was_interrupted = (first_folder / RESTORING).exists() and not (first_folder / "node.toml").exists()
+    check_unused(first_folder, (RESTORING, "data") if was_interrupted else ())
 
 
 def _check_is_folder(folder: Path) -> None:
@@ -164,11 +164,11 @@ def _last_given_out(last: int) -> int:
     Args:
         last: the last revision in the backup.
     """
-    now = _GENERATION + int(max(0.0, time.time() - _EPOCH_S) * REVISIONS_PER_S_MAX)
-    if last < now + REVISION_STEP:  # `BulkLoad.finish` adds this step
-        return now
+    clock_revision = _GENERATION + int(max(0.0, time.time() - _EPOCH_S) * REVISIONS_PER_S_MAX)
+    if last < clock_revision + REVISION_STEP:  # `BulkLoad.finish` adds this step
+        return clock_revision
     # The cluster was itself recovered, or restored with a clock that was ahead of this one.
-    return now + last // _GENERATION * _GENERATION
+    return clock_revision + last // _GENERATION * _GENERATION
 
 
 def _map_bytes(selection: Selection) -> int:

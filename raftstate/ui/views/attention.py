@@ -1,4 +1,4 @@
-"""The work that needs a person: what has failed, jobs that don't move, and questions that wait."""
+"""Collects the problems that the home page shows: open questions, dead or stuck jobs, failed workflows."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from raftstate.ui.views.workflows import WorkflowLine
 
 _SHOWN_MAX = 5
 _SAMPLE, _HINTS_S = 20, 1.0
-"""The queues share this sample of jobs; see `hints_for_queue`."""
+"""How many jobs are sampled for hints, split among all queues; see `hints_for_queue`."""
 FAILED_SINCE = "7d"
 """A failed workflow stays until somebody runs or deletes it, but Home should not show it for ever."""
 
 
 class Question(msgspec.Struct, frozen=True):
-    """A question of a job. `data`: the job's own."""
+    """A question that a job has asked a person. `data` is the job's input."""
 
     job: JobLine
     wait: Wait
@@ -32,7 +32,7 @@ class Question(msgspec.Struct, frozen=True):
 
 
 class DeadJobs(msgspec.Struct, frozen=True):
-    """The dead jobs of a queue. `newest`: null if it can't be read."""
+    """The number of dead jobs in a queue, and the newest of them. `newest` is null if it can't be read."""
 
     queue: str
     count: int
@@ -40,9 +40,11 @@ class DeadJobs(msgspec.Struct, frozen=True):
 
 
 class Attention(msgspec.Struct, frozen=True):
-    """What needs a person, as far as the visitor may read it. `failed`: the workflows of the last week whose
-    last run has failed or was abandoned. `hints`: why jobs don't move. Each list has up to five, and `more`
-    names those that go on.
+    """The jobs and workflows that a person should look at, limited to those that the visitor may read.
+
+    `questions` are waiting for an answer. `dead` has the queues with the most dead jobs. `failed` has the
+    workflows of the last week whose last run failed or was abandoned. `hints` explain why jobs are stuck.
+    Each of these lists has at most five items, and `more` names the lists that were cut short.
     """
 
     questions: list[Question]
@@ -53,7 +55,7 @@ class Attention(msgspec.Struct, frozen=True):
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing needs a person."""
+        """Whether there is nothing to look at. Hints of the kind "never read" don't count."""
         return not (
             self.questions
             or self.dead
@@ -63,17 +65,17 @@ class Attention(msgspec.Struct, frozen=True):
 
 
 async def attention(visitor: Visitor, known: list[Queue]) -> Attention:
-    """Return what needs a person. `known`: the queues with their figures."""
+    """Return the jobs and workflows that a person should look at. `known`: the queues with their stats."""
     with_dead = sorted((each for each in known if each.stats.dead), key=lambda each: -each.stats.dead)
-    asking, failed, dead, hints = await asyncio.gather(
+    asking_jobs, failed, dead, hints = await asyncio.gather(
         queues.jobs(visitor, waiting_for="question", limit=_SHOWN_MAX),
         workflows.gone_wrong(visitor, FAILED_SINCE, _SHOWN_MAX),
         asyncio.gather(*(_dead(visitor, each) for each in with_dead[:_SHOWN_MAX])),
         _hints(visitor, known),
     )
-    questions = await asyncio.gather(*(_question(visitor, each) for each in asking.items))
-    rest = {"questions": asking.next, "dead": with_dead[_SHOWN_MAX:], "failed": failed.next}
-    more = [name for name, left_out in {**rest, "hints": hints[_SHOWN_MAX:]}.items() if left_out]
+    questions = await asyncio.gather(*(_question(visitor, each) for each in asking_jobs.items))
+    overflow = {"questions": asking_jobs.next, "dead": with_dead[_SHOWN_MAX:], "failed": failed.next}
+    more = [name for name, left_out in {**overflow, "hints": hints[_SHOWN_MAX:]}.items() if left_out]
     return Attention([*filter(None, questions)], dead, failed.items, more, hints[:_SHOWN_MAX])
 
 

@@ -1,7 +1,10 @@
 """Decides which keys a damaged checkpoint had, and finds other copies of their lost values.
 
-The index and the changes each list all current keys, so either one is enough. The bucket sums prove which one
-is right. An index row holds the checksum of its change, so a copy of the value can be recognised anywhere.
+Two tables of the state each list all current keys, so either one is enough. The *changes* hold the puts and
+deletes, and the *index* points from each key to its latest change. The *bucket sums* prove which table is
+right: keys are hashed into 256 buckets, and the state stores the sum of the checksums in each.
+
+An index row holds the checksum of its change, so a copy of the value can be recognised anywhere.
 """
 
 from __future__ import annotations
@@ -49,15 +52,15 @@ def current_keys(state: FoundState) -> tuple[Index, set[bytes] | None]:
         if kind == ChangeKind.DELETE and key in newest:
             newest[key] = max(newest[key], (revision, sub, 0, 0, 0, 0))
     changed, newest = _without_deleted(changed), _without_deleted(newest)
-    stored = state.rows[Table.HOT].get(SUMS_KEY)
-    if stored is None and Table.CHANGES in state.whole:
+    sums_row = state.rows[Table.HOT].get(SUMS_KEY)
+    if sums_row is None and Table.CHANGES in state.whole:
         return changed, None
-    sums = () if stored is None else SUMS_BODY.unpack(stored[CHECKSUM_BYTES:])
+    sums = () if sums_row is None else SUMS_BODY.unpack(sums_row[CHECKSUM_BYTES:])
     live: Index = {}
     unproven = set(range(BUCKETS))
     for keys in (index, changed, newest):
-        found = sums_of(keys)
-        proven = {bucket for bucket, total in enumerate(sums) if found[bucket] == total}
+        actual_sums = sums_of(keys)
+        proven = {bucket for bucket, total in enumerate(sums) if actual_sums[bucket] == total}
         live |= {key: row for key, row in keys.items() if bucket_of(key) in proven}
         unproven -= proven
     if not unproven:

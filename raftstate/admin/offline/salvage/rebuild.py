@@ -1,4 +1,7 @@
-"""Gathers the data that `recover` can save from a damaged folder, and writes it into a new state."""
+"""Gathers the data that `recover` can save from a damaged folder, and writes it into a new state.
+
+*Hot* rows are those of the state's table `Table.HOT`. The ones that matter here are leases, users and `Meta`.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ from raftstate.server.storage.state.state import StateStore
 _BUILDING = "state-recovered"
 _PAIRS_AT_ONCE = 10_000
 _NOBODY = User("recovered", [ADMIN])
-"""A user without a token, who keeps a cluster closed."""
+"""Replaces lost users. It has no token, and only keeps the cluster from being open to everyone."""
 
 
 @dataclass(slots=True)
@@ -98,12 +101,12 @@ def gather(
 
 def _lost_writes(replayed: replay.Replayed, log: LogContent | None, last_found: int) -> Iterable[str]:
     last = last_found if log is None else log.meta.last_index
-    undone = "What they changed is as it was before, so repeat any delete, erase or forget among them"
+    advice = "What they changed is as it was before, so repeat any delete, erase or forget among them"
     applied = replayed.applied_index
     if last > applied:
-        yield f"the last writes, entries {applied + 1} to {last} of the log, are lost. {undone}"
+        yield f"the last writes, entries {applied + 1} to {last} of the log, are lost. {advice}"
     elif log is None:
-        yield f"the log can't be read: any writes after entry {applied} are lost. {undone}"
+        yield f"the log can't be read: any writes after entry {applied} are lost. {advice}"
     if replayed.doubtful is not None:
         yield "both the index and the values are damaged, so keys may be lost that can't be named"
 
@@ -143,7 +146,11 @@ def _gather_leases(saved: Salvage, replayed: replay.Replayed, state: FoundState)
 
 
 def _gather_users(saved: Salvage, replayed: replay.Replayed, later: Iterable[Entry]) -> None:
-    """Neither open a closed cluster, nor bring back a removed user."""
+    """Save the users, or `_NOBODY` if their row is lost or outdated.
+
+    A recovery must neither turn off authentication nor bring back a removed user. `later`: the log entries
+    that are newer than the row.
+    """
     is_outdated = any(isinstance(item, ChangeUsers) for item in items_in(later))
     if USERS_KEY in replayed.hot and not is_outdated:
         saved.hot[USERS_KEY] = replayed.hot[USERS_KEY]
