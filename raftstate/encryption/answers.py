@@ -1,6 +1,7 @@
 """Checks that a node has answered with the rows that were asked for.
 
-A value opens only under the key of its own row. But a node could answer with another row, key and all.
+Decryption proves that a value belongs to its row's key. But a node could answer with a different row, whose
+key and value match each other.
 """
 
 from __future__ import annotations

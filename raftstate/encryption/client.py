@@ -1,4 +1,4 @@
-"""The client with keys: it seals each value on its way out, and opens it on its way in.
+"""The encrypting client: it encrypts ("seals") each value that it sends, and decrypts ("opens") answers.
 
 All other calls of a client are built on the few calls here, so they need no code for encryption.
 """

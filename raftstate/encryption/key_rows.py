@@ -1,4 +1,7 @@
-"""The rows in which a store holds its keys. Their names begin with `wrapped_keys.PREFIX`.
+"""The rows in which a store holds its encryption keys. Their names begin with `wrapped_keys.PREFIX`.
+
+*Wrapped* means encrypted with a master key. A *forget* destroys an owner's key, and a *sweep* then deletes
+that owner's rows; see `forgetting`.
 
     root              the secret for hashing owners' names, and the state of the store; wrapped
     key/ID            the key of an owner, or of the store; wrapped

@@ -1,5 +1,8 @@
 """A client's cache of encryption keys, and how long it may use them. `key_rows` describes the stored keys.
 
+To *seal* a value is to encrypt it, and to *open* it is to decrypt it. Each owner has a key, and a *forget*
+destroys that key. The *root row* holds the encryption state of the whole store.
+
 Nodes refuse a write whose key is gone. But they can't stop a client from opening values with a key that it
 has in memory. So a client trusts its keys for only `TRUST_S` after it asked for the root row, and drops them
 all when that row has changed. A forget changes the row, and returns only after that time. So no read that
@@ -48,18 +51,18 @@ from raftstate.protocol.types import KeyValue
 from raftstate.protocol.wrapped_keys import REQUIRED
 
 TRUST_S = 1.0
-"""All clients of a store must agree on this."""
+"""How long cached keys may be used after the root row was read. All clients of a store must agree on it."""
 _RENEWED_AFTER = 0.6
-"""After this part of the time, one call asks again, while the others go on."""
+"""After this fraction of `TRUST_S`, one call reads the root row again, while the others use the cache."""
 _KNOWN_MAX = 10_000
 """How many keys a client holds, and how many ciphers. Each takes about 2 KB."""
 _TURN_S_MAX = 1.0
-"""How long to wait for another task that does the same. It may have a longer timeout."""
+"""How long to wait for another task that does the same work. That task may have a longer timeout."""
 
 
 class _TurnLock(asyncio.Lock):
     ended = 0
-    """How many turns have ended."""
+    """How often the lock has been released. Waiting tasks use this to see progress."""
 
 
 class KeyCache:
@@ -73,10 +76,10 @@ class KeyCache:
         self.is_swept = not root.forgets
         """Whether all rows of forgotten owners are deleted."""
         self.by_id: dict[bytes, OwnerKey | None] = {}
-        """None: the key was forgotten."""
+        """The owners' keys by their ids. None: the key was forgotten."""
         self.by_name: dict[str, OwnerKey] = {}
         self.ciphers: dict[bytes, tuple[AESGCM, Owner] | None] = {}
-        """By the header of a value. None: its key was forgotten."""
+        """The cipher and the owner for each header of a sealed value. None: its key was forgotten."""
         self.compared: dict[bytes, KeyValue] = {}
         """Small rows whose values were compared; see `comparing`."""
 
@@ -140,7 +143,7 @@ class Keys:
         self.raw = raw
         self.keyring = keyring
         self.cache: KeyCache | None = None
-        """It may be outdated; see `trusted` and `fresh`."""
+        """The cached keys. They may be outdated; see `trusted` and `fresh`."""
         self.may_begin = True
         """Whether an empty store gets its first keys. Otherwise it is read with keys that are not stored."""
         self._renew_ns = self._trusted_ns = 0
@@ -176,7 +179,7 @@ class Keys:
         return self.cache if now_ns() < self._renew_ns else None
 
     async def fresh(self, timeout: float | None) -> KeyCache:
-        """Return a cache that a call may use if it has begun by now. Read the root row if that is due."""
+        """Return a cache that is valid for a call starting now. Read the root row first if that is due."""
         began_ns = now_ns()
         if began_ns >= self._trusted_ns:
             async with self.turn(ROOT):
@@ -222,7 +225,7 @@ class Keys:
             self.cache = KeyCache(cache.root, cache.master, 1, cache.store_key)  # older than any root row
 
     async def outlast_trust(self) -> None:
-        """Wait until all clients ask for the root row again."""
+        """Wait until no client trusts the keys that it has cached so far."""
         await asyncio.sleep(TRUST_S * DRIFT)
 
     async def _read_root(self, row: KeyValue, timeout: float | None) -> KeyCache:
@@ -237,8 +240,8 @@ class Keys:
         known = self.cache
         was_sealing = known is not None and known.revision and known.root.phase != "announced"
         if known is not None and was_sealing and root.phase != "encrypted":
-            is_other = root.store_key_id != known.root.store_key_id
-            if is_other or root.phase == "announced" or root.progress < self._progress:
+            has_other_key = root.store_key_id != known.root.store_key_id
+            if has_other_key or root.phase == "announced" or root.progress < self._progress:
                 raise DataLossError(
                     "an old root row of the keys was put back, which allows values in clear. Put the newer"
                     " one back, from the history or from a backup"
@@ -246,7 +249,10 @@ class Keys:
         self._progress = max(self._progress, root.progress)
 
     async def _can_begin(self, timeout: float | None) -> bool:
-        """Return whether the store is empty. False: it has got a root row meanwhile."""
+        """Return True if the store is empty, and False if another client has just written a root row.
+
+        Raises `FailedPreconditionError` if the store has data, but no root row.
+        """
         is_empty = False
         with suppress(PermissionDeniedError):  # then the advice below is the right one
             is_empty = await self.is_empty(timeout)
@@ -284,7 +290,7 @@ class Keys:
     # ---- the keys of owners
 
     async def key_of(self, cache: KeyCache, owner: str | None, timeout: float | None) -> OwnerKey:
-        """Return the key that seals an owner's values. A name that has none gets one.
+        """Return the key that seals an owner's values. Create it if the owner is a plain name without a key.
 
         Raises `NeededKeyMissingError` for an `Owner` who was forgotten.
         """

@@ -1,4 +1,4 @@
-"""Reads ranges for a client with keys.
+"""Reads ranges of an encrypted store, and decrypts their values.
 
 The rows of encryption keys and of forgotten owners are hidden, and more rows are read to fill the page.
 """

@@ -1,4 +1,4 @@
-"""Seals a value under an owner's key, with AES-256-GCM.
+"""Encrypts ("seals") a value under an owner's key, with AES-256-GCM.
 
     mark (6 bytes) | id of the key (16) | generation (2) | salt (4) | nonce (12) | ciphertext | tag (16)
 

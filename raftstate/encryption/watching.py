@@ -1,7 +1,7 @@
-"""A watch that opens the values of its events.
+"""A watch that decrypts ("opens") the values of its events.
 
-Events wait sealed, and are opened when they are taken. So a reader that is behind gets nothing of an owner
-who was forgotten meanwhile.
+Buffered events stay encrypted until the reader takes them. So a lagging reader gets no data of an owner who
+was forgotten meanwhile.
 """
 
 from __future__ import annotations

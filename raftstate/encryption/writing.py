@@ -1,4 +1,4 @@
-"""Sends writes with their values sealed, and opens what they return."""
+"""Encrypts ("seals") the values of puts and transactions, sends them, and decrypts ("opens") the results."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _UNSEALED = (START[:-1], backup_note.PREFIX)
 
 
 def refuse_key_row(key: bytes) -> None:
-    """Raise `InvalidArgumentError` if a row belongs to the keys."""
+    """Raise `InvalidArgumentError` if the key is in the range that is reserved for encryption keys."""
     if START <= key < END:
         raise InvalidArgumentError(
             f"{key!r:.80} is reserved for the store's encryption keys; use `raftstate keys`", field="key"
@@ -181,15 +181,15 @@ async def _open_range(
     assert isinstance(sent, Range)
     assert isinstance(found, RangeResult)
     keys_only = wanted.query.keys_only
-    asked = kv_pb2.RangeRequest()
-    sent.query._replace(revision=sent.query.revision or found.revision).fill(asked)
-    check_rows(found.kvs, asked.key, asked.range_end)
+    request = kv_pb2.RangeRequest()
+    sent.query._replace(revision=sent.query.revision or found.revision).fill(request)
+    check_rows(found.kvs, request.key, request.range_end)
     if writes:  # no later read sees what this one saw, so the page can't be filled up
         rows = await reading.visible_rows(
             keys, found.kvs, keys_only=keys_only, has_values=not sent.query.keys_only, timeout=timeout
         )
         return replace(found, kvs=tuple(rows), count=found.count - len(found.kvs) + len(rows))
-    return await reading.fill_page(keys, asked, found, keys_only, timeout)
+    return await reading.fill_page(keys, request, found, keys_only, timeout)
 
 
 @contextmanager
@@ -206,7 +206,7 @@ def _after_write(revision: int) -> Iterator[None]:
 
 
 async def _check_owners(keys: Keys, operations: Sequence[TxnOperation], timeout: float | None) -> None:
-    """Raise an error that names the owner whose key a node has missed, if that can be found out."""
+    """After a node has reported a missing key, raise an error that names the forgotten owner, if any."""
     await keys.refresh(timeout)
     for each in operations:
         if isinstance(each, Put) and each.owner:
