@@ -1,8 +1,10 @@
-"""Agents: things with a state that follows a table, with data, and with a history.
+"""Agents: stored state machines, each with data and a history of events.
 
-`rules` decides what an event does, and `rows` has the rows. A sender reads the agent, and writes
-the outcome in one transaction that compares all that it has read. If somebody was faster, it decides again.
-So the table holds with any number of senders, and needs no lock.
+An agent's *table* lists the events that each state allows, and the states that they lead to. `rules` decides
+what an event does, and `rows` has the layout in the store.
+
+A sender reads the agent, and writes the outcome in one transaction, which fails if anything that it read has
+changed. Then it reads and decides again. So any number of senders obey the table without a lock.
 """
 
 from __future__ import annotations
@@ -75,7 +77,10 @@ _IDLE_S_MAX = 1e11
 
 
 class _Found(NamedTuple):
-    """An agent as a writer has read it. `old`: as stored. `record`: with what this program declares."""
+    """An agent as a writer has read it.
+
+    `old`: the stored record, if any. `record`: that record with this program's table and options applied.
+    """
 
     old: AgentRecord | None
     record: AgentRecord
@@ -97,7 +102,7 @@ class AsyncAgent:
     Any number of programs may send events to it. See `AsyncClient.agent` for the arguments.
 
     To draw its table, call `mermaid(states, current)` or `svg(states, current)` of
-    `raftstate.models.agent_drawing`. `svg` refuses a table whose layout would take too long, such as a chain
+    `raftstate.models.agent.drawing`. `svg` refuses a table whose layout would take too long, such as a chain
     of 150 states that all lead back to the first.
 
     Attributes:
@@ -124,7 +129,7 @@ class AsyncAgent:
         self._rules = Rules(name, states, type, owner, keep, extras)
         self._owned = self._rows.owned(name, owner)
         self._own_rows = AgentRows(self._owned)
-        """For reading its record. `_rows` also writes those of other agents."""
+        """Reads this agent's record through its owner's store. `_rows` is not tied to one agent."""
         self._what = f"agent {name!r}"
         self._lock = LoopLock()
         """Held during writes. Otherwise all but one of several concurrent ones would have to try again."""
@@ -229,28 +234,28 @@ class AsyncAgent:
         other, chat = self._open_other(to), self._open_conversation(context)
         about = {"context": None if chat is None else chat.name}
         hand_over = self._rules.sending(HAND_OVER, None, id, by, why, other=other.name, **about)
-        taken = TAKE_OVER if event is None else event
-        take_over = other._rules.sending(taken, data, None, by, why, other=self.name, **about)
+        other_event = TAKE_OVER if event is None else event
+        take_over = other._rules.sending(other_event, data, None, by, why, other=self.name, **about)
 
         async def decide(found: _Found) -> tuple[Outcome, Change]:
             change = Change()
             if chat is not None:
                 change = await self._prepare_assign(chat, other.name, timeout)
-            given = self._outcome(found, hand_over, is_optional=True)
-            if chat is not None and given.record.context == chat.name:
-                given = given._replace(record=replace(given.record, context=None))
+            outcome = self._outcome(found, hand_over, is_optional=True)
+            if chat is not None and outcome.record.context == chat.name:
+                outcome = outcome._replace(record=replace(outcome.record, context=None))
             other_found = await other._find(timeout)
             received = other._outcome(other_found, take_over, is_optional=event is None)
             if chat is not None:
                 received = received._replace(record=replace(received.record, context=chat.name))
             other_change, _ = await other._prepare(other_found, received, timeout)
-            return given, change + other_change
+            return outcome, change + other_change
 
         return await self._write(hand_over.noted, decide, timeout)
 
     async def _prepare_assign(self, chat: AsyncConversation, to: str, timeout: float | None) -> Change:
         """Return the change that passes a conversation on. Raises ConflictError if another one has it."""
-        change = await chat.prepare_assign(to, timeout=timeout)  # first, so that it compares the next read
+        change = await chat.prepare_assign(to, timeout=timeout)  # first, so it guards the read below
         assigned = await chat.assigned(timeout=timeout)
         if assigned not in (None, self.name):
             raise ConflictError(
@@ -318,8 +323,8 @@ class AsyncAgent:
                 raise ConflictError(f"{self._what} can't go back to {state!r}: its table no longer has that")
             sending = Sending(replace(noted, sent=target_entry.data))
             data = self._rules.data_after(replace(record, data=NO_DATA), sending)
-            done = self._rules.accepted(record, noted, state, data, found.next_position, found.now_ms)
-            return done._replace(noted=replace(done.noted, previous=target_entry.previous)), Change()
+            outcome = self._rules.accepted(record, noted, state, data, found.next_position, found.now_ms)
+            return outcome._replace(noted=replace(outcome.noted, previous=target_entry.previous)), Change()
 
         return await self._write(noted, decide, timeout)
 
@@ -361,24 +366,24 @@ class AsyncAgent:
         return rules.accepted(record, sending.noted, target, data, found.next_position, found.now_ms)
 
     async def _write(self, noted: Noted, decide: _Decide, timeout: float | None) -> Transition:
-        """Commit what `decide` returns. If it refuses the event, commit the note of that, and raise."""
+        """Commit what `decide` returns. If it refuses the event, record that in the history, and raise."""
         done: Transition | tuple[Outcome, Append]
 
         async def prepare() -> Change:
             nonlocal done
             found = self._require_table(await self._find(timeout))
-            # If the id arrives after this check, the record has moved, and the transaction is refused.
+            # If the id arrives after this check, the record has changed, and the transaction is refused.
             entry = None if noted.id is None else await self._log.find(noted.id, timeout=timeout)
             if entry:
                 done = transition_of(entry)
                 return Change()
             try:
-                outcome, others = await decide(found)
+                outcome, other_writes = await decide(found)
             except (ConflictError, InvalidArgumentError) as error:
-                outcome, others = refused(found.record, noted, error, found.now_ms), Change()
+                outcome, other_writes = refused(found.record, noted, error, found.now_ms), Change()
             change, append = await self._prepare(found, outcome, timeout)
             done = outcome, append
-            return change + others
+            return change + other_writes
 
         async with self._lock.here():
             await commit(self._store, prepare, timeout=timeout)

@@ -25,7 +25,7 @@ from raftstate.models.codec.schemas import FORMATS, from_json, from_text, schema
 from raftstate.models.codec.typed import as_type
 
 DATA_BYTES_MAX = 256_000
-"""A hand-over writes data five times, and an etcd takes 1.5 MB at once."""
+"""The limit of encoded data. A hand-over writes data five times, and etcd accepts 1.5 MB per request."""
 
 
 def encode_data(data: object, *, has_class: bool) -> bytes:
@@ -109,7 +109,7 @@ def _check_by_class(data: object, kind: Any) -> bytes:
 
 
 def _run_attrs_validators(value: Any) -> None:
-    """The codec makes instances without their `__init__`, in which attrs runs these."""
+    """Run attrs' validators, recursively. attrs runs them in `__init__`, which the codec bypasses."""
     for each in getattr(type(value), "__attrs_attrs__", ()):
         if each.validator is not None and hasattr(value, each.name):
             each.validator(value, each, getattr(value, each.name))

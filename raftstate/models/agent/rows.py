@@ -6,8 +6,8 @@
     ("agent", "timeout", time, name)            lists those whose state has a timeout
     ("agent", "history", name, ...)             its history, see `log`
 
-An event changes the record, its lists and the history in one transaction. A delete first leaves a record that
-has expired, and removes that last. So the next writer finishes a delete that was interrupted.
+An event changes the record, its lists and the history in one transaction. A delete first replaces the record
+with an expired one, and removes that after the history. So the next writer finishes an interrupted delete.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class AgentRecord(Record, frozen=True, omit_defaults=True):
 
 
 class Noted(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An entry of a history; see `Transition`."""
+    """The stored form of an entry in an agent's history. `Transition` describes the fields."""
 
     event: str
     at_ms: int = 0
@@ -193,14 +193,14 @@ def noted_in(entry: LogEntry) -> Noted:
 def transition_of(entry: LogEntry) -> Transition:
     """Return what users see of an entry."""
     noted = noted_in(entry)
-    same = ("event", "source", "target", "error", "id", "by", "why", "other", "context")
+    copied_fields = ("event", "source", "target", "error", "id", "by", "why", "other", "context")
     return Transition(
         position=entry.position,
         sent=codec.decode(noted.sent),
         data=codec.decode(noted.data),
         at=moment_of(noted.at_ms * 1000),
         seconds=noted.spent_ms / 1000,
-        **{name: getattr(noted, name) for name in same},
+        **{name: getattr(noted, name) for name in copied_fields},
     ).noted(entry.is_new)
 
 
@@ -305,8 +305,8 @@ class AgentRows(Records[AgentRecord]):
     async def clear_some(self, timeout: float | None) -> None:
         """Delete a few expired agents. They are picked at random, so that callers rarely conflict."""
         due = await self._store.range(*self.due(), limit=_DRAWN_FROM, skip_count=True, timeout=timeout)
-        some = await self.of(random.sample(due.kvs, min(len(due.kvs), _CLEARED_PER_NEW)), timeout=timeout)
-        await asyncio.gather(*(self.remove(record, timeout) for record in some))
+        expired = await self.of(random.sample(due.kvs, min(len(due.kvs), _CLEARED_PER_NEW)), timeout=timeout)
+        await asyncio.gather(*(self.remove(record, timeout) for record in expired))
 
     def due(self) -> tuple[bytes, bytes]:
         """Return [start, end) for the rows that list expired agents."""

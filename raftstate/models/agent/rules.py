@@ -1,5 +1,8 @@
 """An agent's declared rules, and how an event changes its record. Nothing here talks to a store.
 
+The *table* maps each state to the events that it allows, and each event to the next state. The *schema* is
+the JSON Schema of the agent's data.
+
 A program follows the table and the schema that it declares, and its writes store them for programs that
 declare none. Nothing shows which of two tables is newer, so the last write wins.
 """
@@ -26,7 +29,7 @@ States = Mapping[str, Mapping[str, str]]
 HAND_OVER, TAKE_OVER, BACK = "hand over", "take over", "back"
 NAME_CHARACTERS_MAX, TEXT_CHARACTERS_MAX = 200, 2_000
 TABLE_BYTES_MAX = 32_000
-"""Each event writes the table again."""
+"""The limit of an encoded table. It is low because each event writes the table again."""
 
 
 class Sending(NamedTuple):
@@ -111,7 +114,7 @@ class Rules:
     def sending(
         self, event: str, data: object, id: str | None, by: str | None, why: str | None, **others: Any
     ) -> Sending:
-        """Return an event with what came with it. Raises InvalidArgumentError."""
+        """Check an event's arguments, and encode its data. Raises InvalidArgumentError."""
         check_text(event, "event")
         for field, text in (("id", id), ("by", by), ("why", why)):
             if text is not None:
@@ -151,7 +154,7 @@ class Rules:
     def target(self, record: AgentRecord, event: str, *, is_optional: bool = False) -> str | None:
         """Return the state to which an event leads. Raises ConflictError if the state does not allow it.
 
-        `is_optional`: if no state has this event, all allow it, and it leads nowhere.
+        `is_optional`: if the table does not mention the event at all, accept it, and stay in the same state.
         """
         if record.state is None or (is_optional and not any(event in e for e in record.table.values())):
             return record.state
@@ -185,7 +188,7 @@ class Rules:
 
 
 def refused(record: AgentRecord, noted: Noted, error: RaftstateError, now_ms: int) -> Outcome:
-    """Return the outcome of an event that the agent does not take. It stays as idle as it was."""
+    """Return the outcome of a refused event. It is counted, but does not reset the agent's idle time."""
     noted = replace(noted, target=record.state, error=str(error)[:TEXT_CHARACTERS_MAX])
     noted = _with_times(record, noted, now_ms)
     if isinstance(error, InvalidArgumentError):

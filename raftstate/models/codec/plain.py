@@ -1,5 +1,8 @@
 """Converts states to plain data that MessagePack can hold, and refuses whatever would not be restored
 faithfully.
+
+A *state* is any value that a program saves. A *record* is an instance of a dataclass, an attrs class or a
+msgspec Struct, and a *model* is a Pydantic model. `path` names a part of the state in error messages.
 """
 
 from __future__ import annotations

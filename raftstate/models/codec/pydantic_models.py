@@ -177,16 +177,19 @@ def restore_model(kind: Any, saved: Any) -> object:
 
 
 def _validate(kind: Any, saved: Any) -> object:
-    """Validate saved data. Pydantic does not validate defaults, so `error: str = None` may hold None."""
+    """Validate saved data. If a None is refused, try again without it, in case it is the field's default.
+
+    Pydantic does not validate defaults, so `error: str = None` may hold None.
+    """
     # Not strict, since a date, a set or an enum is saved as plain data.
     options = {"strict": False, "by_alias": True, "by_name": True}
     try:
         return kind.model_validate(saved, **options)
     except sys.modules["pydantic_core"].ValidationError as error:
-        places = {each["loc"] for each in error.errors() if each["input"] is None}
+        none_paths = {each["loc"] for each in error.errors() if each["input"] is None}
         with suppress(type(error)):
-            model = kind.model_validate(_without_keys(saved, places), **options) if places else None
-            if model is not None and all(_is_none(model, place) for place in places):
+            model = kind.model_validate(_without_keys(saved, none_paths), **options) if none_paths else None
+            if model is not None and all(_is_none(model, path) for path in none_paths):
                 return model
         raise
 
@@ -268,8 +271,8 @@ def known_keys(kind: Any) -> frozenset[str] | None:
     """Return the keys that a class reads. None: the class decides what becomes of unknown keys."""
     decorators, known = kind.__pydantic_decorators__, fields_of_model(kind)
     aliases = [field.validation_alias for field in known.values() if field.validation_alias is not None]
-    reads_others = any(each.info.mode != "after" for each in decorators.model_validators.values())
-    if "extra" in kind.model_config or kind.__pydantic_root_model__ or reads_others:
+    sees_raw_input = any(each.info.mode != "after" for each in decorators.model_validators.values())
+    if "extra" in kind.model_config or kind.__pydantic_root_model__ or sees_raw_input:
         return None
     if not all(isinstance(alias, str) for alias in aliases):
         return None

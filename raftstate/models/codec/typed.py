@@ -57,7 +57,7 @@ _ANY_NUMBER = int | float | bool
 
 
 class _StandIn(type):
-    """The class of all stand-ins. msgspec takes any object for an instance of one."""
+    """The metaclass of stand-ins. Any object passes `isinstance`, so msgspec accepts the hook's results."""
 
     hint: Any
     sketch: Callable[[_StandIn, Any], object]
@@ -131,17 +131,17 @@ def _build_instance(kind: Any, values: dict[str, object]) -> object:
     if issubclass(kind, tuple):
         return kind(**values)
     try:
-        made = new_record(kind, values)
+        instance = new_record(kind, values)
     except Exception as error:
         error.add_note(f"raised by {kind.__name__}")
         raise
     if makes_fields(kind):
         missing = object()
         for name, value in values.items():
-            now = getattr(made, name, missing)
-            if now is not value and (now is missing or not _is_saved_alike(now, value)):
-                set_field(made, name, value)
-    return made
+            current = getattr(instance, name, missing)
+            if current is not value and (current is missing or not _is_saved_alike(current, value)):
+                set_field(instance, name, value)
+    return instance
 
 
 def _is_saved_alike(one: object, other: object) -> bool:
@@ -218,18 +218,18 @@ def _sketch_class(hint: Any, saved: Any) -> object:
         return {key: _part(hints[key], each, key) if key in hints else each for key, each in saved.items()}
     found = saved_fields(kind, saved)
     values: dict[str, Any] = {}
-    later = []
+    nested = []
     for name, part in found.items():
         if type(part) in hints[name].direct:
             values[name] = part
         elif type(part) in DIRECT:
             values[name] = _part(hints[name], part, name)
         else:
-            later.append(name)
-    # Plain values came first, since they often show that a class does not fit. That saves the rest.
-    for name in later:
+            nested.append(name)
+    # Nested values come last: a scalar often shows that the class does not fit, which saves this work.
+    for name in nested:
         values[name] = _part(hints[name], found[name], name)
-    return Sketch(kind, values, later)
+    return Sketch(kind, values, nested)
 
 
 def _part(hint: Hint, saved: object, key: object) -> object:
@@ -293,8 +293,8 @@ def native_type(hint: Any) -> Any:
     kind = origin or hint
     if origin is Literal or (isinstance(kind, enum.EnumType) and not issubclass(kind, enum.Flag)):
         values = {type(each if origin else each.value) for each in _choices(hint)}
-        is_known = values <= {int, str, type(None)} if origin else values in ({int}, {str})
-        return hint if is_known else _stand_in(hint, lambda _, saved: _sketch_choice(hint, saved))
+        is_supported = values <= {int, str, type(None)} if origin else values in ({int}, {str})
+        return hint if is_supported else _stand_in(hint, lambda _, saved: _sketch_choice(hint, saved))
     if is_record_class(kind) or is_model_class(kind) or is_typed_dict(kind) or is_named_tuple(kind):
         return _stand_in(hint, lambda _, saved: _sketch_class(hint, saved))
     if not args or origin is Callable:
@@ -304,16 +304,16 @@ def native_type(hint: Any) -> Any:
         return hint if native is args[0] else native
     if origin in UNIONS:
         members = [each for each in args if each is not type(None)]
-        is_known = all(each in _JSON for each in members) or (
+        is_supported = all(each in _JSON for each in members) or (
             len(members) == 1 and native_type(members[0]) is members[0]
         )
-        return hint if is_known else _stand_in(hint, _sketch_one_of)
+        return hint if is_supported else _stand_in(hint, _sketch_one_of)
     parts = [_ANY_NUMBER if unwrap_hint(each) is int else native_type(each) for each in args]
     if isinstance(origin, type) and issubclass(origin, Mapping):
         parts[0] = native_type(unwrap_hint(args[0]))
         if parts[0] is UUID or isinstance(parts[0], _StandIn):
-            others = types.GenericAlias(origin, (Any, *parts[1:]))
-            return _stand_in(hint, lambda _, saved: sketch_of(others, _with_keys(parts[0], saved)))
+            with_any_keys = types.GenericAlias(origin, (Any, *parts[1:]))
+            return _stand_in(hint, lambda _, saved: sketch_of(with_any_keys, _with_keys(parts[0], saved)))
     if all(part is arg for part, arg in zip(parts, args, strict=True)):
         return hint
     return origin[tuple(parts)]
@@ -358,13 +358,13 @@ def _bound_fields(hint: Any, own: Any) -> dict[str, Any]:
     bound = {typing.Self: own, **dict(zip(getattr(kind, "__parameters__", ()), get_args(hint), strict=False))}
     if is_typed_dict(kind):
         bound[Iterable] = list  # the SDKs of language models annotate the lists in their messages so
-    written = _annotations(kind)
-    found = {name: bind(each, bound) for name, each in written.items()}
+    declared = _annotations(kind)
+    found = {name: bind(each, bound) for name, each in declared.items()}
     for base in vars(kind).get("__orig_bases__", kind.__bases__):
         origin = get_origin(base) or base
         if hasattr(origin, "__orig_bases__") and (is_record_class(origin) or is_typed_dict(origin)):
-            inherited, above = _bound_fields(bind(base, bound), own), _annotations(origin)
-            found |= {name: each for name, each in inherited.items() if above[name] == written.get(name)}
+            inherited, in_base = _bound_fields(bind(base, bound), own), _annotations(origin)
+            found |= {name: each for name, each in inherited.items() if in_base[name] == declared.get(name)}
     return found
 
 

@@ -194,13 +194,13 @@ class AsyncAnswer:
             raise FailedPreconditionError("an answer takes text only within its `with` block, until `finish`")
 
     async def _check_claimable(self, head: LogHead | None) -> Change:
-        """Return the compare that holds while the question waits. Raises ConflictError if claimed."""
-        waits = await self._chat._require_pending(self._question, self._timeout)
+        """Return a compare that holds while the question is pending. Raises ConflictError if claimed."""
+        still_pending = await self._chat._require_pending(self._question, self._timeout)
         if head is None:
             raise ConflictError(f"{self._chat._what} has no messages")
-        begun = await self._chat._notes(head).unfinished(None, self._timeout)
-        check_free(self._chat._what, self._question, begun.get(self._question))
-        return waits
+        unfinished = await self._chat._notes(head).unfinished(None, self._timeout)
+        check_free(self._chat._what, self._question, unfinished.get(self._question))
+        return still_pending
 
     async def _prepare_head_write(self) -> tuple[Seen, Change]:
         """Return the head, and the change that goes with each write of the answer."""
@@ -231,7 +231,7 @@ class AsyncAnswer:
                 log.warning("a part of an answer waits for the store: %s", error)
 
     async def _flush(self, *, is_last: bool = False) -> None:
-        """Store the text that waits. `is_last`: also give up the claim."""
+        """Store the buffered text as the next part. `is_last`: also give up the claim."""
         waiting, question = "".join(self._waiting), self._question
         self._waiting = [waiting[:_PART_CHARACTERS_MAX], waiting[_PART_CHARACTERS_MAX:]]
         text = self._waiting[0]
@@ -264,7 +264,7 @@ class AsyncAnswer:
         try:
             await self._flush(is_last=True)
         except ConflictError:
-            pass  # it is not this writer's any more
+            pass  # this writer has lost the claim
         except RaftstateError as error:
             log.warning("the last part of an answer that was cut off is not stored: %s", error)
 

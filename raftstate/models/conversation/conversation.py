@@ -1,8 +1,9 @@
 """Conversations: logs of messages. Each message is stored once, however often and by however many writers it
 is sent.
 
-`keys` lists the rows. The transaction that stores a message or ends a conversation also writes its index row
-and its rows in the owner's lists.
+The log's *head* is the row with its length; see `base.log`. The *index row* has the time of the last message
+and the TTL; see `index`. `keys` lists all rows. The transaction that stores a message or ends a conversation
+also writes its index row and its rows in the owner's lists.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ from raftstate.protocol.operations import Put
 
 PAGE = 100
 _EDITS_WITH_HEAD_MAX = 3
-"""How often an edit tries to write the head and the index row, too. Each message moves them, so the edit of a
-busy conversation would be refused for ever.
+"""How many attempts of an edit also update the head and the index row. Each new message changes both, so in a
+busy conversation the edit could conflict for ever. Later attempts leave them to a separate write.
 """
 
 log = logging.getLogger("raftstate.models.conversation")
@@ -165,7 +166,7 @@ class AsyncConversation(ConversationQuestions):
             ConflictError: at the beginning of the block: the message does not wait, or has another writer.
         """
         component(question, "message", "id")
-        self._version(None, by)
+        self._version(None, by)  # validates `by`
         return AsyncAnswer(self, question, by, as_seconds(ttl), timeout)
 
     def follow(self, *, after: str | int | None = None) -> AsyncFollower:
@@ -385,11 +386,11 @@ class AsyncConversation(ConversationQuestions):
                 head, revision = await self._log.head_now(timeout=timeout)
                 if head is None:
                     return []
-                waiting, summary = await asyncio.gather(
+                pending, summary = await asyncio.gather(
                     self._pending_ids(revision, timeout), self._notes(head).summary(head.length, timeout)
                 )
                 context = Context(
-                    self._log, head, waiting, asked, max_tokens, count, self._migrations, timeout, as_items
+                    self._log, head, pending, asked, max_tokens, count, self._migrations, timeout, as_items
                 )
                 chosen = await context.choose(summary)
                 break
@@ -481,7 +482,7 @@ class AsyncConversation(ConversationQuestions):
 
     async def delete(self, *, forks: bool = False, timeout: float | None = None) -> list[str]:
         """Delete all messages as `erase` does, but leave the store's history, which has them for a while."""
-        await self._head(timeout)  # another owner's is refused
+        await self._head(timeout)  # raises if the conversation has another owner
         while forks and (labels := await self._log.forks(timeout=timeout)):
             for name in _names(labels):
                 # This conversation records what is left to do. So a repeated call finishes it, even if the

@@ -1,6 +1,7 @@
 """A conversation's owner, title, metadata and assignee.
 
-They are stored in the label of its log, so each message writes them again.
+They are stored in the *label*, a field in the head row of the conversation's log; see `base.log`. Each
+message rewrites the head, and so writes them again.
 """
 
 from __future__ import annotations
@@ -172,13 +173,13 @@ class ConversationDetails:
         """Return the head for a write that adds no message, and the change that restarts `keep`. The
         write must include `_relabel`.
         """
-        index_rows = self._index.copy()  # appends must not take this index row for written
-        await index_rows.clear(timeout)
+        index = self._index.copy()  # so that appends don't assume that the new index row is stored
+        await index.clear(timeout)
         seen = await self._log.stored(timeout)
         if seen.head is None:
             raise NotFoundError(f"{self._what} has no message yet; append one first")
         self._check_owner(seen.head)
-        return seen, index_rows.written(seen.head, at or self._now(), moves=False)
+        return seen, index.written(seen.head, at or self._now(), moves=False)
 
     def _relabel(self, seen: Seen, **changes: Any) -> Change:
         """Return the change that writes the head again, which followers notice. Send it with the change of

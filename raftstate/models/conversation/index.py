@@ -55,8 +55,8 @@ from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
 _ENDS_WITH_ROW_MAX = 3
-"""How often an erase tries to take the index row along. Each message moves the index row, so the erase of a
-busy conversation would be refused for ever. After that it deletes the index row in a step of its own.
+"""How many attempts of an erase delete the index row in the same transaction. Each new message changes that
+row, so in a busy conversation the erase could conflict for ever. After that, the row is deleted separately.
 """
 
 
@@ -79,7 +79,11 @@ class Titled(Label, array_like=True, frozen=True, omit_defaults=True):
 
 
 class IndexRow(Stamp, array_like=True, frozen=True, tag=1):
-    """`branch`: that of the log which it describes. `at_us`: the time of the last message, or of the fork."""
+    """The index row of a conversation.
+
+    `branch` identifies the log that it describes; see `base.log`. `at_us`: the time of the last message, or
+    of the fork.
+    """
 
     owner: str | None
     branch: bytes
@@ -116,9 +120,9 @@ class ConversationIndex:
         """Return an object that has seen the same index row. Appends share `seen`, so other writes use a
         copy.
         """
-        index_rows = ConversationIndex(self._store, self._name, self._keep_ms if keep_ms is None else keep_ms)
-        index_rows.seen = self.seen
-        return index_rows
+        index = ConversationIndex(self._store, self._name, self._keep_ms if keep_ms is None else keep_ms)
+        index.seen = self.seen
+        return index
 
     def log(self) -> Log:
         """Return the conversation's log, whoever owns it."""
@@ -135,10 +139,10 @@ class ConversationIndex:
         return self.seen if head and self.seen and self.seen.branch == head.branch else None
 
     def written(self, head: LogHead, at: datetime, *, moves: bool = True) -> Change:
-        """Return the change that goes with a write at some moment. It is refused unless the index row is
-        `seen`.
+        """Return the change that updates the index row for a write at the time `at`.
 
-        `moves`: whether the conversation becomes its owner's newest.
+        The change is refused unless the stored row equals `seen`. `moves`: whether the conversation becomes
+        its owner's newest.
         """
         index_row, owner = self.row_of(head), decode_row(head.label, Label, self._what).owner
         keep_ms = self._keep_ms
@@ -155,14 +159,14 @@ class ConversationIndex:
         if old is None and new is None:
             return Change()
         subject = where(self._key)
-        same = subject.missing() if old is None else subject.value == encode_row(old)
+        unchanged = subject.missing() if old is None else subject.value == encode_row(old)
         operations = [Delete(self._key) if new is None else Put(self._key, encode_row(new))]
-        before, after = self.list_key(old), self.list_key(new)
-        if before not in (None, after):
-            operations.append(Delete(before))
-        if after not in (None, before):
-            operations.append(Put(after, self._name.encode()))
-        return Change((same,), tuple(operations))
+        old_list_key, new_list_key = self.list_key(old), self.list_key(new)
+        if old_list_key not in (None, new_list_key):
+            operations.append(Delete(old_list_key))
+        if new_list_key not in (None, old_list_key):
+            operations.append(Put(new_list_key, self._name.encode()))
+        return Change((unchanged,), tuple(operations))
 
     def list_key(self, index_row: IndexRow | None) -> Any:
         """Return the key that lists an index row among its owner's newest; None: it has no owner."""
@@ -224,9 +228,9 @@ class ConversationIndex:
         edited = await unchanged_ranges(self._store, ranges, row.mod_revision, timeout)
         if edited is None:
             return None
-        head = prefix_range((LOG, self.component))
-        same = where(self._key).mod_revision == row.mod_revision
-        return Change((same, *not_after(row.mod_revision, [head, *edited])))
+        head_range = prefix_range((LOG, self.component))
+        unchanged = where(self._key).mod_revision == row.mod_revision
+        return Change((unchanged, *not_after(row.mod_revision, [head_range, *edited])))
 
     async def clear(self, timeout: float | None) -> bool:
         """Delete the conversation if it has expired, and return whether it had. `seen` is then up to date."""

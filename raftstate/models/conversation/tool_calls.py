@@ -146,8 +146,9 @@ def repair(messages: list[Any]) -> list[Any]:
 
 
 def _with_whole_server_calls(messages: list[Any]) -> list[Any]:
-    """Leave out half of a call that Anthropic runs itself. Its result may come in a later message of the
-    turn, so the last turn keeps its open calls.
+    """For tools that Anthropic runs itself, drop calls without a result, and results without a call.
+
+    A result may come in a later message of the same turn, so the last turn keeps its open calls.
     """
     calls: set[str] = set()
     results: set[str] = set()
@@ -204,7 +205,7 @@ def without_empty(message: Any) -> list[Any]:
     is_blank = content == [] or (isinstance(content, str) and not content.strip())
     if role != "assistant":
         return [] if is_blank and message.keys() <= {"role", "content", "type", "name"} else [message]
-    has_more = any(
+    has_other_fields = any(
         value
         for field, value in message.items()
         if field
@@ -212,7 +213,7 @@ def without_empty(message: Any) -> list[Any]:
     )
     if not is_blank and any(field_of(block, "type") not in _THOUGHTS for block in _as_blocks(content)):
         return [message]
-    if not has_more:
+    if not has_other_fields:
         return []
     return [{**message, "content": None} if content == [] else message]
 
@@ -253,8 +254,8 @@ def _with_valid_calls(message: Any) -> Any:
         del message["tool_calls"]
     elif isinstance(calls, list):
         message["tool_calls"] = [*map(_valid_call, calls)]
-    if (sound := field_of(message.get("audio"), "id")) is not None:  # the provider has kept the sound
-        message["audio"] = {"id": sound}
+    if (audio_id := field_of(message.get("audio"), "id")) is not None:  # the provider has kept the audio
+        message["audio"] = {"id": audio_id}
     return message
 
 

@@ -5,8 +5,9 @@
     ("file", "until", deadline, name)   lists files with a `keep`
     ("file", "piece" | "note", ...)     the contents; see `base.chunks`
 
-To replace a file is to write a new content, and then the head. An append writes one chunk and the head in one
-transaction. Every so often it joins the last small chunks, so that a log does not take a row for each line.
+A *content* is a sequence of chunks under a random id. Replacing a file writes a new content, and then the
+head. An append writes one chunk and the head in one transaction. Every so often it joins the last small
+chunks, so that a log does not take a row for each line.
 """
 
 from __future__ import annotations
@@ -33,7 +34,9 @@ from raftstate.protocol.operations import Delete
 
 _PLACE = ("file",)
 _LISTED_BYTES = 150
-"""How much of a name orders the list. Even as zeros, it fits into a key beside the name's own component."""
+"""Files are sorted by this many bytes of their names. That fits into a key beside the name's own component,
+even if all are zero bytes, which take twice the room.
+"""
 _TAIL_CHUNKS_MAX = 32
 """This many small chunks are joined. That fits into a commit of `together` on an etcd."""
 _EXPIRED_PER_WRITE = 4
@@ -138,7 +141,10 @@ class Files:
         return Files(store, self.timeout, owner)
 
     def owner_of(self, head: FileRecord | None) -> str | None:
-        """Return the owner that a file has, or gets if it is new. Raises InvalidArgumentError for another."""
+        """Return the owner that a file has, or gets if it is new.
+
+        Raises InvalidArgumentError if this object was opened for a different owner.
+        """
         if head is None or head.has_expired:
             return self._owner
         check_owner(f"file {head.id!r}", head.owner, self._owner)
@@ -255,7 +261,7 @@ class Files:
 
     async def delete(self, name: str) -> bool:
         """Delete a file. Return whether there was one."""
-        self.key(name)
+        self.key(name)  # validates the name
         was_there = False
 
         async def prepare() -> Change:

@@ -1,5 +1,7 @@
-"""Follows a file; see `AsyncClient.follow_file` and `base.follow`. A position is an offset, and a mark of the
-file's content.
+"""Follows a file as it grows; see `AsyncClient.follow_file` and `base.follow`.
+
+A position is a byte offset and a *mark*. The mark comes from the id of the file's content, so it shows
+whether the file was replaced.
 """
 
 from __future__ import annotations

@@ -74,11 +74,11 @@ def open_file(
 
 def _check_text(text: Text, mode: str) -> None:
     try:
-        mark = "".encode(text.encoding)
+        byte_order_mark = "".encode(text.encoding)
         codecs.lookup_error(text.errors)
     except (LookupError, TypeError) as error:
         raise InvalidArgumentError(f"can't use this for text: {error}", field="encoding") from None
-    if mark and mode[0] == "a":
+    if byte_order_mark and mode[0] == "a":
         raise InvalidArgumentError(
             f"each append in {text.encoding} would begin with a byte order mark; use an encoding without one",
             field="encoding",
@@ -239,16 +239,16 @@ class AsyncFileReader(_OpenFile):
         return part
 
     async def _fetch(self, head: FileRecord) -> bytes:
-        asked = head.content, self._fetched, head.size, self._files.timeout
+        read_args = head.content, self._fetched, head.size, self._files.timeout
         try:
-            data = await self._files.chunks.read(*asked, self._revision)
+            data = await self._files.chunks.read(*read_args, self._revision)
         except OutOfRangeError:
             self._revision = None  # compacted; the chunks are still there unless the file was replaced
-            data = await self._files.chunks.read(*asked)
+            data = await self._files.chunks.read(*read_args)
         if data:
             return data
-        now = await self._files.heads.stored(self.name, timeout=self._files.timeout)
-        if self._revision is None and (now is None or now.content != head.content):
+        current = await self._files.heads.stored(self.name, timeout=self._files.timeout)
+        if self._revision is None and (current is None or current.content != head.content):
             raise ConflictError(
                 f"file {self.name!r} was replaced or deleted while it was read, and the store's history does"
                 " not reach back to the old one; open it again"

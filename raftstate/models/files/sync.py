@@ -1,4 +1,4 @@
-"""Open files for threads. They are built on Python's `io` classes, so libraries take them for files."""
+"""Open files for programs without an event loop. They extend `io`'s classes, so libraries accept them."""
 
 from __future__ import annotations
 

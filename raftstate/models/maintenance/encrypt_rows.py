@@ -4,6 +4,8 @@
 Most rows are only written again, which encrypts them. Rows of an object with an owner are encrypted under
 that owner's key. Index rows that have an owner's name in their key are replaced by rows with the owner's
 hash.
+
+A row is *in clear* if its value is not encrypted. `names` always means the elements of a row's key.
 """
 
 from __future__ import annotations
@@ -42,15 +44,15 @@ from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
 _COPIED_AT_ONCE = 10
-"""So many memories fit into a transaction of an etcd."""
+"""How many rows of memories are copied per transaction, to stay within etcd's limits."""
 
 
 class Mover:
     """One pass over all rows, in the order of their keys.
 
     Args:
-        store: a store with keys that is moving.
-        holds_lock: a compare that holds while nobody else moves it.
+        store: a client with master keys, whose store is in the phase "moving".
+        holds_lock: a compare that holds while no other process is encrypting the store.
     """
 
     def __init__(self, store: Store, holds_lock: Any) -> None:
@@ -92,8 +94,8 @@ class Mover:
             # During the move, workers seal an owner's older job under the store's key.
             jobs = JobRows(self._store, names[1])
             if names[2] in ("record", *WAITING, "restricted by key"):
-                is_due = is_clear or jobs.decode(row.value, 0).owner is not None
-                return await self._rewrite_job(jobs, row) if is_due else Change()
+                needs_rewrite = is_clear or jobs.decode(row.value, 0).owner is not None
+                return await self._rewrite_job(jobs, row) if needs_rewrite else Change()
             if is_clear and names[2] in RUNNING and await self._is_alive(jobs, names[3]):
                 return None
             if (change := await self._rewrite_job_row(jobs, row)) is not None:
@@ -213,12 +215,12 @@ class Mover:
         puts = []
         if found is not None and kind == chat_keys.RECENT:
             index_row = decode_row(found.value, IndexRow, "the card of a conversation")
-            if listed := ConversationIndex(self._store, index_row.name).list_key(index_row):
-                puts.append(Put(listed, index_row.name.encode(), owner=index_row.owner))
+            if list_key := ConversationIndex(self._store, index_row.name).list_key(index_row):
+                puts.append(Put(list_key, index_row.name.encode(), owner=index_row.owner))
         elif found is not None and (owner := owner_named_in(found)) is not None:
-            listed = pack((chat_keys.OWNED, owner_component(owner, "conversation", self._store), name))
+            list_key = pack((chat_keys.OWNED, owner_component(owner, "conversation", self._store), name))
             label = msgspec.msgpack.decode(decode_row(found.value, LogHead, "a conversation").label)[:2]
-            puts.append(Put(listed, msgspec.msgpack.encode(label), owner=owner))
+            puts.append(Put(list_key, msgspec.msgpack.encode(label), owner=owner))
         return Change((unmoved(key, found),), (Delete(row.key), *puts))
 
     async def _rehash_record_row(self, rows: Records[Any], row: Row) -> Change:
@@ -273,7 +275,7 @@ class Mover:
         return await self._store.get(rows.key("workers", worker)) is not None
 
     async def _move_memories(self, row: Row, name: Element) -> Change | None:
-        """Copy an owner's memories to their hashed place, and return the change that switches over."""
+        """Copy an owner's memories to keys with the owner's hash. Return the change that switches over."""
         head_key = pack((MEMORY, name, "about"))
         if row.key != head_key:
             is_copied = await self._store.get(head_key) is None
@@ -281,7 +283,8 @@ class Mover:
         found = await self._store.get(head_key)
         if (head := head_of(found)) is None:
             return None
-        # With a new birth, processes drop their indexes, and old backups don't have the key of the hashes.
+        # A new `birth` makes processes drop their search indexes. It is also the key for the hashes of
+        # facts, which old backups must not contain.
         head = replace(head, birth=token_bytes(16))
         old, new = MemoryRows(self._store, head.owner, None), MemoryRows(self._store, head.owner, None)
         new.use_hashed_place()
@@ -312,7 +315,7 @@ class Mover:
         return sum(copies, Change(guards, switch))
 
     async def _copy_notes(self, old: MemoryRows, new: MemoryRows) -> None:
-        """Copy the notes of `learn_from` that the hashed place lacks, so that erased memories stay away."""
+        """Copy missing notes of what `learn_from` has read, so that it can't bring erased memories back."""
         async for row in scan(self._store, *old.span("learned")):
             key = new.key(*old.elements(row.key))
             guards = self._holds_lock, where(new.head_key).exists(), where(key).missing()

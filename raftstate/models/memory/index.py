@@ -1,8 +1,8 @@
 """Searches an owner's memories in an index that the process keeps in memory. `rows` has the stored format.
 
-Each search reads the owner's head. If that has moved, the index reads the commits that it has missed, and the
-memories that they name. If those commits are no longer kept, or don't follow its last one, it reads all
-memories again. It never reads the past, so compaction does not concern it.
+Each search reads the owner's *head*, a row that every commit rewrites. If it has changed, the index reads the
+commits that it has missed, and the memories that they name. If those commits are no longer kept, or don't
+follow its last one, it reads all memories again. It never reads old revisions, so compaction can't affect it.
 
 The index by words is not in the store. There it would take a row for each word of each memory, more than a
 transaction of an etcd holds, and its keys would give away the words of an encrypted text. The price is that
@@ -33,7 +33,7 @@ from raftstate.models.memory.rows import Changed, MemoryHead, MemoryRecord, Memo
 T = TypeVar("T")
 
 KEPT_BYTES_MAX = 256 << 20
-"""For all indexes of a process. The last one that was used stays, however large it is."""
+"""The RAM limit for all indexes of a process. The most recently used one stays, however large it is."""
 KEPT_MAX = 1_000
 _RECORD_BYTES = 600
 """The memory that Python needs for a record, without its texts."""
@@ -220,33 +220,37 @@ class Index:
     def _with_neighbors(
         self, query: Query, matches: list[tuple[MemoryRecord, float]]
     ) -> list[tuple[MemoryRecord, float]]:
-        """Give the neighbors of each match a share of its lead over the memories that were cut off."""
-        least = matches[-1][1] if len(matches) >= _CANDIDATES_MIN else 0.0
+        """Raise the scores of the memories that were added just before and after each match.
+
+        They gain a share of the match's *lead*: how far it scores above the cutoff for candidates.
+        """
+        cutoff = matches[-1][1] if len(matches) >= _CANDIDATES_MIN else 0.0
         scores = {record.id: score for record, score in matches}
-        leads = {id: score - least for id, score in scores.items() if score > least}
+        leads = {id: score - cutoff for id, score in scores.items() if score > cutoff}
         ordered = sorted(filter(query.admits, self._records.values()), key=lambda each: each.created_us)
         for position, record in enumerate(ordered):
             for offset in _NEIGHBORS if record.id in leads else ():
                 if 0 <= position + offset < len(ordered):
                     id = ordered[position + offset].id
-                    scores[id] = scores.get(id, least) + _NEIGHBOR_SHARE * leads[record.id]
+                    scores[id] = scores.get(id, cutoff) + _NEIGHBOR_SHARE * leads[record.id]
         return self._best(scores.items(), query.limit)
 
     async def _by_both(self, query: Query, vector: bytes) -> SearchHit:
+        """Run a hybrid search: rank by a weighted sum of the cosine and the score by words."""
         wide = query._replace(limit=max(query.limit, _CANDIDATES_MIN))
         near, others = await self._compute(self._by_vector, wide, vector)
         by_words = await self._by_words(wide, None)
         cosines = {record.id: cosine for record, cosine in near}
         # A memory without a fitting embedding counts as just near enough, so that its words decide.
-        assumed = near[: query.limit][-1][1] if near else 0.0
-        unknown, further = {each.id for each in others}, []
+        default_cosine = near[: query.limit][-1][1] if near else 0.0
+        without_vector, unscored = {each.id for each in others}, []
         for record, _ in by_words:
-            if record.id in unknown:
-                cosines[record.id] = assumed
+            if record.id in without_vector:
+                cosines[record.id] = default_cosine
             elif record.id not in cosines:
-                further.append(record.id)
-        measured = await self._compute(nearest, vector, [self._vectors[id] for id in further], len(further))
-        cosines |= {further[position]: cosine for position, cosine in measured.items()}
+                unscored.append(record.id)
+        measured = await self._compute(nearest, vector, [self._vectors[id] for id in unscored], len(unscored))
+        cosines |= {unscored[position]: cosine for position, cosine in measured.items()}
         scores = {id: (1 - _WORDS_SHARE) * cosine for id, cosine in cosines.items()}
         for record, score in by_words:
             scores[record.id] += _WORDS_SHARE * score / by_words[0][1]
@@ -256,6 +260,7 @@ class Index:
     def _by_vector(
         self, query: Query, vector: bytes
     ) -> tuple[list[tuple[MemoryRecord, float]], list[MemoryRecord]]:
+        """Return the nearest memories with their cosines, and the memories without a usable embedding."""
         ids, vectors, others = [*self._vectors], [*self._vectors.values()], []
         if query.filters or len(ids) < len(self._records) or set(map(len, vectors)) != {len(vector)}:
             ids, vectors = [], []
@@ -283,8 +288,8 @@ class Index:
             return query.admits(self._records[id]) if among is None else id in among
 
         scores = words.scores(query.text, query.limit, admits if query.filters or among else None)
-        least = min(nlargest(query.limit, scores.values()), default=0)
-        return self._best((each for each in scores.items() if each[1] >= least), query.limit)
+        cutoff = min(nlargest(query.limit, scores.values()), default=0)
+        return self._best((each for each in scores.items() if each[1] >= cutoff), query.limit)
 
     def _best(self, scores: Iterable[tuple[str, float]], limit: int) -> list[tuple[MemoryRecord, float]]:
         """Return the memories with the highest scores. Among equals, the newest comes first."""
@@ -312,7 +317,7 @@ class _Key(NamedTuple):
 
 
 _indexes: dict[_Key, Index] = {}
-"""The one that was used last is at the end. Several threads use this without a lock, a step at a time."""
+"""An LRU cache, most recently used last. Threads share it without a lock, by atomic dict operations only."""
 
 if sys.platform != "win32":
     os.register_at_fork(after_in_child=_indexes.clear)
@@ -343,7 +348,7 @@ async def search(rows: MemoryRows, query: Query) -> SearchHit:
 
 
 async def _search_together(index: Index, rows: MemoryRows, outside: MemoryRows, query: Query) -> SearchHit:
-    """Search within a function of `together`. The index has its writes only for the time of this search."""
+    """Search within `together`. Its uncommitted writes are put into the index for this search only."""
     committed, head = await outside.head(), await rows.head()
     assert head is not None
     changed = None

@@ -1,4 +1,4 @@
-"""One memory, as programs see it."""
+"""One memory as programs see it, `AsyncRemembered`, and the checks of its fields."""
 
 from __future__ import annotations
 

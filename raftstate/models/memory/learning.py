@@ -4,7 +4,8 @@ The facts are committed with a note of the last message that was read. So after 
 each message counts once. Only an answer with more facts than one commit takes is stored in several, the note
 in the last.
 
-A model takes seconds. Whatever is deleted meanwhile is treated as if the answer had been stored before.
+The model takes seconds to answer. A delete during that time wins: the result is as if the answer had been
+stored before the delete.
 """
 
 from __future__ import annotations
@@ -216,8 +217,10 @@ async def _without_deleted(draft: Draft, answer: _Answer, lessons: list[_Lesson]
     """Leave out lessons that repeat or replace a memory which was deleted since the model was asked."""
     if not lessons or await draft.read(draft.rows.key("cleared")) != answer.cleared:
         return []
-    now = await asyncio.gather(*(draft.stored(each.id) for each in answer.known))
-    deleted = [old for old, new in zip(answer.known, now, strict=True) if new is None and not old.has_expired]
+    current = await asyncio.gather(*(draft.stored(each.id) for each in answer.known))
+    deleted = [
+        old for old, new in zip(answer.known, current, strict=True) if new is None and not old.has_expired
+    ]
     texts = {plain_text(each.text) for each in deleted}
     lessons = [each for each in lessons if each.replaces not in deleted]
     return [each for each in lessons if plain_text(each.fact.record.text) not in texts]

@@ -1,7 +1,8 @@
-"""Memory: what is known about an owner from one session to the next.
+"""Long-term memory: facts about an owner, such as a user, that last from one session to the next.
 
-`rows` has the rows, `writes` changes them, and `index` searches them. The methods here
-reach the store only through `caller.step`; `calls` says why.
+`rows` has their layout in the store, `writes` changes them, and `index` searches them. The methods here reach
+the store only through `caller.step`, so that a sync program's `embed` runs on the calling thread; see
+`calls`.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class AsyncMemory:
     A process keeps an index of each owner that it searches. It reads all memories again after more than 1,000
     commits; `recent`, `get` and `add` need no index. An index takes about 1.5 KB for each short memory, and 4
     bytes for each number of its embedding. The one that was used last always stays. If several large owners
-    don't fit, raise `KEPT_BYTES_MAX` in `raftstate.models.memory_index`.
+    don't fit, raise `KEPT_BYTES_MAX` in `raftstate.models.memory.index`.
 
     A process drops a forgotten text from its index at its next search for that owner. But if another process
     has deleted all of the owner's memories and added new ones, the old index stays in RAM, unused, until it
@@ -240,14 +241,14 @@ class AsyncMemory:
         check_metadata(metadata)
         wanted = wanted_metadata(metadata)
         [vector] = await self._opened.vectors([query])
-        asked = Query(
+        request = Query(
             query[:CHARACTERS_MAX], vector, limit, kind, wanted, self._is_hybrid, self._with_neighbors
         )
         step = self._opened.caller.step
-        found = await step(index.search(self._rows, asked))
+        found = await step(index.search(self._rows, request))
         may_embed = found.unembedded and not self._rows.store.is_one_commit
         if may_embed and await self._embed_some(found.unembedded):
-            found = await step(index.search(self._rows, asked))
+            found = await step(index.search(self._rows, request))
         best = [AsyncRemembered(self._opened, record, relevance=score) for record, score in found.best]
         if renew:
             await self._renew(best)

@@ -1,4 +1,4 @@
-"""The rows of an owner's memories. All keys begin with ("memory", owner), so one right covers them.
+"""The rows of an owner's memories. All keys begin with ("memory", owner), so one permission covers them.
 
     "about"                        the head: the number of memories, and the last commit
     "change", serial               the ids that a commit has changed; the last 1,000 commits are kept
@@ -13,7 +13,7 @@
     "learned", hash                a batch of messages that it has read; see `progress`
     "cleared"                      random, and new whenever all memories are deleted
 
-Each commit compares the head and moves it (`writes`). So an owner's commits form a chain, and a
+Each commit compares the head and rewrites it (`writes`). So an owner's commits form a chain, and a
 process that keeps an index learns from one read whether it is up to date (`index`).
 
 The prefix of an owner's keys is called its "place". On an encrypted store, the owner in it is a keyed hash,
@@ -64,7 +64,7 @@ class MemoryRecord(Record, frozen=True, omit_defaults=True, gc=False):
     created_us: int = 0
     version_us: int = 0
     updated_us: int = 0
-    """No two memories of an owner have the same."""
+    """Unique among an owner's memories."""
     keep_ms: int = 0
     is_separate: bool = False
     """Whether its metadata are part of the fact. An older release drops this when it writes the memory."""

@@ -1,7 +1,10 @@
-"""Changes an owner's memories. `rows` has the rows.
+"""Adds, updates and deletes an owner's memories. `rows` has their layout in the store.
 
-A commit compares nothing but the head. Every commit moves that, so nothing that a draft has read can have
-changed if the compare holds.
+A `Draft` collects the writes of one commit. Every commit rewrites the owner's *head* row, and is refused if
+the head has changed since the draft read it. That one check is enough: if the head is unchanged, so are all
+other rows that the draft has read.
+
+The *notes* of `learn_from` record which messages it has read; see `progress`.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ T = TypeVar("T")
 
 RECORD_BYTES_MAX = 100_000
 _OPERATIONS_FULL, _BYTES_FULL = 100, 1_000_000
-"""A draft of this size takes no further edit. One more still fits into a transaction of an etcd."""
+"""A draft of this size takes no further edit. The edit that crosses it still fits into etcd's limits."""
 _READ_AHEAD = 24
 _CLEARED_PER_NEW = 2
 _RENEWAL_PART = 100
@@ -49,7 +52,7 @@ _write_locks: WeakValueDictionary[tuple[int, int, str], asyncio.Lock] = WeakValu
 
 
 class Fact(NamedTuple):
-    """A memory to add: a record without an id and times, its packed embedding, and `keep_ms_of` a keep."""
+    """A memory to add: a record without id and times, its packed embedding, and a TTL from `keep_ms_of`."""
 
     record: MemoryRecord
     vector: bytes | None
@@ -105,7 +108,7 @@ class Draft:
         return None if record is None or self._has_expired(record) else record
 
     def same_key(self, record: MemoryRecord) -> bytes:
-        """Return the key that leads to the memory with the same fact."""
+        """Return the key of the row that detects duplicates. It holds the id of the memory with this fact."""
         return self.rows.same_key(record, self._head)
 
     async def same_as(self, record: MemoryRecord) -> MemoryRecord | None:
@@ -113,7 +116,7 @@ class Draft:
         key = self.same_key(record)
         id = await self.read(key)
         same = None if id is None else await self.stored(id.decode())
-        # An older release changes a separate memory without moving its row.
+        # The row may be stale: an older release edits a `merge=False` memory without updating it.
         if same is None or self.same_key(replace(same, is_separate=record.is_separate)) != key:
             return None
         if self._has_expired(same):
@@ -205,8 +208,8 @@ class Draft:
     async def set_vector(self, pair: tuple[MemoryRecord, bytes]) -> bool:
         """Store the embedding of a memory's text, unless the text has changed. Return whether it did."""
         record, vector = pair
-        now = await self.living(record.id)
-        if now is None or now.text != record.text:
+        current = await self.living(record.id)
+        if current is None or current.text != record.text:
             return False
         self.write(self.rows.key("vector", record.id), vector)
         self._ids[record.id] = None
@@ -227,11 +230,11 @@ class Draft:
             check_size(new)
         for each in self.rows.change(old, new).operations:
             self.write(each.key, each.value if isinstance(each, Put) else None)
-        before, after = (None if each is None else self.same_key(each) for each in (old, new))
-        if before not in (None, after):
-            self.write(before, None)
-        if after not in (None, before):
-            self.write(after, record.id.encode())
+        old_fact_key, new_fact_key = (None if each is None else self.same_key(each) for each in (old, new))
+        if old_fact_key not in (None, new_fact_key):
+            self.write(old_fact_key, None)
+        if new_fact_key not in (None, old_fact_key):
+            self.write(new_fact_key, record.id.encode())
         if new is None:
             self.write(self.rows.key("vector", record.id), None)
         if new is None and record.version > 1:
@@ -264,8 +267,8 @@ async def write(rows: MemoryRows, edit: Callable[[Draft], Awaitable[T]]) -> T:
         result = await edit(draft)
         return await rows.with_owner(draft.change())
 
-    turn = id(asyncio.get_running_loop()), id(rows.store), rows.owner  # a forked child has another loop
-    async with _write_locks.setdefault(turn, asyncio.Lock()):
+    lock_key = id(asyncio.get_running_loop()), id(rows.store), rows.owner  # a forked child has another loop
+    async with _write_locks.setdefault(lock_key, asyncio.Lock()):
         await commit(rows.store, prepare, timeout=rows.timeout)
     return result
 
@@ -295,7 +298,7 @@ async def write_each(
 
 
 async def add_all(rows: MemoryRows, facts: Sequence[Fact]) -> list[MemoryRecord]:
-    """Add memories, and return them. If they expire, first delete a few that have."""
+    """Add memories, and return them. If any has a TTL, first delete a few expired memories."""
     if any(fact.keep_ms for fact in facts) and not rows.store.is_one_commit:
         await clear_expired(rows, _CLEARED_PER_NEW * len(facts))
     return await write_each(rows, Draft.add, facts, lambda draft, fact: draft.same_key(fact.record))

@@ -149,17 +149,17 @@ class Jobs(RecordModel):
     async def _prepare_outcome(self, parent: Parent, link: JobLink) -> Change:
         rows = JobRows(self.store, link.queue)
         child = await rows.stored(link.id)
-        same = Change((rows.unmoved(child or JobRecord(link.id)),))
+        child_unchanged = Change((rows.unmoved(child or JobRecord(link.id)),))
         if child is not None and child.parent != parent:
             child = None
         key = rows.of_queue(parent.queue).keys_of(parent).named("step outcome", link.name)
         if (child is not None and child.is_under_way) or await self.store.get(key) is not None:
             return Change()
         notification = await notify_parent(rows, JobRecord(link.id, parent=parent), child, None)
-        return same + Change((unmoved(key, None),)) + notification
+        return child_unchanged + Change((unmoved(key, None),)) + notification
 
     async def repair_groups(self, queue: Element) -> None:
-        """Give each group of a queue its row, and a job whose turn it is. No worker may run meanwhile."""
+        """Repair each group of a queue: fix its row, and unblock its first job. No worker may be running."""
         rows = JobRows(self.store, queue)
         groups: dict[Element, list[JobRecord]] = {}
         async for row in scan(self.store, *rows.span("record")):

@@ -1,4 +1,7 @@
-"""Describes each model except jobs to the tools that restore or repair a store; see `model` for the terms.
+"""Describes each model except jobs to the tools that restore or repair a store.
+
+A *thing* is one object of a model, its *path* is its name as it appears in keys, and its *root* is the row
+that makes it visible. `model.Model` documents the methods.
 
 The layout of the rows is documented in each model's own package.
 """
@@ -244,8 +247,8 @@ class Workflows(Model):
         return (name_component(name),)
 
     def order_of(self, row: Row) -> int:
-        """Keep the order of the revisions, which shows what came before a checkpoint, and whether it has
-        expired.
+        """Order rows by their original revisions. That order shows which steps and events came before a
+        checkpoint, and whether the workflow has expired.
         """
         kind = (*unpack(row.key), None)[2]
         revision = row.create_revision if kind in ("step", "entry", "checkpoint") else row.mod_revision
@@ -304,7 +307,7 @@ class Threads(Model):
         await threads.delete_thread(self.store, str(path[0]))
 
     async def repair_shared(self, paths: Collection[Names]) -> None:
-        for [name] in paths:  # a delete has forbidden to go on from the last checkpoint
+        for [name] in paths:  # remove a delete's marker, which blocks continuing from the last checkpoint
             head = await self.store.get(pack((threads.KIND, name, threads.HEAD, "")))
             if head is not None:
                 ended = threads.ended_key(str(name), "", head.value.decode())
@@ -334,5 +337,5 @@ class ClaudeSessions(Model):
 
 async def _force_index_check(store: Store, place: str) -> None:
     """Make the next list check an index against its things; see `base.index.lists`."""
-    with suppress(PermissionDeniedError):  # then `upkeep` does
+    with suppress(PermissionDeniedError):  # then `upkeep` checks the index
         await store.txn().then(Delete(pack((place, CHECKED)))).commit()

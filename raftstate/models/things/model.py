@@ -85,11 +85,11 @@ class Model:
         return []
 
     async def held(self, path: Names) -> list[Names]:
-        """Return the prefixes of rows that the thing has written under a random id."""
+        """Return the prefixes of the thing's rows that are keyed by a random id, such as a log's entries."""
         return [prefix for log in await self.logs(path) for prefix in await log.prefixes()]
 
     async def held_keys(self, path: Names) -> list[bytes]:
-        """Return the keys that the thing needs, but that don't name it. Forks share some."""
+        """Return the keys of rows that the thing needs, but that lack its name. Forks share some of them."""
         return [key for log in await self.logs(path) for key in await log.keys()]
 
     async def keys_under(self, prefixes: Sequence[Names], limit: int | None = None) -> list[bytes]:
@@ -181,7 +181,7 @@ class Model:
             await log.repair()
 
     async def repair_shared(self, paths: Collection[Names]) -> None:
-        """Repair what connects these things with others, after they have come or gone."""
+        """Repair the links and indexes that these things share with others, after a restore or a delete."""
 
 
 class RecordModel(Model):

@@ -1,4 +1,4 @@
-"""The dict of a web session. It notes how each value came about, which decides how it is merged.
+"""The dict of a web session. It tracks how each value was set, so that concurrent requests can be merged.
 
 A value that was *changed* has a start: what the request read, or the default that it got in place of that. If
 another request has saved the key meanwhile, the change since the start is applied to that value. A value that

@@ -1,7 +1,7 @@
 """Reads a web session for one request, and saves what the request has changed.
 
-A session's id is a handle and a secret; see `rows`. A login or a logout changes the secret. So a concurrent
-request notices them when it saves.
+A session's id consists of a *handle*, which names its rows, and a *secret*; see `rows`. A login or a logout
+changes the secret, so a concurrent request notices them when it saves.
 """
 
 from __future__ import annotations
@@ -58,13 +58,13 @@ class SessionRequest:
         self.record: SessionRecord | None = None
         """As it was last read or written; None: the session is not stored."""
         self._seen: dict[str, Row] = {}
-        """The rows of the values, as far as they are known. A save that finds others tries again."""
+        """The value rows as they were last read. A save that finds them changed tries again."""
         self._has_new_secret = False
         self._is_emptied = False
         """Whether the secret is new only because the last key was removed; see `change_id`."""
         self._blocked_keys: set[str] | None = None
-        """The keys that others have removed by emptying the session, or set since; None: nobody has emptied
-        it.
+        """The keys that this request must not write, because another request has emptied the session: those
+        that it removed, and those set since. None: nobody has emptied it.
         """
         self.is_reissued = False
         """Whether the visitor gets the cookie again, which the next save notes."""
@@ -149,7 +149,7 @@ class SessionRequest:
         had_owner = self.record is not None and self.record.owner is not None
         if not self._has_new_secret or self._is_emptied or had_owner:
             return False
-        # A form that was sent twice: the other request has logged in first. This one has the right, too.
+        # A login form was sent twice, and the other request won. This one is valid, too: give it a new id.
         self._take_new_id()
         contents._forget_saved()
         return await self.save(contents, even_empty=even_empty)
@@ -172,7 +172,7 @@ class SessionRequest:
             if new is old and not writes:
                 return True
             if old is not None and old.has_expired and not new.has_expired:
-                # Lists leave it out, so a logout everywhere may have passed it by. It must not come back.
+                # Lists skip expired sessions, so a "log out everywhere" may have missed it. Don't revive it.
                 fresh = await self.rows.get(self.handle, timeout=self.rows.timeout)
                 if not self._catch_up(old, fresh, known):
                     return False
@@ -234,18 +234,18 @@ class SessionRequest:
     async def _with_owner(
         self, change: Change, old: SessionRecord | None, new: SessionRecord, written: Collection[str]
     ) -> Change:
-        """Return a change under the key of the session's owner. A login takes the earlier values along."""
+        """Return the change, encrypted for the session's owner. A login also re-encrypts earlier values."""
         encryption, timeout = self.rows.store.encryption, self.rows.timeout
         if encryption is None or await encryption.phase(timeout) == "announced":
             return change
-        is_same = old is not None and old.owner == new.owner
-        found = None if old is None or is_same else await self.rows.read(self.handle)
+        has_same_owner = old is not None and old.owner == new.owner
+        found = None if old is None or has_same_owner else await self.rows.read(self.handle)
         if found is not None:
             puts = [Put(row.key, row.value) for name, row in found.rows.items() if name not in written]
             changed = {each.key for each in change.operations}
             puts += (each for each in self.rows.change(None, new).operations if each.key not in changed)
             change += Change(self._unchanged_compares(found), tuple(puts))
-        return change.owned_by(await encryption.owner(new.owner, timeout, returns=not is_same))
+        return change.owned_by(await encryption.owner(new.owner, timeout, returns=not has_same_owner))
 
     def _unchanged_compares(self, found: StoredSession) -> tuple[Any, ...]:
         """Return compares that hold while the values of a session are as they were read."""
@@ -267,8 +267,8 @@ class SessionRequest:
             new = replace(new, owner=self.owner)
         keep_ms = self.keep_ms
         # Reading a session from a list does not count as a use by its visitor.
-        is_due = self.secret and (new.until_ms < now + keep_ms or keep_ms != new.keep_ms)
-        if old is None or is_due:
+        needs_renewal = self.secret and (new.until_ms < now + keep_ms or keep_ms != new.keep_ms)
+        if old is None or needs_renewal:
             new = replace(new, until_ms=self.deadline(now, keep_ms), used_ms=now, keep_ms=keep_ms)
         return new
 
@@ -279,7 +279,7 @@ class SessionRequest:
     # ---- migrations
 
     def _migrate_values(self, found: StoredSession) -> dict[str, bytes]:
-        """Return the values in the form of this program."""
+        """Return the encoded values, after applying the migrations that the session has not had yet."""
         raws = {name: row.value for name, row in found.rows.items()}
         if self.migrations is None or found.record.schema == len(self.migrations):
             return raws
@@ -297,7 +297,7 @@ class SessionRequest:
         return {name: checked._encode(name, value) for name, value in checked.items()}
 
     async def _prepare_migration(self) -> Change:
-        """Return the change that stores the session in the form of this program, unless somebody has."""
+        """Return the change that stores the migrated session. It is empty if another request has done so."""
         found = await self.rows.read(self.handle)
         schema = len(self.migrations or ())
         if found is None or found.record.schema >= schema:

@@ -76,7 +76,7 @@ class NewEvent(TypedDict, total=False):
 
 
 class _Row(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """`kind`: `Event.type`. `at`: a datetime, see `checkpoints.CheckpointRecord`."""
+    """A stored event. `kind`: `Event.type`. `at`: a datetime, see `checkpoints.CheckpointRecord`."""
 
     kind: str
     data: bytes

@@ -46,7 +46,7 @@ INDEX = "workflow index"
 
 
 class WorkflowExpiry(Indexed):
-    """How long a workflow is kept, and where it is listed.
+    """Maintains the TTL and the index entry of one workflow, and deletes the workflow when it expires.
 
     Args:
         store: the store that holds it, without a claim.
@@ -126,9 +126,11 @@ class WorkflowExpiry(Indexed):
             if not self.takes_stamp(change):
                 return await send(store, change, timeout, otherwise)
             while True:
-                known, keep_ms = self._stored_keep_ms(), self.keep_ms
+                stored_ms, keep_ms = self._stored_keep_ms(), self.keep_ms
                 stamps = () if keep_ms is None else (self.stamp(keep_ms),)
-                done = await send(store, change + Change(self._same_keep(known), stamps), timeout, otherwise)
+                done = await send(
+                    store, change + Change(self._same_keep(stored_ms), stamps), timeout, otherwise
+                )
                 if done.succeeded:
                     self.revision = done.revision
                     for stamp in stamps:
@@ -137,7 +139,7 @@ class WorkflowExpiry(Indexed):
                 if await self.clear(timeout):
                     if change.compares:  # it is based on what was just deleted
                         return done
-                elif self._stored_keep_ms() == known:  # the stamp was not the reason
+                elif self._stored_keep_ms() == stored_ms:  # the stamp was not the reason
                     return done
 
         return MiddlewareStore(store, commit)
@@ -184,11 +186,11 @@ class WorkflowExpiry(Indexed):
         """Return the index entry for a change; None: the change writes no checkpoint, step, event or run."""
         old = self.entry or IndexEntry(self._name)
         at_us, is_claimed, outcome = old.at_us, old.is_claimed, old.outcome
-        runs = [
+        run_puts = [
             each for each in change.operations if type(each) is Put and each.key.startswith(self._runs_key)
         ]
-        if runs:
-            run = decode_run(runs[0].value)
+        if run_puts:
+            run = decode_run(run_puts[0].value)
             is_claimed, outcome = run.ended_at is None, run.outcome
             if run.ended_at is not None and (outcome != "done" or not at_us):
                 at_us = max(at_us, microseconds(run.ended_at))
@@ -236,8 +238,8 @@ class WorkflowExpiry(Indexed):
         """
         if keep_ms is None:
             return (self._has_no_stamp,)
-        begin = encode_row(Stamp(self._name, keep_ms, 0))[:-1]
-        return where(self._key).value > begin, where(self._key).value < begin + b"\xff"
+        prefix = encode_row(Stamp(self._name, keep_ms, 0))[:-1]
+        return where(self._key).value > prefix, where(self._key).value < prefix + b"\xff"
 
     async def _intervals(self, timeout: float | None) -> list[Interval] | None:
         if await self._store.get(claim_key(self._prefix), timeout=timeout) is not None:

@@ -39,8 +39,8 @@ from raftstate.models.workflow.runs import OUTCOMES, Outcome, Runs, read_runs
 Status = Literal["running", "idle"]
 
 _STALE_MS = 60_000
-"""How late `recent` may see what an earlier release writes to a large store. Pages ask for it again and
-again.
+"""In a large store, `recent` may miss an earlier release's writes for this long. That is accepted because UI
+pages call it repeatedly.
 """
 
 
@@ -77,7 +77,7 @@ class Wanted(NamedTuple):
     period: Period = Period()
 
     def checked(self) -> Wanted:
-        """Return this. Raises InvalidArgumentError."""
+        """Validate the filters, and return them. Raises InvalidArgumentError."""
         if self.status not in (None, "running", "idle"):
             raise InvalidArgumentError(
                 f"status must be 'running' or 'idle', got {self.status!r:.80}; outcome= finds how runs have"
@@ -94,7 +94,7 @@ class Wanted(NamedTuple):
         return self
 
     def has(self, found: WorkflowSummary) -> bool:
-        """Return whether a workflow passes."""
+        """Return whether a workflow passes the filters."""
         return (
             self.status in (None, found.status)
             and self.outcome in (None, found.outcome)
@@ -203,8 +203,8 @@ async def summary_of(
 ) -> WorkflowSummary | None:
     """Return a workflow as a list shows it; None: it does not exist, or has expired.
 
-    `entry`: its time and owner are taken from there, and it is repaired if it is out of date. `reads_owner`:
-    don't trust it for the owner.
+    `entry`: the workflow's index entry. It supplies the time and the owner, and is repaired if it is out of
+    date. `reads_owner`: read the owner from the workflow's rows instead.
     """
     rows, expiry = CheckpointRows(store, name), WorkflowExpiry(store, name)
     exists, has_expired, runs = await asyncio.gather(rows.exists(None), expiry.has_expired(None), _runs(rows))
@@ -288,10 +288,10 @@ async def checkpoints(
             ids = ids[await rows.index_at(ids, period.until - MICROSECOND, timeout) :]
     found: list[Checkpoint] = []
     for start in range(0, len(ids), TOGETHER):
-        some = await asyncio.gather(*(_fetch(rows, each, timeout) for each in ids[start : start + TOGETHER]))
+        batch = await asyncio.gather(*(_fetch(rows, each, timeout) for each in ids[start : start + TOGETHER]))
         found += (
             each
-            for each in some
+            for each in batch
             if each and period.has(each.created_at) and has_metadata(each.metadata, metadata)
         )
         if len(found) >= limit:

@@ -1,4 +1,6 @@
-"""Work on a claimed workflow, in steps whose results are stored.
+"""Runs the steps of a claimed workflow, and stores their results.
+
+A *claim* is a lock with a TTL. It lets one worker at a time write to the workflow.
 
     ("workflow", name, "owner")    the claim, see `claim`
 

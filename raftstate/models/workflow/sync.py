@@ -1,4 +1,4 @@
-"""Workflows for threads."""
+"""Workflows for programs without an event loop."""
 
 from __future__ import annotations
 

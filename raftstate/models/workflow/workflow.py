@@ -184,8 +184,9 @@ class AsyncWorkflow:
     ) -> Coroutine[Any, Any, Checkpoint]:
         """Encode a state, and return the coroutine that saves it.
 
-        Only the caller's thread can encode a state while nothing changes it. So a large one of a sync client
-        does not hold up the store's event loop. All later work on a large state runs on other threads.
+        The state is encoded here, on the caller's thread, so that the caller can't change it meanwhile.
+        For a sync client, this also keeps a large state from blocking the store's event loop. All later work
+        on a large state runs on other threads.
         """
         begun_s = time.perf_counter()
         encoded: bytes | Exception
@@ -345,27 +346,27 @@ class AsyncWorkflow:
         self, choice: Choice, type: Any, keys: Collection[Key] | None, timeout: float | None
     ) -> Restored[Any] | None:
         async with self._lock.here():
-            newest = choice == Choice()
-            found = await find(self._rows, self._expiry, choice, timeout)
-            if found is None:
+            wants_newest = choice == Choice()
+            checkpoint_id = await find(self._rows, self._expiry, choice, timeout)
+            if checkpoint_id is None:
                 return None
             while True:
                 try:
-                    loaded = await self._rows.load(found, timeout, self._saver.last)
+                    loaded = await self._rows.load(checkpoint_id, timeout, self._saver.last)
                     break
                 except (DataLossError, OutOfRangeError):
                     # Another worker may have saved and pruned meanwhile.
-                    newer = await self._rows.newest(None, timeout) if newest else found
-                    if newer is None:
+                    newest_id = await self._rows.newest(None, timeout) if wants_newest else checkpoint_id
+                    if newest_id is None:
                         return None
-                    if newer == found:
+                    if newest_id == checkpoint_id:
                         raise
-                    found = newer
+                    checkpoint_id = newest_id
             state = state_in(loaded, self._migrations, type, keys)
             self._saver.last = loaded
             # After restoring an old checkpoint, the newest sequence is unknown, but the next checkpoint must
             # still come after it.
-            self._saver.sequence = parse_id(found)[0] if newest else None
+            self._saver.sequence = parse_id(checkpoint_id)[0] if wants_newest else None
             return Restored(state, loaded.checkpoint)
 
     async def list(
@@ -482,7 +483,7 @@ class AsyncWorkflow:
             NotFoundError: the checkpoint does not exist.
         """
         choice = Choice(id, tag=tag).checked()
-        found = await self._rows.load(await self._id_of(choice, timeout), timeout)
+        source = await self._rows.load(await self._id_of(choice, timeout), timeout)
         fork = self._open(name)
         await fork._expiry.before_write(timeout)
         if await fork._rows.exists(timeout):
@@ -491,10 +492,10 @@ class AsyncWorkflow:
             )
         fork = self._open(name, owner=await self._expiry.owner.stored(timeout))
         # The checkpoint is written last, so a fork that has it is complete.
-        await copy_steps(self._rows, fork._rows, found.checkpoint.revision, timeout)
-        await self.events.share(fork.events, found.checkpoint.revision, timeout)
-        metadata = found.record.metadata
-        await fork._reporter.watch("save", fork._saver.save(found.state, metadata, None, timeout, found))
+        await copy_steps(self._rows, fork._rows, source.checkpoint.revision, timeout)
+        await self.events.share(fork.events, source.checkpoint.revision, timeout)
+        metadata = source.record.metadata
+        await fork._reporter.watch("save", fork._saver.save(source.state, metadata, None, timeout, source))
         fork._expiry.leave_as_stored()
         return fork
 
@@ -626,7 +627,7 @@ class AsyncWorkflow:
             WaitTimeoutError: at the beginning of the block: another worker still has the workflow.
             DeadlineError: the store did not answer, so the workflow may be free.
         """
-        from raftstate.models.workflow.run import AsyncWorkflowRun  # it is a workflow itself
+        from raftstate.models.workflow.run import AsyncWorkflowRun  # circular: it subclasses this class
 
         listener = self._reporter.listener
         return AsyncWorkflowRun(
