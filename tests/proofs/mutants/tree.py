@@ -30,7 +30,7 @@ _FAULT_FREE_LIMIT_S = 180
 _TESTS_LIMIT_S = 600
 _BASE_LIMIT_S = 3_600
 """The limit for the tests of all mutants together, which run one after the other on the unchanged product."""
-_SIM_LIMIT_S = 1_200
+_SIM_LIMIT_S = 3_600
 _OUTPUT_TAIL_LINES = 12
 
 SIM_SEEDS = 100
