@@ -104,7 +104,7 @@ def judge_backup(pair: KeyValue | None, notes: Sequence[KeyValue], cluster_ids: 
     for failure in (decode(each.value, FailedBackup) for each in notes):
         if failure is not None and any(failure.counts(id, time.time_ns() // 1_000_000) for id in cluster_ids):
             return warning(
-                "backup", f"the last one failed: {failure.why}", "mend this, and run raftstate backup again"
+                "backup", f"the last one failed: {failure.why}", "fix this, and run raftstate backup again"
             )
     last = None if pair is None else decode(pair.value, LastBackup)
     if last is None:

@@ -31,7 +31,7 @@ serves reads. On a small disk, they are lowered to a tenth and a 25th of its siz
 
 _MEMORY = frozenset({"tmpfs", "ramfs", "devtmpfs"})
 _LAYERED = frozenset({"overlay", "aufs"})
-_WITHOUT_BARRIERS = frozenset({"nobarrier", "barrier=0", "nodiscard,nobarrier"})
+_WITHOUT_BARRIERS = frozenset({"nobarrier", "barrier=0"})
 
 
 def diagnose(data: Path) -> Iterator[Finding]:

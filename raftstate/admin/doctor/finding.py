@@ -56,4 +56,4 @@ def all_of(check: str, findings: Iterable[Finding]) -> Iterator[Finding]:
         yield from findings
     except (RaftstateError, OSError) as error:
         reason = error.message if isinstance(error, RaftstateError) else error.strerror or str(error)
-        yield failed(check, reason, "this check could not be made: mend that, and run doctor again")
+        yield failed(check, reason, "this check could not be made: fix that, and run doctor again")

@@ -52,7 +52,7 @@ def check_text(text: str, field: str, characters_max: int = NAME_CHARACTERS_MAX)
     name_component(text, "agent", field=field)
     if len(text) > characters_max:
         raise InvalidArgumentError(
-            f"{field} has {len(text):,} letters; the limit is {characters_max:,}. Cut it", field=field
+            f"{field} has {len(text):,} characters; the limit is {characters_max:,}. Cut it", field=field
         )
 
 

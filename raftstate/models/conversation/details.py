@@ -208,7 +208,7 @@ def _check_text(text: str | None, field: str) -> None:
         component(text, "conversation", field)
         if len(text) > TITLE_CHARACTERS_MAX:
             raise InvalidArgumentError(
-                f"the {field} has {len(text):,} letters; the limit is {TITLE_CHARACTERS_MAX:,}. Cut it",
+                f"the {field} has {len(text):,} characters; the limit is {TITLE_CHARACTERS_MAX:,}. Cut it",
                 field=field,
             )
 

@@ -131,7 +131,7 @@ class ConversationIndex:
     async def refresh(self, timeout: float | None) -> Row | None:
         """Read the index row into `seen`, and return its row."""
         row = await self._store.get(self._key, timeout=timeout)
-        self.seen = None if row is None else decode_row(row.value, IndexRow, f"the card of {self._what}")
+        self.seen = None if row is None else decode_row(row.value, IndexRow, f"the index row of {self._what}")
         return row
 
     def row_of(self, head: LogHead | None) -> IndexRow | None:

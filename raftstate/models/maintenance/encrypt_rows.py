@@ -214,7 +214,7 @@ class Mover:
         found = await self._store.get(key)
         puts = []
         if found is not None and kind == chat_keys.RECENT:
-            index_row = decode_row(found.value, IndexRow, "the card of a conversation")
+            index_row = decode_row(found.value, IndexRow, "the index row of a conversation")
             if list_key := ConversationIndex(self._store, index_row.name).list_key(index_row):
                 puts.append(Put(list_key, index_row.name.encode(), owner=index_row.owner))
         elif found is not None and (owner := owner_named_in(found)) is not None:

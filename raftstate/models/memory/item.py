@@ -235,7 +235,7 @@ def record_of(text: str, kind: str, because: str | None, metadata: Mapping[str, 
     check_text(text, "text")
     id_component(kind, KIND, "kind")
     if len(kind) > 70:
-        raise InvalidArgumentError(f"a kind has up to 70 letters, got {kind!r:.80}", field="kind")
+        raise InvalidArgumentError(f"a kind has up to 70 characters, got {kind!r:.80}", field="kind")
     if because is not None:
         check_text(because, "because")
         because = plain_name(because)

@@ -12,7 +12,7 @@ from tests.system.docs.pages import MANUAL, ROOT
 PUBLIC = re.compile(
     r"raftstate\.(connect|connect_async|where|testing|queue|service|v1"  # also a logger, a unit, the contract
     r"|client|model|operation|outcome|(checkpoint|step)\.duration|workflow\.runs"  # of tracing.md
-    r"|idempotency_key|job|models(\.agent_drawing|\.memory_index)?|integrations(\.[a-z]\w+(\.client)?)?)"
+    r"|idempotency_key|job|models(\.agent\.drawing|\.memory\.index)?|integrations(\.[a-z]\w+(\.client)?)?)"
 )
 
 
