@@ -1,4 +1,8 @@
-"""`Change`, the building block of the models' transactions, and the loops that commit one."""
+"""`Change`, the building block of the models' transactions, and the loops that commit one.
+
+A transaction has *compares*, which are conditions on keys, and operations. If a compare fails, the
+transaction is *refused*, and none of the change's operations is applied.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +93,7 @@ async def commit_all(
         store: the store to change.
         changes: in the order in which to apply them.
         compares: conditions for each transaction.
-        at_once: how many changes to apply in one. An etcd takes 126 operations.
+        at_once: how many changes to apply in one transaction. etcd allows 126 operations.
         timeout: seconds for each request to the store.
     """
     for first in range(0, len(changes), at_once):

@@ -33,25 +33,25 @@ from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
 CHUNK_BYTES = 1 << 20
-"""The size of the largest chunk. It fits into a transaction of an etcd, and leaves room for the holder."""
+"""The maximum size of a chunk. It fits into an etcd transaction, with room left for the holder."""
 ID_BYTES = 16
 WRITER_TTL_S = 60.0
 """How long a dead or disconnected writer's chunks are kept."""
 _FEW_CHUNKS = 100
-"""So many can be deleted in the transaction that changes their holder."""
+"""Up to this many chunks are deleted in the transaction that changes their holder."""
 _PAGE_ROWS = 1_000
 _COLLECTED_AT_ONCE = 16
 
 
 class Chunks:
-    """The contents in one place of a store."""
+    """The chunked values under one key prefix, `place`."""
 
     def __init__(self, store: Store, place: tuple[Element, ...]) -> None:
         self.store = store
         self._place = place
 
     def key(self, *elements: Element) -> bytes:
-        """Return a key within the place."""
+        """Return a key under this prefix."""
         return pack((*self._place, *elements))
 
     def _span(self, *elements: Element) -> tuple[bytes, bytes]:
@@ -87,13 +87,13 @@ class Chunks:
         page = await self.store.range(
             *span, limit=_PAGE_ROWS, revision=revision, skip_count=True, timeout=timeout
         )
-        parts, at = [], start
+        parts, offset = [], start
         for row in page.kvs:
-            begins = cast(int, unpack(row.key)[-1]) - len(row.value)
-            if begins > at or at >= end:
+            chunk_start = cast(int, unpack(row.key)[-1]) - len(row.value)
+            if chunk_start > offset or offset >= end:
                 break
-            parts.append(row.value[at - begins : end - begins])
-            at += len(parts[-1])
+            parts.append(row.value[offset - chunk_start : end - chunk_start])
+            offset += len(parts[-1])
         return b"".join(parts)
 
     async def read_all(self, id: bytes, start: int, end: int, timeout: float | None) -> bytes | None:

@@ -13,7 +13,7 @@ from raftstate.models.base.scan import scan_pages
 from raftstate.models.base.store import Row, Store
 
 _CLEARED_PER_NEW = 2
-"""More than one, so that expired records go faster than new ones come."""
+"""How many expired records are deleted for each new one. More than one, so that a backlog shrinks."""
 _AT_ONCE = 100
 
 

@@ -104,7 +104,7 @@ def microseconds(moment: datetime) -> int:
 
 
 def moment_of(time_us: int) -> datetime:
-    """Return what was given to `microseconds`."""
+    """Return the datetime for a time in microseconds since 1970. This is the inverse of `microseconds`."""
     return _EPOCH + time_us * MICROSECOND
 
 

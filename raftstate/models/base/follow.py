@@ -1,5 +1,7 @@
 """The base of every `follow` method: it yields a model's changes in order, from any position on.
 
+A *position* is a cursor: the id of the last update that a reader has seen.
+
 A reader never takes changes from a watch. It reads the model's own rows after its position, and a watch only
 signals when to read again. So a position stays valid after the store has compacted its history, and a reader
 that is slow or was away needs no buffer.
@@ -81,7 +83,7 @@ U = TypeVar("U", bound=Update, default=Update)
 
 
 class FoundUpdate(NamedTuple):
-    """An update that readers share. Each gets data of its own from `load`, so that it may change them."""
+    """An update that readers share. `load` gives each reader its own copy of the data to modify."""
 
     id: str
     kind: str
@@ -462,7 +464,10 @@ class Follower(UntilClosed[AsyncFollower[U]]):
         return _Events(self._events(keep_alive), partial(self._next_event, keep_alive))
 
     async def _next_event(self, timeout_s: float) -> str | None:
-        """Wait on a web server's event loop for an event from the client's. A thread only hands it over."""
+        """Await the next event on a web server's event loop, while the read runs on the client's loop.
+
+        A thread is used only to hand the call over, not to wait for it.
+        """
         call = Call(self._async._next_event(timeout_s))
 
         async def begin() -> None:

@@ -24,10 +24,10 @@ Commit = Callable[[Change], Awaitable[int]]
 _Range = tuple[bytes, bytes]
 
 ITEMS_MAX = 120
-"""Operations in a shared transaction, and also compares. An etcd takes 126 of each."""
+"""The maximum number of operations, and of compares, in a shared transaction. etcd allows 126 of each."""
 BYTES_MAX = 256 << 10
 WAIT_S = 0.1
-"""The longest wait of a change for others. A busy store needs the sharing most, and answers slowly."""
+"""The longest time that a change waits for others. A busy store is slow, but gains most from merging."""
 _ALONE = -1
 """In place of a revision: nothing was applied, and the change must be tried alone."""
 
@@ -47,7 +47,7 @@ class _Group:
         self._compares = self._size_bytes = 0
 
     def admit(self, change: Change) -> bool:
-        """Return whether a change fits in. If it does, it counts from now on."""
+        """Return whether a change can join the group. If so, record its keys and its size."""
         compared = {each.key for each in change.compares}
         ranges = {(each.key, each.range_end) for each in change.compares if each.range_end} - self._ranges
         written = {each.key for each in change.operations}

@@ -131,7 +131,7 @@ class OwnedStore(MiddlewareStore):
         self.given = given
         self._rules = rules
         self._bound_owner: str | None = None
-        """The `Owner` whose rows this has read or written; empty: the store; None: there were none."""
+        """The `Owner` of the rows read or written so far; empty: the store itself; None: no rows yet."""
         self._is_loaded = False
         self._anchor: tuple[bytes, int] | None = None
         """The key and the create revision of the row that writes compare; None: the thing has no row."""
@@ -175,7 +175,7 @@ class OwnedStore(MiddlewareStore):
         if row is None or (rules.has_expired is not None and rules.has_expired(row)):
             self._exists, self._stored_owner = False, None
             return
-        # While a store moves to encryption, a row can name an owner under whose key it is not yet.
+        # During a migration to encryption, a row may name an owner but not be encrypted for it yet.
         self._exists, self._stored_owner = True, row.owner or (rules.named(row) if rules.named else None)
         if row.owner and not self._bound_owner and self.given in (None, row.owner):
             self._bound_owner = None if rules.follows else row.owner
@@ -211,11 +211,11 @@ class OwnedStore(MiddlewareStore):
         if owner is None:
             return change
         if self._anchor is None:
-            same = where(self._start, range_end=self._end or None).missing()
+            same_owner = where(self._start, range_end=self._end or None).missing()
         else:
             key, create_revision = self._anchor
-            same = where(key).create_revision == create_revision
-        return Change((same,)) + change.owned_by(owner)
+            same_owner = where(key).create_revision == create_revision
+        return Change((same_owner,)) + change.owned_by(owner)
 
     async def commit(self, change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
         """Commit a change of the thing; see `middleware.Middleware`."""

@@ -3,8 +3,8 @@
     (*place, "record", id)    a record
     (*place, *row, id)        one for each `row` that the model's function `lists` returns for the record
 
-A list is a function of the record, and changes in the same transaction. So no writer can forget one, and
-reading a list reads only what it returns.
+`place` is the model's key prefix. A *list* is a secondary index. Its rows are computed from the record, and
+change in the same transaction. So no writer can forget one, and reading a list reads only what it returns.
 
 A record can have a deadline, after which no reader sees it. Its rows stay until somebody clears them: the
 model as it works, or `upkeep`.
@@ -29,7 +29,7 @@ from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
 ListRow = tuple[Element, ...]
-"""The name of a list, and then whatever orders it."""
+"""The start of a list row's key: the list's name, then the elements that it is sorted by."""
 
 ID_BYTES_MAX = 70
 """In keys, a longer name or id is replaced by its hash. So three of them fit into a key, even if they consist

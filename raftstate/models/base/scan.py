@@ -42,9 +42,15 @@ async def scan(
     """
     more = True
     while more and limit != 0:
-        page = _ROWS_PER_PAGE if limit is None else min(limit, _ROWS_PER_PAGE)
+        page_size = _ROWS_PER_PAGE if limit is None else min(limit, _ROWS_PER_PAGE)
         rows = await store.range(
-            start, end, limit=page, revision=revision, keys_only=keys_only, skip_count=True, timeout=timeout
+            start,
+            end,
+            limit=page_size,
+            revision=revision,
+            keys_only=keys_only,
+            skip_count=True,
+            timeout=timeout,
         )
         for row in rows.kvs:
             yield row

@@ -120,7 +120,7 @@ class Sigterm:
 
     @contextmanager
     def closing(self) -> Generator[None]:
-        """Leave the block within this. Raises `SystemExit` at the end if a SIGTERM has come meanwhile."""
+        """Wrap the block's cleanup. Raises `SystemExit` afterwards if a SIGTERM has arrived meanwhile."""
         if not self._entered:
             yield
             return
@@ -157,7 +157,7 @@ B_co = TypeVar("B_co", bound=AbstractAsyncContextManager[Any], covariant=True)
 
 
 class SyncBlock(SyncWrapper[B_co]):
-    """A `with` block for threads that is left in order when SIGTERM comes."""
+    """A sync `with` block that exits cleanly on SIGTERM."""
 
     def __init__(self, inner: B_co, run: Run) -> None:
         super().__init__(inner, run)

@@ -1,5 +1,4 @@
-"""The interface that the models need from a store. The async client implements it, and so does a dict in
-tests.
+"""The interface that the models need from a store. The async client implements it, as does a dict in tests.
 
 Compares and operations come from `raftstate.protocol`, which sends nothing.
 """
@@ -213,7 +212,7 @@ async def load_keys(store: Store, timeout: float | None) -> None:
 
 
 async def is_moving(store: Store, timeout: float | None) -> bool:
-    """Return whether keys may have owners' names both in clear and hashed."""
+    """Return whether the store is migrating to encryption. Keys may then hold owners' names or hashes."""
     encryption = store.encryption
     return encryption is not None and await encryption.phase(timeout) == "moving"
 

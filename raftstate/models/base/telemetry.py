@@ -4,7 +4,7 @@ OpenTelemetry is imported only once the program has set up its SDK. Until then, 
 each call here returns at once. Names follow the semantic conventions for messaging.
 
 Data, results and the messages of errors never get into a span. Ids and the names of steps often hold a user's
-text, too, so they need `NAMES`.
+text, too, so they are included only if the environment variable that `NAMES` names is "true".
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class _Operation(NamedTuple):
 
 
 def _api(signal: str, provider: str) -> Any:
-    """Return the module of a signal if the program has given it an SDK, or else None."""
+    """Return OpenTelemetry's trace or metrics module if the program has set up its SDK, or else None."""
     module = sys.modules.get(signal)
     getter = getattr(module, provider, None)  # another thread may be importing it
     if getter is None or type(getter()).__module__.startswith(signal) or _is_disabled():
@@ -241,7 +241,7 @@ def _measure(operation: _Operation, seconds: float, ending: Attributes) -> None:
 
 @cache
 def _tracer(provider: Any) -> Any:
-    """Ask only once: the SDK sets a filter of warnings each time, and Python then repeats all warnings."""
+    """Return the cached tracer. Each `get_tracer` sets a warnings filter, so Python would repeat warnings."""
     return provider.get_tracer(_SCOPE)
 
 
@@ -255,7 +255,10 @@ def _instrument(provider: Any, name: str, unit: str) -> Any:
 
 @cache
 def _propagator() -> Any:
-    """Return W3C's. The program's own propagators would also store baggage, which may hold a user's text."""
+    """Return the W3C trace context propagator.
+
+    The program's own propagators would also store baggage, which may hold a user's text.
+    """
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
     return TraceContextTextMapPropagator()

@@ -41,7 +41,7 @@ Clear = Callable[[str], Awaitable[bool]]
 """Deletes the thing of this name if it has expired, and returns whether it did."""
 
 WRITTEN = "written"
-"""It sorts behind a thing's other rows, so a delete in batches takes the stamp last."""
+"""The last element of a stamp's key. It sorts after the thing's other rows, so it is deleted last."""
 FOR_EVER = 0
 GUARDED_KEYS_MAX = 10_000
 """How many keys of a thing each step of its delete compares, in addition to those that it deletes. Compares
@@ -49,7 +49,9 @@ block the whole store. New checkpoints sort first, so they are always among thes
 """
 _KEEP_S_MAX = 1e11
 _FEW = 8
-"""How many things are looked at for each new one. Then about one in eight has expired, without any upkeep."""
+"""How many things `clear_few` checks for each new one. Even without upkeep, only about one stored thing in
+eight is then an expired one.
+"""
 _ATTEMPTS_MAX = 10
 
 _cursors: dict[str, bytes] = {}
@@ -67,12 +69,12 @@ class Stamp(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
     @property
     def due_ms(self) -> int:
-        """When its time is over; 0: never."""
+        """When the thing expires; 0: never."""
         return 0 if self.keep_ms == FOR_EVER else self.written_ms + self.keep_ms
 
     @property
     def is_due(self) -> bool:
-        """Whether its time is over, by this machine's clock."""
+        """Whether the TTL has run out, by this machine's clock."""
         return 0 < self.due_ms <= records.now_ms()
 
 
@@ -119,7 +121,7 @@ class Expiry:
         return ()
 
     def stamp(self, keep_ms: int) -> Put:
-        """Return the operation that goes with a write."""
+        """Return the put that renews the stamp. It belongs in the transaction of each write."""
         return Put(self._key, encode_row(Stamp(self._name, keep_ms, records.now_ms())))
 
     async def has_expired(self, timeout: float | None) -> bool:
@@ -193,7 +195,7 @@ class Expiry:
         return Put in map(type, change.operations) and not self.ends(change)
 
     def ends(self, change: Change) -> bool:
-        """Return whether a change is the last step of the thing's delete, which takes the stamp."""
+        """Return whether a change deletes the stamp, which is the last step of deleting the thing."""
         for each in change.operations:
             if isinstance(each, Delete) and each.key <= self._key < each.range_end:
                 return True
@@ -237,8 +239,10 @@ async def clear_all(named: AsyncIterator[str], clear: Clear) -> int:
 
 
 async def clear_few(store: Store, prefix: tuple[Element, ...], clear: Clear, timeout: float | None) -> None:
-    """Look at the next few things of a kind, and delete those that have expired. `prefix`: of a new thing of
-    that kind. A process begins there, so that short-lived ones don't all look at the same.
+    """Check the next few things of a kind, and delete those that have expired.
+
+    `prefix`: the key prefix of a new thing of that kind. A process starts its first scan there, so that
+    short-lived processes don't all check the same things.
     """
     if store.is_one_commit:
         return  # other things have no place in that commit

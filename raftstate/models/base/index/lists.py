@@ -39,7 +39,7 @@ from raftstate.protocol.operations import Delete
 log = logging.getLogger("raftstate.models.index")
 
 SMALL_KEYS_MAX = 2_000
-"""A check of so many keys takes a few requests."""
+"""The most keys that a store can have and count as small. Checking them takes only a few requests."""
 DAY_MS = 86_400_000
 _PAGE_ROWS = 100
 
@@ -146,7 +146,7 @@ class Index:
         return None
 
     async def clear(self, timeout: float | None, *, checks: bool = False) -> int:
-        """Delete the things that have expired, and return their number. `checks`: even if no check is due."""
+        """Delete the expired things, and return their number. `checks`: force a check of the index first."""
         checked = await self._last_check(timeout)
         if checks or not _is_trusted(checked, 0) or records.now_ms() - checked.swept_ms > DAY_MS // 2:
             await self._check(checked, timeout, checks_lists=True)

@@ -35,7 +35,7 @@ from raftstate.protocol.types import DeleteResult, PutResult
 log = logging.getLogger("raftstate.models.index")
 
 _GUARDED_ATTEMPTS = 3
-"""How often `repair` reads a thing that is written meanwhile. After that, its entry may be a write behind."""
+"""How many attempts of `repair` guard against concurrent writes. Later ones may miss the newest write."""
 _ATTEMPTS_MAX = 20
 _may_write: WeakKeyDictionary[Store, dict[str, bool]] = WeakKeyDictionary()
 """For each client and index, whether its role may write there, as far as is known."""
@@ -112,9 +112,11 @@ class Indexed(Expiry):
             return await send(store, change, timeout, otherwise)
         old, self.entry = self.entry, entry  # a write that is sent meanwhile replaces the new one
         before, after = self._index.list_keys(old), self._index.list_keys(entry)
-        own = self._index.entry_key(self._name)
+        entry_key = self._index.entry_key(self._name)
         index_operations = (
-            Delete(own, prev_kv=True) if entry is None else Put(own, encode_row(entry), prev_kv=True),
+            Delete(entry_key, prev_kv=True)
+            if entry is None
+            else Put(entry_key, encode_row(entry), prev_kv=True),
             *(Delete(key) for key in before if key not in after),
             *(Put(key, self._name.encode()) for key in after if key not in before),
         )
@@ -176,10 +178,10 @@ class Indexed(Expiry):
     async def repair(
         self, timeout: float | None, stale_keys: Collection[bytes] = (), *, always: bool = False
     ) -> tuple[IndexEntry | None, IndexEntry | None]:
-        """Rebuild the entry and its rows from the thing. Return the old entry and the new one.
+        """Rebuild the entry and its list rows from the thing. Return the old entry and the new one.
 
-        `stale_keys`: further rows to delete, unless they are right. `always`: write an entry that is right,
-        too.
+        `stale_keys`: further list rows to delete, unless the new entry needs them. `always`: rewrite the
+        entry even if it has not changed.
         """
         store, key, attempts = self._store, self._index.entry_key(self._name), 0
         while True:

@@ -14,7 +14,7 @@ from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete
 
 _DELETED_AT_ONCE, _DELETED_TOGETHER = 50, 1_000
-"""Entries that are deleted in one transaction, and in transactions that are under way together."""
+"""How many entries one transaction deletes, and how many one round of concurrent transactions does."""
 
 
 async def delete_entries(store: Store, head: LogHead, span: Span, timeout: float | None) -> None:

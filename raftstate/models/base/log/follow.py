@@ -1,4 +1,8 @@
-"""Follows a log; see `base.follow`. A position has the number of an entry, and a mark of the log's branch."""
+"""Yields the entries of a log as they are appended; see `base.follow`.
+
+A reader's position has the number of an entry, and a *mark* of the log's branch. The mark shows whether the
+log was deleted and created again since.
+"""
 
 from __future__ import annotations
 

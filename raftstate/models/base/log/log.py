@@ -1,4 +1,7 @@
-"""Logs: ordered entries, each stored once. Conversations and events are kept in them.
+"""An append-only log that can be forked and pruned. Conversations and events are stored in such logs.
+
+Each entry is stored once, however many forks share it. A log *reads* an entry if the entry is part of that
+log. `place` is the log's own key prefix. The rows:
 
     (*place, "head")                                the log's length, and which branches hold its entries
     (*place, "left", branch, position)              entries that the log no longer reads, still to be deleted
@@ -48,15 +51,13 @@ from raftstate.protocol.sealed import Owner
 T = TypeVar("T")
 
 APPEND_MAX = 50
-"""The maximum number of entries in one transaction. Each takes two operations, and a store may allow only
-120.
-"""
+"""The maximum number of entries in one transaction. Each takes two operations, and etcd allows 126."""
 ENTRY_BYTES_MAX = 8_000_000
-"""A transaction has at most 8 MiB and may write more than the entry."""
+"""A transaction is limited to 8 MiB. This leaves room for the other rows that are written with the entry."""
 ID_BYTES_MAX = 100
 """In keys, a longer id is replaced by its hash."""
 LOST = b"\xc1lost"
-"""The data of an entry that `recover` has put in the place of a lost one. No msgpack or JSON begins so."""
+"""The placeholder data that `recover` writes for a lost entry. It is neither valid msgpack nor JSON."""
 _BACK_FIRST, _BACK_BYTES = 8, 256 << 10
 """For reading backwards: the number of entries in the first page, and roughly the size of later pages."""
 
@@ -204,8 +205,7 @@ class Log:
         head = seen.head or LogHead(self._label, 1, 0, token_bytes(8))
         given_ids = [id for id, _ in items if id is not None and not are_new]
         entries = await self._find(given_ids, head, head.branches if is_fresh else head.past, timeout)
-        # If nothing has changed, the next attempt has the same compares. `commit` detects a lost claim by
-        # that.
+        # If nothing has changed, a retry builds the same compares. That is how `commit` detects a lost claim.
         # With a cached head, the ids are not looked up in the log's own branch. Compares check that instead.
         ids_compared = () if is_fresh else given_ids
         missing = (where(self._id_key(head, head.branch, id)).missing() for id in ids_compared)
@@ -216,8 +216,8 @@ class Log:
             if id not in entries:
                 length += 1
                 entries[id] = LogEntry(id, length, data, self._entry_key(head, head.branch, length, id), 0)
-                place = Put(self._id_key(head, head.branch, id), encode_row(length))
-                change += Change((), (place, self._put(entries[id])))
+                put_id = Put(self._id_key(head, head.branch, id), encode_row(length))
+                change += Change((), (put_id, self._put(entries[id])))
         new_head = msgspec.structs.replace(head, length=length)
         if length > head.length:
             if after not in (None, head.length):
@@ -299,7 +299,7 @@ class Log:
     async def read_past_gaps(
         self, head: LogHead, after: int, before: int | None, limit: int, timeout: float | None
     ) -> list[LogEntry]:
-        """Return a page like `page`, and read on past lost entries and those of forgotten owners."""
+        """Return a page like `page`, but fill it by reading past gaps: lost or forgotten entries."""
         positions = range(max(after + 1, head.first), min(head.length + 1, before or OPEN))
         if before is not None:
             positions = positions[::-1]
@@ -400,10 +400,10 @@ class Log:
             return Change()
         key, reads = head.reads()
         released = msgspec.structs.replace(head, label=parent.label, length=OPEN)
-        place = pack((*(of or self)._place, "left", head.branch, head.first))
-        note = Put(place, encode_row(released))
+        released_key = pack((*(of or self)._place, "left", head.branch, head.first))
+        put_released = Put(released_key, encode_row(released))
         deletes = (Delete(self.head_key), Delete(key))
-        return Change((where(key).value == reads,), (*deletes, note))
+        return Change((where(key).value == reads,), (*deletes, put_released))
 
     async def prune(self, before: int, *, timeout: float | None = None) -> None:
         """Delete the entries before a position, except those that other logs read. The rest keep their
@@ -417,11 +417,11 @@ class Log:
                 return Change()
             released = msgspec.structs.replace(seen.head, length=first - 1)
             head = msgspec.structs.replace(seen.head, first=first)
-            note = (
+            released_row = (
                 pack((*self._place, "left", released.branch, released.first)),
                 encode_row(released),
             )
-            rows = (self.head_key, encode_row(head)), head.reads(), note
+            rows = (self.head_key, encode_row(head)), head.reads(), released_row
             return Change((self.unmoved(seen),), tuple(Put(*row) for row in rows))
 
         await commit(self._store, prepare, timeout=timeout)
@@ -436,13 +436,13 @@ class Log:
         """
         labels: set[bytes] = set()
         start, end = prefix_range((*self._place, "left"))
-        async for note in scan(self._store, start, end, timeout=timeout):
-            released = self._decode(note, LogHead, "a note")
+        async for released_row in scan(self._store, start, end, timeout=timeout):
+            released = self._decode(released_row, LogHead, "a note")
             readers = await self._readers(released, timeout)
             for part in (part for span in released.spans() for part in unread(span, readers)):
                 await delete_entries(self._store, released, part, timeout)
             labels |= {reader.label for reader in readers if overlap(released, reader)}
-            done = await self._store.txn().then(Delete(note.key)).commit(timeout=timeout)
+            done = await self._store.txn().then(Delete(released_row.key)).commit(timeout=timeout)
             if not done.succeeded:
                 raise claim_ended()
         return sorted(labels)
@@ -456,7 +456,7 @@ class Log:
         return seen
 
     async def stored(self, timeout: float | None, revision: int | None = None) -> Seen:
-        """Return the head with its revision, unchecked."""
+        """Return the head with its revision, without calling `check`."""
         row = await self._store.get(self.head_key, revision=revision, timeout=timeout)
         return self._seen_in(row)
 
@@ -486,8 +486,8 @@ class Log:
         encryption = self._store.encryption
         is_inherited = bool(head.past) and max(missing) <= head.inherited_length
         is_forgotten = is_inherited and encryption is not None and encryption.has_forgotten
-        now = await self.head(timeout=timeout)
-        if now is not None and (now.branch, now.first) == (head.branch, head.first):
+        latest = await self.head(timeout=timeout)
+        if latest is not None and (latest.branch, latest.first) == (head.branch, head.first):
             if is_forgotten:
                 return found
             raise DataLossError(f"{self._unit} {min(missing)} of {self._what} was deleted")

@@ -18,7 +18,7 @@ RetryWait = float | timedelta | Callable[[Any, int], float | timedelta | None]
 
 _WAIT_S = 1.0
 _PAUSE_S_MAX, _SUSPENDED_PAUSE_S_MAX = 60.0, 3_600.0
-"""The limit of the doubling, if the wait holds a worker and if it doesn't."""
+"""The caps on exponential backoff: for a wait that holds a worker, and for one that frees it."""
 
 
 class Options(NamedTuple):

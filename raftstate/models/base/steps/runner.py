@@ -1,4 +1,9 @@
-"""Runs the steps of workflows and jobs: returns the stored result, or calls the function and stores that."""
+"""Runs the steps of workflows and jobs.
+
+A *step* is a named function call whose result is stored. A later run gets the stored result instead of
+calling the function again. An *attempt* is one call of that function. The *claim* is a worker's exclusive
+right to run the workflow or job; no attempt begins once it is known to be lost.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +45,7 @@ class StepRunner:
     """
 
     _TO_REPEAT = "give the step another name"
-    """How a user makes a step run again whose result could not be stored."""
+    """Advice for an error message: how to rerun a step whose result could not be stored."""
 
     def __init__(self, what: str, running: RunningSteps) -> None:
         self._what = what
@@ -57,7 +62,7 @@ class StepRunner:
         self._active: set[str] = set()
         """The steps that have begun and not ended, also between their attempts."""
         self._code: dict[str, object] = {}
-        """The code of the steps that this run has asked for, and that have no result."""
+        """The function (see `_code_of`) of each step that this run has called, and that has no result."""
 
     # ---- what a subclass provides
 
@@ -85,7 +90,7 @@ class StepRunner:
         raise NotImplementedError
 
     def _calling(self, name: str) -> AbstractContextManager[None]:
-        """Return the block around each call of `step`, on the caller's thread."""
+        """Return a context manager that wraps each call of `step`, on the caller's thread."""
         return nullcontext()
 
     async def _resume_attempts(self, name: str) -> int:
@@ -180,7 +185,7 @@ class StepRunner:
 
     @contextmanager
     def _attempting(self, name: str, arguments: Arguments) -> Iterator[None]:
-        """Return the block around the attempts of a step that has no result, on the caller's thread."""
+        """Wrap all attempts of a step that has no stored result. This runs on the caller's thread."""
         outer = open_steps.set((*open_steps.get(), OpenStep(self._running, name)))
         self._active.add(name)
         try:
@@ -233,9 +238,7 @@ class StepRunner:
         return pause_s
 
     async def _note_attempt(self, name: str, attempt: int, error: Exception) -> None:
-        """Store a failed attempt. An error of the store is only logged, so that the caller gets the
-        step's.
-        """
+        """Store a failed attempt. A store error is only logged, so that it doesn't hide the step's error."""
         telemetry.report_failed_attempt(name, attempt, error)
         now_s = time.monotonic()
         seconds = max(0.0, now_s - self._attempt_started_s.get(name, self._begun.get(name, now_s)))

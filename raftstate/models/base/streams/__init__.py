@@ -30,7 +30,8 @@ class Streamed:
         """The text that the program has written itself, before the first chunk and after it."""
         self._failure: str | None = None
         self._surrogate = ""
-        """Servers in JavaScript may end a chunk in the middle of an emoji."""
+        """A high surrogate that awaits its other half. JavaScript servers may split an emoji between chunks.
+        """
 
     def add(self, chunk: Any) -> str:
         """Take the next chunk, and return the text that it adds. Raises InvalidArgumentError."""
@@ -83,7 +84,7 @@ class Streamed:
         return message
 
     def whole(self, text: str) -> str:
-        """Return the whole characters of a chunk's text, and keep half of one for the next."""
+        """Return the complete characters of a chunk's text. Keep a trailing high surrogate for the next."""
         text = self._surrogate + text
         self._surrogate = text[-1] if "\ud800" <= text[-1:] <= "\udbff" else ""
         whole: str = well_formed(text.removesuffix(self._surrogate))

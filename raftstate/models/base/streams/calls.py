@@ -21,7 +21,7 @@ class _Call:
         self.extras: dict[str, Any] = {}
 
     def arguments(self) -> str:
-        """Return the parts joined. If that is no JSON, leave out what the server has sent in excess."""
+        """Return the joined arguments. If they are not valid JSON, remove what the server has repeated."""
         parts, joined = self.parts, "".join(self.parts)
         if len(parts) < 2 or _is_json(joined):
             return joined

@@ -9,7 +9,7 @@ from typing import Any
 from raftstate.errors import InvalidArgumentError
 
 _LABELS = frozenset({"id", "call_id", "type", "name", "format", "status", "phase", "mime_type", "model"})
-"""Each chunk may repeat these fields, while other texts come in parts."""
+"""Fields that each chunk may repeat in full. Other string fields arrive in parts, and are concatenated."""
 _GROWING = frozenset({"text", "thinking", "reasoning", "summary", "signature"})
 """An entry of a list that has one of these fields may continue the entry before it."""
 
@@ -52,7 +52,7 @@ def plain(value: Any) -> Any:
 
 
 def well_formed(value: Any) -> Any:
-    """Return plain data with the halves of UTF-16's pairs joined, and U+FFFD for a half that is alone."""
+    """Return plain data with UTF-16 surrogate pairs joined, and lone surrogates replaced by U+FFFD."""
     if isinstance(value, dict):
         return {field: well_formed(each) for field, each in value.items()}
     if isinstance(value, list):
@@ -81,7 +81,7 @@ def merge(whole: dict[str, Any], delta: dict[str, Any]) -> None:
 def _join_text(field: str, old: str, addition: str) -> str:
     if "signature" in field and old == addition:
         return old
-    if field == "data" and old.endswith("="):  # each part of a sound is base64 with its own padding
+    if field == "data" and old.endswith("="):  # each audio chunk is base64 with its own padding
         return old[:-4] + b64encode(b64decode(old[-4:]) + b64decode(addition)).decode()
     return old + addition
 
