@@ -1,5 +1,7 @@
 """Carries out `retry(from_step=)`: it *drops* the chosen calls of an ended job, so that they run again.
 
+A *call* is a step, a wait or a child. A job has *moved* if its record was rewritten since it was read.
+
 A drop can take many commits, and the job stays ended until the last. The first commit records which retry is
 under way, and blocks late results from old threads. Each further commit compares the job's record. If the
 caller dies, the next retry of any kind finishes the drop first; two concurrent callers do the same work.
@@ -32,7 +34,7 @@ from raftstate.models.queue.waits.timeline import ROW_OF, TimelineRow
 from raftstate.protocol.operations import Delete, Put
 
 _OPERATIONS_MAX, _BYTES_MAX = 100, 500_000
-"""An etcd takes about 120 operations and 1.5 MB in a transaction."""
+"""etcd allows 126 operations and 1.5 MB in a transaction."""
 _CALLS_AT_ONCE = 50
 _KEEP_MS = 86_400_000
 """A job with an unfinished drop is kept at least this long."""
@@ -92,8 +94,8 @@ class Dropper:
             return False
         calls = sorted(drop.calls, key=lambda call: call.latest, reverse=True)
         for at in range(0, len(calls), _CALLS_AT_ONCE):
-            some = await asyncio.gather(*map(self._drop_call, calls[at : at + _CALLS_AT_ONCE]))
-            if not await self._commit(change for changes in some for change in changes):
+            changes_by_call = await asyncio.gather(*map(self._drop_call, calls[at : at + _CALLS_AT_ONCE]))
+            if not await self._commit(change for changes in changes_by_call for change in changes):
                 return False
         return True
 

@@ -113,10 +113,10 @@ class Retry(NamedTuple):
         requeued = replace(requeued, due_ms=0, was_due_ms=0, started_ms=0, ended_ms=0, until_ms=0)
         requeued = replace(requeued, attempts=job.history, excused=0)
         keys = self.rows.keys_of(job)
-        # A job that died while it undid its work goes on with that.
+        # A job that died while undoing its work after a tidy cancel continues to undo it.
         marks = () if job.status == "dead" else (Delete(keys.tidy), Delete(keys.of_run("step cancelled")))
         remedy = await remedy_for(self.rows, job, self.timeout)
-        # The children go first, or a worker could let this job die of them again.
+        # Retry the children first. Otherwise their old errors could kill this job again.
         obstacles = [*remedy.obstacles, *[await self._retry_child(link) for link in remedy.children]]
         if not await self.rows.move(job, requeued, Change((), marks) + remedy.change, self.timeout, commit):
             return None
@@ -129,7 +129,7 @@ class Retry(NamedTuple):
         return requeued
 
     async def _retry_child(self, link: JobLink) -> str | None:
-        """Retry a child if it is still dead. Return why this job will fail of it again; None: it won't."""
+        """Retry a child if it is still dead. Return why it will fail this job again; None: it won't."""
         retry, seen = self._replace(rows=self.rows.of_queue(link.queue), id=link.id), list[JobRecord]()
 
         async def read() -> JobRecord:

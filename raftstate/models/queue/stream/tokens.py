@@ -13,7 +13,7 @@ from raftstate.models.queue.stream.writer import StreamWriter
 PAUSE_S = 0.1
 """The time between two commits. Tokens that come meanwhile share an event."""
 _EVENT_CHARACTERS_MAX = 250_000
-"""An event must fit into a transaction of an etcd."""
+"""The maximum text in one event, which must fit into an etcd transaction."""
 
 
 class Tokens:
@@ -68,7 +68,10 @@ class Tokens:
         await asyncio.gather(self._flushing, return_exceptions=True)
 
     def _require_latest(self) -> None:
-        """A thread goes on after its timeout. Its text must not get into that of the next attempt."""
+        """Raise ConflictError if a newer attempt has begun.
+
+        A thread keeps running after its timeout, and its text must not mix with that of the next attempt.
+        """
         if self._writer.attempts[self._step] != self._attempt:
             raise ConflictError(f"step {self._step!r:.80} has begun again; nothing was written")
 

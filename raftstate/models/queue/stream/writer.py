@@ -1,4 +1,6 @@
-"""Writes the events of a job whose function runs.
+"""Writes the events of a running job to its stream.
+
+After a wait, the job's function runs again from its start. This *replay* must not emit its events twice.
 
 An event has no name, so a replay knows it by its kind and its data. Each one leaves a marker with their hash:
 
@@ -35,7 +37,7 @@ class Marker(NamedTuple):
 
 
 class _End:
-    """The end of a stream, which the writers of a process share. Otherwise they would refuse each other."""
+    """A stream's length and lock. The writers in a process share them, so their commits don't conflict."""
 
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
@@ -78,7 +80,7 @@ class StreamWriter:
                 rows = scan(run.rows.store, *below(run.keys.of_run("step emitted")))
                 found = [decode_row(row.value, Marker, "the marker of an event") async for row in rows]
                 self._markers, self._kinds = Counter(found), Counter(each.kind for each in found)
-        # The data may differ from run to run, as a time does. But the replay after a wait has nothing new.
+        # Data such as a timestamp may differ between runs. A replay has no new events, so match by kind.
         is_known = self._markers[marker] > 0 or (run.calls.replay.is_on and self._kinds[kind] > 0)
         if is_known:
             self._markers[marker] -= 1
@@ -102,7 +104,7 @@ class StreamWriter:
                     end.length = max(end.length, length + 1)
             if row is not None and row.value == event:  # only the answer was lost
                 return
-            if row is None:  # the job above may be gone
+            if row is None:  # the ancestor that holds the stream may be gone
                 self._stream = None
 
     async def _find_stream(self) -> tuple[Stream, _End]:

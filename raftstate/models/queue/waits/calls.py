@@ -1,4 +1,8 @@
-"""The calls that only a job's own function may make."""
+"""The methods of `AsyncJob` that only the job's own function may call: logging, steps, waits and children.
+
+A *step* is a function call whose result is stored. A *wait* (`sleep`, `receive`, `join`) can free the worker.
+The function then runs again from its start, and finished calls return their stored results: a *replay*.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +84,7 @@ class WorkerCalls:
         self._data = data
         self._run = JobRun(rows, record)
         self._lazy_steps: list[JobSteps] = []
-        """Its first item is made at the first named call. Threads may race for that."""
+        """Holds the steps once the first named call creates them. If threads race, the first item wins."""
 
     @property
     def _steps(self) -> JobSteps:

@@ -1,4 +1,4 @@
-"""Cancels a job, and all jobs below it.
+"""Cancels a job and all its descendants. A *tidy* cancel lets their functions undo their work first.
 
     ("queue", name, "cancelling", id)    the children of this job are still to be cancelled
 
@@ -82,7 +82,7 @@ async def cancel(
 
 
 async def finish_cancels(rows: JobRows, timeout: float | None = None) -> None:
-    """Cancel the children that a canceller has left."""
+    """Finish the cancels that were interrupted before they had reached all children."""
     async for listed in scan(rows.store, *rows.span("cancelling"), keys_only=True, timeout=timeout):
         try:
             await _finish_pending(rows, listed.key, timeout)

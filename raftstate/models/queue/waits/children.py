@@ -35,9 +35,9 @@ from raftstate.models.queue.waits.waiting import PollResult, wait
 from raftstate.protocol.operations import Put
 
 _READ_ALONE_MAX = 16
-"""More outcomes are read by pages."""
+"""Up to this many outcomes are read with one request each. More are read with a range scan."""
 _STARTED_AT_ONCE, _BATCH_BYTES_MAX = 12, 500_000
-"""A child takes up to eight operations. An etcd allows 120, and 1.5 MB."""
+"""Limits on the children of one commit. Each takes up to eight operations; etcd allows 126, and 1.5 MB."""
 
 
 class Child(NamedTuple):
@@ -83,7 +83,8 @@ async def start(steps: JobSteps, name: str, children: list[Child], *, is_joined:
 def _as_child(run: JobRun, child: Child) -> JobRecord:
     job = run.record
     parent = Parent(run.queue_name, job.id, job.generation, child.name)
-    # One owner has the whole tree. A forget deletes a key, and could tell no parent of another owner.
+    # A child inherits its parent's owner. `forget` only deletes an encryption key, so it could not notify a
+    # parent with a different owner.
     return replace(
         child.record, parent=parent, owner=job.owner, owner_hash=job.owner_hash, owner_key_id=job.owner_key_id
     )
@@ -127,6 +128,7 @@ async def _add(run: JobRun, name: str, batch: list[Child]) -> list[Child]:
 
 
 async def _refuse_held_group(run: JobRun, rows: JobRows, child: JobRecord) -> None:
+    """Raise InvalidArgumentError if an unfinished ancestor holds the child's group, which would deadlock."""
     ancestor: JobRecord | None = run.record
     queue = run.rows.name
     while child.group is not None and ancestor is not None:

@@ -1,4 +1,8 @@
-"""The reads and writes of a running job. Its claim fences the writes, and outages are waited out."""
+"""The reads and writes of a running job. Requests are retried during an outage of the store.
+
+A worker *claims* a job by writing its record, and the revision of that write is the fencing `token`. The
+job's writes compare it, so they are refused once the job was cancelled or taken from the worker.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +27,10 @@ from raftstate.protocol.operations import Delete, Put
 
 
 class Suspended(BaseException):
-    """Leaves the function of a job that goes on later. It is no `Exception`, so handlers let it pass."""
+    """Unwinds the function of a job that continues later. `except Exception` does not catch it."""
 
     outcome = "suspended"
-    """For the span of the function."""
+    """The outcome that telemetry reports on the function's span."""
 
 
 class JobClaim:
@@ -84,7 +88,7 @@ class JobClaim:
             raise FailedPreconditionError(f"only the worker that runs {self.what} can write to it")
         if self.is_stopped:
             self.knows_of_stop = True
-            if self._has_met_outage or self.has_lost_lease:  # no handler may act on an outage
+            if self._has_met_outage or self.has_lost_lease:  # the job's `except` must not see an outage
                 raise Suspended
             raise ConflictError(f"{self.what} is no longer with this worker; nothing was written")
 
@@ -104,7 +108,7 @@ class JobClaim:
     async def commit(self, change: Change) -> bool:
         """Apply a change under the claim. Return False if one of its own compares has failed.
 
-        This change itself may be the reason, if its first answer was lost.
+        The change may also have been applied: if the reply was lost, the retry fails its own compares.
         """
         self.require_claim()
         if await self.rows.commit(self._fenced(change)):
@@ -126,7 +130,7 @@ class JobClaim:
     async def write_result(self, *puts: Put | Delete) -> None:
         """Store the result of a step, however long an outage lasts.
 
-        That also works after the try has ended, until the next one begins. Otherwise that would repeat it.
+        This works even after the try has ended, until the next try begins, so that the step is not repeated.
         """
         if not self.token:
             self.require_claim()
@@ -147,7 +151,7 @@ class JobClaim:
         """Finish the commits of a child process that was killed in an outage, such as a step's result."""
         held = self._fenced(Change()).compares[0]
         for change in commits:
-            if held in change.compares:  # other commits may do harm twice
+            if held in change.compares:  # a commit without the fence may not be safe to repeat
                 with suppress(InvalidArgumentError):  # the child has got this refusal already
                     await self._lasting_rows.commit(change)
 

@@ -36,7 +36,10 @@ _ITEM = re.compile(r"(.*)\[\d+\]", re.DOTALL)
 
 
 class Moment(NamedTuple):
-    """A place in a job's history. `run`: the revision and the time of that run's first row."""
+    """A point in a job's history.
+
+    `run`: the revision and the time of the run's first row. `number`: the position within that run.
+    """
 
     run: tuple[float, int]
     number: float
@@ -46,7 +49,7 @@ NEVER = Moment((math.inf, 0), 0)
 
 
 class Written(NamedTuple):
-    """An entry of the timeline."""
+    """An entry of the timeline, with its key and when it was written."""
 
     moment: Moment
     time_ms: int
@@ -182,6 +185,7 @@ class History:
         return failures[-1].moment if failures else NEVER
 
     def _end_without_note(self, begun: Written, wait: WaitRecord | None) -> Moment:
+        """Estimate when the function got past a wait whose end no note records."""
         if wait is None or not wait.ended_ms:
             return NEVER
         since = [each for run in self._runs.values() for each in run if each.moment >= begun.moment]
@@ -270,7 +274,10 @@ def _position_of(row: Row) -> tuple[int, int, int]:
 
 
 def _moments(rows: list[Row]) -> dict[bytes, Moment]:
-    """Return the moment of each row. Tokens don't order the runs, because an import mixes those of stores."""
+    """Return the moment of each row.
+
+    Runs are ordered by revision, not by fencing token, because an import mixes tokens from different stores.
+    """
     runs: dict[int, tuple[float, int]] = {}
     moments = {}
     in_order = sorted((row.create_revision, _position_of(row), row.key) for row in rows)
@@ -288,6 +295,7 @@ def _beginning(run: list[Written], times_ms: list[int], index: int) -> Moment:
     written = run[index]
     if written.entry.began is not None:
         return Moment(written.moment.run, written.entry.began)
-    # Times are cut to whole ms. In doubt a step is the later one, so that no result of a wrong input stays.
+    # Times are truncated to ms. In doubt, count the step as the later one, so that a retry drops it rather
+    # than keep a result that came from a wrong input.
     before = bisect_right(times_ms, _start_ms(written) + 1, hi=index)
     return Moment(written.moment.run, run[before - 1].moment.number + 0.5 if before else 0)

@@ -1,7 +1,10 @@
 """Lets other programs end a job's wait: by sending it a message, or by `wake`.
 
-A running job's record stays as it is, because its revision is the worker's fence. The sender only compares
-it, and the worker compares the inbox when it parks the job. So one of the two sees the other.
+A job's *inbox* holds its unread messages. A *parked* job waits in the store, without a worker.
+
+A running job's record must not change, because its revision is the worker's fencing token. So the sender only
+compares the record, and the worker compares the inbox when it parks the job. In a race, one of the two always
+notices the other.
 """
 
 from __future__ import annotations
@@ -71,7 +74,7 @@ async def wake(rows: JobRows, job: JobRecord, timeout: float | None) -> JobRecor
 
 
 async def return_waking_message(rows: JobRows, job: JobRecord, timeout: float | None) -> Change:
-    """Return the change that puts back the message which has woken a job, if that has not run yet."""
+    """Return the change that puts a message back into the inbox, if the job it woke has not run yet."""
     keys = rows.keys_of(job)
     if job.status != "waiting":
         return Change()

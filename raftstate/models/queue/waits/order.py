@@ -14,7 +14,7 @@ from raftstate.models.queue.waits.timeline import TimelineRow
 _NOTE_LENGTH_MAX = 20_000
 """Characters of the names in one note. An entry must fit into a transaction beside a large result."""
 ENDS_MAX = 30
-"""A replay passes all earlier waits again. Only the last ones can be missing from the timeline."""
+"""How many ended waits a note lists. A replay passes all earlier waits, but only the last can be new."""
 
 
 class CallOrder:

@@ -1,8 +1,8 @@
 """Keeps a job's function from writing its log and its progress again when it reruns after a wait.
 
-A run that resumes is a replay until it passes a wait that was open, or makes a new call. But code outside
-steps may take another way, as a loop does that polls. So lines are held back, and not dropped: if a new call
-or the function's end comes next, no earlier run has written them.
+A resumed run is a *replay* until it passes a wait that was open, or makes a new call (a step, wait or child).
+But code outside steps may take a different path, as a polling loop does. So log lines are held back rather
+than dropped: if a new call or the function's end comes next, no earlier run has written them.
 """
 
 from __future__ import annotations

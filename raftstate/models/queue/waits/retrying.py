@@ -22,14 +22,14 @@ from raftstate.models.queue.waits.raised import Cause, Causes
 from raftstate.protocol.operations import Delete
 
 _CAUSES_MAX = 20
-"""So many fit into a transaction of an etcd. A further retry clears the next ones."""
+"""How many causes one retry clears, so that it fits into an etcd transaction. The next retry clears more."""
 
 
 class Remedy(NamedTuple):
-    """The work that a retry must do. `children`: the children to retry first. `obstacles`: why the job may
-    fail again.
+    """The work that a retry must do to get past the job's last failure.
 
-    `names`: the calls that run again for it.
+    `deletes`: remove stored errors, timeouts and pauses. `children`: the children to retry first.
+    `obstacles`: why the job may fail again. `names`: the calls that run again as a result.
     """
 
     deletes: list[Delete]

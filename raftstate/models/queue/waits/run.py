@@ -1,7 +1,13 @@
-"""The state of one run of a job's function: its replay, its tidy cancel, its suspension and its end.
+"""The state of one run of a job's function, from its replay to its suspension or its end.
 
-A job's function runs again from its start after each wait. A *call* is a named step, wait or child. A run is
-a *replay* for as long as it only repeats calls whose results are stored.
+A job's function runs again from its start after each wait. The terms:
+
+- A *call* is a named step, wait or child.
+- A run is a *replay* for as long as it only repeats calls whose results are stored.
+- To *suspend* the function is to leave it by raising `Suspended`. If a wait did that, the worker then *parks*
+  the job: it stays in the store without a worker until the wait can end.
+- A *tidy* cancel raises `JobCancelledError` in the function, so that it can undo its work.
+- A step is *cut* if the function itself cancels it halfway, as `asyncio.timeout` does.
 """
 
 from __future__ import annotations
@@ -42,18 +48,18 @@ from raftstate.models.queue.waits.timeline import TimelineRow
 from raftstate.protocol.operations import Delete, Put
 
 _ERRORS_AT_ONCE = 3
-"""An etcd takes 1.5 MB in a transaction."""
+"""How many caught errors are stored in one transaction. etcd limits a transaction to 1.5 MB."""
 _CUT_MARGIN_S = 2.0
-"""A replay is quicker than the first run, so it gets to a step with more of a timeout left."""
+"""Extra time in `repeat_cut`. A replay reaches the step sooner, so more of the function's timeout is left."""
 _REFUSED_MAX = 30
-"""The job's record holds their names."""
+"""The maximum number of names from `_Calls.refused` that are stored in the job's record."""
 
 _started_by: ContextVar[JobRun | None] = ContextVar("raftstate_job_run", default=None)
 """The run whose coroutine function has started the current task."""
 
 
 class Worker(Protocol):
-    """What a run knows of its worker."""
+    """The part of a worker that a run uses."""
 
     async def has_stopped(self) -> bool:
         """Return whether no new step may begin."""
@@ -91,7 +97,7 @@ class JobRun(JobClaim):
     task: asyncio.Task[Any] | None = None
     """The task of the function."""
     ending: Ending | None = None
-    """Is set when the function is suspended."""
+    """Why the function was suspended; None: it was not."""
     is_cancelled = False
     """Whether this run or an earlier one has got `JobCancelledError`."""
     polls_in_flight = 0
@@ -99,7 +105,7 @@ class JobRun(JobClaim):
     thread = 0
     """The id of the function's thread, if it is no coroutine."""
     own_steps = 0
-    """How many steps that thread is in."""
+    """How many nested steps the function's thread is currently running."""
     not_before_ms = 0
     """The end of the last pause that a step's `wait` function has asked for."""
     early_outcome: bytes | Failure | Ending | None = None
@@ -113,7 +119,7 @@ class JobRun(JobClaim):
     def __init__(self, rows: JobRows, record: JobRecord) -> None:
         super().__init__(rows, record)
         self._calls: list[_Calls] = []
-        """Its first item is made at the first named call. Threads may race for that."""
+        """Holds the state once the first named call creates it. If threads race, the first item wins."""
 
     def begin_task(self) -> None:
         """Take note that the function runs in the current task."""
@@ -183,7 +189,7 @@ class JobRun(JobClaim):
             self._is_loaded = True
 
     async def _delete_earlier(self) -> None:
-        """Delete the rows from before `again`. They may be too many for the commit that began anew."""
+        """Delete the rows from before the last `again`. They may be too many for that call's own commit."""
         for start, end in self.keys.earlier:
             while rows := (await read_keys(self.rows.store, start, end, DELETED_KEYS_MAX)).kvs:
                 await self.commit(Change((), (Delete(start, range_end=rows[-1].key + b"\x00"),)))
@@ -228,14 +234,14 @@ class JobRun(JobClaim):
         return list(self.calls.errors.unstored)
 
     async def store_caught(self, caught: list[Raised], *, is_held: bool = False) -> None:
-        """Store some of `caught`; see `Caught.is_held`."""
+        """Store those of the errors that are not stored yet. For `is_held`, see `Caught.is_held`."""
         unstored = self.calls.errors.unstored
         async with self.calls.storing:  # many waits may want to store the same ones
-            due = [each for each in caught if each in unstored]
-            for at in range(0, len(due), _ERRORS_AT_ONCE):
-                some = due[at : at + _ERRORS_AT_ONCE]
-                await self.write(*(self._row_of(each, is_held) for each in some))
-                for each in some:
+            pending = [each for each in caught if each in unstored]
+            for at in range(0, len(pending), _ERRORS_AT_ONCE):
+                batch = pending[at : at + _ERRORS_AT_ONCE]
+                await self.write(*(self._row_of(each, is_held) for each in batch))
+                for each in batch:
                     unstored.remove(each)
 
     def _row_of(self, raised: Raised, is_held: bool) -> Put:
@@ -245,7 +251,10 @@ class JobRun(JobClaim):
     # ---- cancel(tidy=True)
 
     async def check_cancel(self, name: str) -> Change:
-        """Raise `JobCancelledError` in a new call if that is due. Return compares that hold until it is."""
+        """Raise `JobCancelledError` in a new call, if a tidy cancel was requested and no call has raised it.
+
+        If none was requested, return compares that hold until one is.
+        """
         if self.is_cancelled:
             return Change()
         if await self.rows.store.get(self.keys.tidy) is None:
@@ -264,7 +273,10 @@ class JobRun(JobClaim):
         return Change()
 
     async def cancel_earlier_wait(self, name: str, wait: Row) -> None:
-        """Raise `JobCancelledError` in a wait that was open when another call got it. It might never end."""
+        """Raise `JobCancelledError` in a wait that was already open when another call raised that error.
+
+        Otherwise the wait might never end.
+        """
         if not self.is_cancelled or name in self.calls.cancelled_calls:
             return
         cancel = await self.rows.store.get(self.keys.of_run("step cancelled"))
@@ -283,7 +295,7 @@ class JobRun(JobClaim):
 
     @contextmanager
     def calling(self) -> Iterator[None]:
-        """Return the block around a named call. The job does not park while one is under way."""
+        """Wrap a named call. The job does not park while one is in progress."""
         is_in_step = self.calls.steps.is_in_step()
         if self.ending is not None:
             raise Suspended
@@ -310,7 +322,7 @@ class JobRun(JobClaim):
             raise Suspended if asyncio.current_task() in tasks_in_groups() else asyncio.CancelledError
 
     async def require_function(self) -> None:
-        """Raise unless the function still runs, and has its claim. Tasks that it has left must not go on."""
+        """Raise unless the function still runs and holds its claim. This stops tasks that outlive it."""
         self.require_claim()
         if self.calls.steps.is_closed:
             if self.calls.tasks.current() is not None:
@@ -320,7 +332,7 @@ class JobRun(JobClaim):
     async def until_quiet(self, due_s: float = math.inf, poll_s: float = math.inf) -> bool:
         """Within a call, wait until the job's other tasks have got as far as they can.
 
-        Return False if they have not by `due_s`, or if they are busy at `poll_s`; both of `time.monotonic`.
+        Return False if they have not by `due_s`, or are busy at `poll_s`. Both are `time.monotonic` times.
         """
         tasks = self.calls.tasks
         with tasks.idle():
@@ -372,7 +384,7 @@ class JobRun(JobClaim):
             self.suspend(Requeued())
 
     def suspend(self, ending: Ending) -> NoReturn:
-        """Leave the function. From now on, all its named calls do the same."""
+        """Leave the function by raising `Suspended`. All its later named calls raise that, too."""
         if self.ending is None:
             self.ending = ending
             if refused := self.calls.refused:  # they must not wait for the end of a sibling's wait
@@ -385,14 +397,17 @@ class JobRun(JobClaim):
     def left_with(self, error: BaseException) -> BaseException:
         """Note what the function has raised, and return the exception that counts."""
         if isinstance(self.ending, Parked) and any(error is each for each in self.calls.tasks.errors):
-            self.ending = None  # only a task that the function has left behind waits
+            self.ending = None  # the wait belongs to a task that the function has abandoned
         if isinstance(error, ExceptionGroup) and error.split(JobCancelledError)[1] is None:
             return self.left_with(error.exceptions[0])
         self._error = error
         return error
 
     async def finish(self, has_timeout: bool) -> None:
-        """After the function's end, let its steps finish. `has_timeout`: the worker limits that."""
+        """Let the running steps finish after the function has ended.
+
+        `has_timeout`: whether the job has a timeout, with which the worker limits this wait.
+        """
         self._has_finished = True
         if not self.has_calls:
             return
@@ -403,7 +418,7 @@ class JobRun(JobClaim):
         rows = calls.replay.last_rows(None)
         if self._error is not None:
             await calls.tasks.until_still()
-            # A sibling that failed first must not make the job repeat a step that was refused for good.
+            # A non-retryable error wins even if another task failed first. Otherwise its step would rerun.
             final = next(filter(is_final, calls.tasks.errors_after(self._error, known)), None)
             if final is not None:
                 self._error, self._late_failure = final, encode_error(final)

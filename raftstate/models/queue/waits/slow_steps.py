@@ -56,7 +56,7 @@ class SlowSteps:
 
     @contextmanager
     def ending(self, name: str) -> Iterator[tuple[Delete, ...]]:
-        """Return the block around the commit of an attempt's outcome, with what that must include."""
+        """Wrap the commit of an attempt's outcome. Yield the deletes that the commit must include."""
         attempt = self._running.pop(name, None)
         if attempt is None or not attempt.key:
             yield ()

@@ -1,4 +1,8 @@
-"""`StepRunner` for jobs: it stores the steps in the job's rows, under the job's claim."""
+"""`StepRunner` for jobs: it stores the steps in the job's rows, under the job's claim.
+
+A *pause* is the backoff between two attempts of a step. One of at least `suspend_after` is stored as a wait,
+which frees the worker. `run` defines the other terms, such as call, replay and cut.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ _PAUSE_S_MAX = 100 * 365 * 86_400
 
 
 class JobSteps(StepRunner):
-    """The named calls of one run of a job. Steps, waits and children share their names."""
+    """The named calls of one run of a job. Steps, waits and children share one namespace."""
 
     _TO_REPEAT = "retry() the job"
 
@@ -78,7 +82,7 @@ class JobSteps(StepRunner):
 
     @contextmanager
     def named_call(self, name: str, what: str) -> Iterator[None]:
-        """Return the block around a wait or a `start`. If that fails, its name is free again."""
+        """Wrap a wait or a `start`. If the call fails, its name can be used again."""
         with self.run.calling():
             check_name(name, what)
             if what == "child":
@@ -163,7 +167,7 @@ class JobSteps(StepRunner):
         if run.calls.tasks.is_shared:
             await run.calls.errors.wait_for_stored()
         await run.end_replay(name)
-        # A step of the function's thread may have given this one to a pool, which passes no context on.
+        # This may be a nested step in a thread pool, which doesn't inherit the outer step's context.
         if not run.own_steps or self._running.is_in_step():
             await run.leave_if_stopping(name)
         await run.require_function()
@@ -196,8 +200,8 @@ class JobSteps(StepRunner):
     async def _resume_attempts(self, name: str) -> int:
         """See `StepRunner._resume_attempts`.
 
-        The count also outlasts the job's own retries. Each wait resets those, so the attempts would never
-        end.
+        The count survives a retry of the whole job. Each wait resets the job's retries, so a step that
+        started counting again would be attempted for ever.
         """
         if self._running.is_in_step() or (row := await self.run.stored(self._pause_key(name))) is None:
             return 0

@@ -1,7 +1,8 @@
-"""`strict=True`: refuses a new step or child while the job has stored ones that this run has not asked for.
+"""Implements `strict=True`, which detects that a job's code no longer matches its stored steps.
 
-A renamed step would otherwise do its work again. Code that has not changed must never be refused, so in doubt
-a call may begin. A later one then meets the same check.
+A new step or child is refused while the job has stored ones that this run has not asked for. A renamed step
+would otherwise do its work again. Unchanged code must never be refused, so in doubt a call may begin. The
+next new call is checked again.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ class StrictOrder:
     def __init__(self, run: JobRun) -> None:
         self._run = run
         self.of_threads: set[str] = set()
-        """The steps that other threads than the function's have called. Their order means nothing."""
+        """The steps called from threads other than the function's own. Their order is arbitrary."""
         self._reading = asyncio.Lock()
         self._history: History | None = None
         self._unasked: list[Call] = []
@@ -83,10 +84,10 @@ class StrictOrder:
 
 
 def _optional_until(step: Call) -> Moment | None:
-    """Return until when the calls after a step's beginning may be left out now; None: they may not.
+    """Return the end of the period, from a step's start, whose calls a replay may skip; None: there is none.
 
-    If the step did not succeed in its first run, they may belong to the handler of its error or its timeout.
-    If an earlier release has stored it, they may have run within it.
+    If the step did not succeed in its first run, those calls may belong to the handler of its error or its
+    timeout. If an earlier release stored the step, they may have been nested in it.
     """
     if (result := step.last("step")) is None:
         return NEVER

@@ -1,6 +1,7 @@
-"""Tracks the tasks and threads in which a job's function makes calls.
+"""Tracks the tasks and threads in which a job's function makes calls: steps, waits and starts of children.
 
-A job may only park when none of them can go on. To find that out, this module inspects what each task awaits.
+A job may only *park* (give up its worker during a wait) when none of them can make progress. To find that
+out, this module inspects what each task awaits.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ LINGER_S = 0.02
 _HANDLER_S = 60.0
 """After one of its tasks has failed, the function has this long to get to its next call or its end."""
 _LOCK_S = 1.0
-"""The same if it waits for a lock, an event or a queue. Mostly, a task with an open wait is behind that."""
+"""Replaces `_HANDLER_S` for a task that awaits a lock, an event or a queue. Usually it is blocked by another
+task that is in a wait.
+"""
 _STILL_S = 1.0
 """The limit of `until_still`. A task that reports its progress in a loop is never still."""
 _CANCEL_S = 1.0
@@ -36,6 +39,7 @@ class JobTasks:
     def __init__(self, main: Task | None) -> None:
         self._main = main
         self.is_shared = False
+        """Whether the function has made calls concurrently, or from a task other than its own."""
         self.changes = 0
         """Grows whenever a call begins or ends."""
         self.calls: list[None] = []
@@ -99,13 +103,14 @@ class JobTasks:
         """Whether a call is under way, or the function handles an error."""
         if self.calls:
             return True
-        # `gather` raises one task's error and leaves the others. So their waits say nothing of the function.
+        # `gather` raises one task's error and lets the others run. The function may be handling that error
+        # while they wait.
         if self._main is None or self._siblings.isdisjoint(self._idle):
             return False
         return time.monotonic() < self._last_active_s + self._grace_s(self._main)
 
     def _grace_s(self, awaited: asyncio.Future[Any]) -> float:
-        """Return how long a task or a future gets to go on by itself: not at all, if it only awaits waits."""
+        """Return how long a task or future gets to make progress; 0: it is done, or blocked only by waits."""
         if awaited.done() or awaited in self._idle:
             return 0
         if isinstance(awaited, asyncio.Task) and _awaits_lock(awaited):
@@ -167,9 +172,10 @@ def tasks_in_groups() -> set[asyncio.Future[Any]]:
 
 
 def _parts_of(awaited: asyncio.Future[Any]) -> Iterable[asyncio.Future[Any]] | None:
-    """Return what a task or a `gather` waits for; None: something else, such as a socket.
+    """Return the futures that a task or a `gather` awaits; None: it awaits something else, such as a socket.
 
-    asyncio tells that only since Python 3.14. If these private names go, a job parks later, by `_HANDLER_S`.
+    asyncio has an API for this only since Python 3.14, so this reads private attributes. If they are removed,
+    jobs still park, but `_HANDLER_S` later.
     """
     if not isinstance(awaited, asyncio.Task):
         return getattr(awaited, "_children", None)

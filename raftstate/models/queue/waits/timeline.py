@@ -35,6 +35,7 @@ from raftstate.models.queue.stored.wait_record import (
     WaitRecord,
 )
 
+"""An event's sort key, from which its id is made. For a stored row: (time in ms, token, counter)."""
 _Place = tuple[int, ...]
 
 ROW_OF = {"step": "step", "wait": "step wait", "child": "step outcome"}
@@ -103,7 +104,7 @@ class TimelineRow(msgspec.Struct, frozen=True, omit_defaults=True):
     beside: dict[str, int] = {}
     """Other steps that have begun, with the counter at that time."""
     after: dict[str, int] = {}
-    """Waits that have ended, likewise."""
+    """Waits that have ended, with the counter at that time."""
     dropped_by: int = 0
     """The number of the retry that has dropped the call."""
     dropped_row: bytes | None = None
@@ -144,7 +145,7 @@ async def _with_running(
     rows: JobRows, job: JobRecord, events: list[JobEvent], timeout: float | None
 ) -> list[JobEvent]:
     if events and (events[-1].kind, events[-1].status) == ("try", "running"):
-        # They are no events of their own, because a cursor behind them would skip their results.
+        # Running steps are not separate events, because a cursor past them would skip their results.
         events[-1] = replace(events[-1], running=await _running_steps(rows, job, timeout))
     return events
 

@@ -1,5 +1,8 @@
 """The loop behind `sleep`, `receive` and `join`: it ends a wait, or suspends the job's function.
 
+A short wait polls the store. A long one *parks* the job: the job gives up its worker, and its function later
+runs again from the start (a *replay*).
+
 The deadline is stored first, so that no later run starts the wait anew. The commit that takes a message also
 makes it the wait's result, so no message is taken twice, and none comes after a timeout.
 """
@@ -31,11 +34,11 @@ from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
 WAITS_MAX = 30
-"""So many waits at once fit into a transaction of an etcd."""
+"""The maximum number of a job's concurrent waits. They must fit into one etcd transaction."""
 POLL_S = 0.5
-"""How often a long wait looks for news while its job keeps a worker."""
+"""How often a long wait polls the store while its job keeps a worker."""
 _IN_PROCESS_MS, _SHORT_POLL_S = 1_000, 0.05
-"""A shorter wait is not worth a replay, so it keeps its worker, and polls."""
+"""A wait under `_IN_PROCESS_MS` is not worth a replay. It keeps its worker, and polls at this interval."""
 _LAST_DAY_MS = 253_402_214_400_000
 """The day of `datetime.max`. A wait until then has no end, and no `datetime` could show a later one."""
 
@@ -57,12 +60,12 @@ PollForEnd = Callable[[bool], Awaitable[PollResult]]
 
 
 async def poll_sleep(is_new: bool) -> PollResult:
-    """Find nothing, for a wait that only its time ends."""
+    """The poll of a `sleep`. It never finds a value, because only the deadline ends a sleep."""
     return PollResult(None)
 
 
 async def oldest_message(run: JobRun, topic: str, is_new: bool) -> PollResult:
-    """Look for a message."""
+    """The poll of a `receive`. Return the topic's oldest message, if any, and the change that consumes it."""
     start, end = below(run.keys.message(topic))
     page = await run.rows.store.range(start, end, limit=1, skip_count=True)
     if page.kvs:
