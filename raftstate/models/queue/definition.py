@@ -101,7 +101,7 @@ class Definition(Generic[In, Out]):
         return f"<definition of job {self.name!r}>"
 
     def __reduce__(self) -> str | tuple[Any, ...]:
-        """A child process imports the definition, or else its function."""
+        """Pickle the definition by name for a child process. If it can't be imported, pickle its parts."""
         name = getattr(self.function, "__qualname__", "")
         if getattr(sys.modules.get(self.__module__), name, None) is self:
             return name

@@ -47,29 +47,31 @@ def follow(rows: JobRows, id: str, after: str | None) -> AsyncFollower:
     """Return a follower of a job."""
 
     async def poll(text: str, revision: int) -> News:
-        at, found = _Position(*numbers_in(text, 4)), []
+        cursor, found = _Position(*numbers_in(text, 4)), []
         row = await rows.store.get(rows.key_of(id), revision=revision)
         job = None if row is None else rows.decode(row.value, row.mod_revision)
         if job is None or job.has_expired:
             return News([FoundUpdate("0", "deleted")], is_over=True)
-        has_ended, is_new = job.status in ENDED, job.revision > at.job
+        has_ended, is_new = job.status in ENDED, job.revision > cursor.job
         if is_new and not has_ended:
-            at = at._replace(job=job.revision)
-            found.append(FoundUpdate(str(at), "status", partial(status_of, job)))
-        span = rows.key_in(id, "log", at.token, at.line + 1), rows.key_in(id, "log") + b"\xff"
+            cursor = cursor._replace(job=job.revision)
+            found.append(FoundUpdate(str(cursor), "status", partial(status_of, job)))
+        span = rows.key_in(id, "log", cursor.token, cursor.line + 1), rows.key_in(id, "log") + b"\xff"
         lines = await rows.store.range(*span, limit=PAGE, revision=revision, skip_count=True)
         for line in lines.kvs:
             token, number = cast("tuple[int, int]", unpack(line.key)[-2:])
-            at = at._replace(token=token, line=number)
-            found.append(FoundUpdate(str(at), "log", partial(line_of, line.value)))
+            cursor = cursor._replace(token=token, line=number)
+            found.append(FoundUpdate(str(cursor), "log", partial(line_of, line.value)))
         if lines.more:
             return News(found, more=True)
         progress = await rows.store.get(rows.key_in(id, "progress"), revision=revision)
-        if progress is not None and progress.mod_revision > at.progress:
-            at = at._replace(progress=progress.mod_revision)
-            found.append(FoundUpdate(str(at), "progress", partial(codec.decode, progress.value)))
+        if progress is not None and progress.mod_revision > cursor.progress:
+            cursor = cursor._replace(progress=progress.mod_revision)
+            found.append(FoundUpdate(str(cursor), "progress", partial(codec.decode, progress.value)))
         if is_new and has_ended:
-            found.append(FoundUpdate(str(at._replace(job=job.revision)), "status", partial(status_of, job)))
+            found.append(
+                FoundUpdate(str(cursor._replace(job=job.revision)), "status", partial(status_of, job))
+            )
         return News(found, is_over=has_ended)
 
     position = position_of(after, partial(numbers_in, count=4))

@@ -1,4 +1,8 @@
-"""A job, as the program that has added it and its worker see it."""
+"""`AsyncJob`, the handle on one job: it reads the job's state, awaits its result, cancels or retries it.
+
+The program that adds a job and the worker that runs it use the same class. The methods that only the job's
+own function may call, such as `step` and `sleep`, are inherited from `waits.calls`.
+"""
 
 from __future__ import annotations
 
@@ -234,7 +238,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
             if record.status == "scheduled":
                 raise FailedPreconditionError(f"{self._what} is a schedule; only the jobs that it adds end")
             if record.status not in ENDED and timeout_s == 0:
-                raise self._timeout_error([])  # programs poll this way, so it reads no more
+                raise self._timeout_error([])  # programs poll this way, so skip the reads for hints
             ended = record if record.status in ENDED else await self._until_ended(revision, end)
             if ended is not None:
                 return self._result_of(ended)

@@ -134,7 +134,7 @@ class Listing(NamedTuple):
             yield place, found[place]
 
     async def _newest_by_keys(self, spans: list[_Span]) -> AsyncIterator[Placed]:
-        """The keys of these lists have the time. No store reads backwards, so this sorts the keys."""
+        """Yield jobs newest first, by the time in their keys. No store reads backwards, so sort in memory."""
         places: dict[bytes, Place] = {}
         listed: list[Row] = []
         for number, (prefix, start, end) in enumerate(spans):

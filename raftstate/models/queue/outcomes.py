@@ -19,11 +19,13 @@ from raftstate.models.queue.stored.rows import log
 
 _PAUSE_S_MAX = 3_600.0
 _EXCUSED_MAX = 2
-"""With 1, all jobs of a large worker would run one by one after the loss of its machine."""
+"""After this many excused tries, a job runs alone. With 1, losing a large worker's machine would make all its
+jobs run one by one.
+"""
 
 
 def must_run_alone(job: JobRecord) -> bool:
-    """Return whether a job may be what kills its workers."""
+    """Return whether a job is suspected of crashing its workers."""
     return job.excused >= _EXCUSED_MAX
 
 

@@ -1,7 +1,7 @@
-"""Queues of jobs.
+"""`AsyncQueue`: adds, lists, retries and cancels jobs, sets a queue's limits, and creates its workers.
 
-`stored` defines the layout in the store. `worker` runs jobs, in one `runner` for each queue and lease,
-and `finder` chooses them. One of the `pools` calls the function.
+The rest of the package does the work. `stored` defines the key layout. A `worker` has one `runner` for each
+queue and lease, which claims the jobs that `finder` chooses. One of the `pools` calls the job's function.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from raftstate.models.queue.worker import AsyncWorker
 from raftstate.protocol.limits import as_seconds, check_flag
 
 TTL_S = 10.0
-"""How long the jobs of a dead worker wait for it."""
+"""The default TTL of a worker's lease: how long it takes until a dead worker's jobs can run elsewhere."""
 GRACE_S = 5.0
 """How long jobs may still run when their worker ends. Docker kills a container 10 s after SIGTERM."""
 _CHANGED_AT_ONCE = 100
@@ -302,7 +302,7 @@ class AsyncQueue(Generic[In, Out]):
         """
         _check_status(status, ("waiting", "delayed", "running", "scheduled"))
         jobs = [job async for job in self.jobs(status=status, owner=owner, timeout=timeout)]
-        jobs.reverse()  # or each cancel would let the next job of its group begin
+        jobs.reverse()  # otherwise each cancel would let the next job of its group begin
         ids = {job.id for job in jobs}
         # Children come last. Their ends would wake their parents, which then no longer have the status.
         child_ids = {job.id for job in jobs if self._has_parent_among(job, ids)}
@@ -437,8 +437,9 @@ class AsyncQueue(Generic[In, Out]):
 def process_pool(
     calls: Calls, processes: int | None, renew_after: int | None, other: str | None
 ) -> Pool | None:
-    """Return the pool for a worker's arguments; None: it has no processes. `other`: a conflicting
-    argument.
+    """Return the process pool for a worker's arguments; None: `processes` was not given.
+
+    `other`: the name of an argument that the user gave, and that can't be combined with `processes`.
     """
     if processes is None:
         if renew_after is not None:

@@ -69,7 +69,7 @@ class Recorder:
     async def record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
         """Replace the claimed record `job` by `after`, unless it was taken from this worker.
 
-        `may_wait`: claims will follow in a moment, and their commit can take this end along.
+        `may_wait`: claims will follow in a moment, so this write may wait to share their transaction.
         """
         await self._fail_if_unstorable(job, self._record(job, after, data, may_wait), data)
 
@@ -96,7 +96,7 @@ class Recorder:
                     await self._call_on_end(after, data)
                 return
         is_recorded = await rows.move(job, after, commit=commit)
-        if not is_recorded:  # an earlier write may have lost only its answer
+        if not is_recorded:  # an earlier write may have succeeded, with its reply lost
             stored = await rows.stored(job.id)
             is_recorded = stored is not None and replace(stored, revision=after.revision) == after
         if is_recorded:

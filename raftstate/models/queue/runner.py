@@ -1,12 +1,14 @@
-"""The main loop of a worker for one queue, under one lease: it claims jobs, runs them, and records the
-outcomes.
+"""A worker's main loop for one queue and one lease: it claims jobs, runs them, and records the outcomes.
 
-Claims and outcomes that are ready together share a transaction (`merging`), and a lost race costs no other
-job. While more jobs wait, the outcome of a job is held until the next poll, and shares the commit of its
-claims.
+To *claim* a job is to mark it in the store as running under this worker's lease. A *try* is one execution of
+a claimed job, and its *outcome* is a result, a failure, or a suspension such as a wait.
 
-A job that the store lists with this worker, but that does not run here, goes back to the queue without losing
-a try. That covers a claim whose answer was lost, and a job that was stopped.
+Claims and outcomes that are ready together share a transaction (see `base.merging`). Losing the race for one
+job doesn't affect the others. While more jobs wait, an outcome is held back until the next poll, and is
+committed together with that poll's claims.
+
+If the store lists a job under this worker, but the job is not running here, it goes back to the queue without
+using up a try. This happens if the reply to a claim was lost, or the job was stopped.
 
 A bad row never ends a worker. A job or a schedule that this worker can't take is logged and left to others.
 """
@@ -57,16 +59,16 @@ T = TypeVar("T")
 IsDone = Callable[[], Awaitable[bool]]
 
 _EMPTY_S = 0.1
-"""How often a worker that ends with its queue checks whether the queue is empty."""
+"""How often a worker with `until_empty=True` checks whether the queue is empty."""
 _FORGOTTEN_S = 0.5
 """How often a worker checks whether the owners of its jobs were forgotten. A forget can't notify it."""
 _REFUSALS_MAX = 5
 _SET_ASIDE_S = 60.0
-"""For how long a worker leaves a job alone that it can't take."""
+"""How long a worker skips a job that it has failed to take."""
 
 
 class JobRunner:
-    """Works on a queue until it is ended, or its lease is.
+    """Runs the jobs of one queue until `end` is called or the lease ends.
 
     Args:
         rows: the queue.
@@ -96,14 +98,15 @@ class JobRunner:
         self._refusals: Counter[tuple[str, int]] = Counter()
         """How often the claim of a job was refused, by its id and revision."""
         self._set_aside: dict[str, float] = {}
-        """Until when jobs are left alone, by their ids."""
+        """The ids of the jobs that this worker skips, each with the loop time at which that ends."""
         self._ttl_s = ttl_s
         self._lease = lease
         self._loop = asyncio.get_running_loop()
         self._tries: dict[str, RunningJob] = {}
         self._fatal_ids: set[str] = set()
-        """The ids of jobs that have ended the program. If they went back without losing a try, they would end
-        all workers.
+        """The ids of the jobs that were running when a signal handler raised `SystemExit`.
+
+        They must use up a try. Otherwise a job that causes the exit would end one worker after another.
         """
         self._try_ended = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -124,7 +127,10 @@ class JobRunner:
         await self._read_limits()
 
     def begin(self, is_done: IsDone | None, *chores: Callable[[], Awaitable[None]]) -> None:
-        """Begin to take jobs. `is_done`: says whether an idle worker should end. `chores`: further work."""
+        """Start claiming jobs, and start the background tasks.
+
+        `is_done`: returns whether an idle worker should end. `chores`: additional background tasks.
+        """
         self._taking = self._spawn(self._retrying(lambda: self._take_jobs(is_done)))
         for work in (self._follow_workers, self._clean_up_periodically, self._stop_forgotten, *chores):
             self._spawn(self._retrying(work))
@@ -190,10 +196,10 @@ class JobRunner:
 
     async def _take_jobs(self, is_done: IsDone | None) -> None:
         """Claim jobs whenever there is room. After an outage, this begins again."""
-        check_s, places, pool = 0.0, self._places, self._pool
+        requeue_at_s, places, pool = 0.0, self._places, self._pool
         while not pool.is_stopping:
-            if self._loop.time() >= check_s:
-                check_s = self._loop.time() + self._ttl_s
+            if self._loop.time() >= requeue_at_s:
+                requeue_at_s = self._loop.time() + self._ttl_s
                 await self._requeue()
             if pool.error is not None:
                 raise pool.error
@@ -201,14 +207,14 @@ class JobRunner:
             self._set_aside = {id: until_s for id, until_s in self._set_aside.items() if until_s > now_s}
             if (room := places.room(self._try_ended)) <= 0:
                 if now_s < self._finder.schedules_s:
-                    await self._until_try_ends(min(check_s, self._finder.schedules_s))
+                    await self._until_try_ends(min(requeue_at_s, self._finder.schedules_s))
                 else:
                     for schedule in await self._finder.due_schedules(self._set_aside):
                         await self._take(schedule)
                 continue
             # A job waits for the thread of its earlier try, which may still run here.
-            left = [id for queue, id in pool.abandoned_calls if queue == self._rules.name]
-            hung = {id: self._gives_up_at_s(id) for id in left if self._gives_up_at_s(id) > now_s}
+            abandoned = [id for queue, id in pool.abandoned_calls if queue == self._rules.name]
+            hung = {id: self._gives_up_at_s(id) for id in abandoned if self._gives_up_at_s(id) > now_s}
             jobs = await self._finder.poll(room, [*self._set_aside, *hung])
             if not jobs:
                 places.end_turn(self._try_ended)
@@ -217,7 +223,7 @@ class JobRunner:
                         self._stopped.set_result(None)
                     return
                 self._merger.flush()
-                until_s = check_s if is_done is None else self._loop.time() + _EMPTY_S
+                until_s = requeue_at_s if is_done is None else self._loop.time() + _EMPTY_S
                 jobs = await self._finder.wait(min((until_s, *hung.values())))
             if jobs and places.room(self._try_ended) > 0:
                 await self._claim_all(jobs)
@@ -238,13 +244,13 @@ class JobRunner:
         if any(map(outcomes.must_run_alone, jobs)):
             self._finder.stop_looking_ahead()
         if jobs and outcomes.must_run_alone(jobs[0]):
-            if self._places.tries:  # it takes nothing else meanwhile, or it would never be idle
+            if self._places.tries:  # wait until the worker is idle; other claims would keep it busy
                 await self._until_try_ends(self._loop.time() + AGAIN_S)
                 return
             jobs = jobs[:1]
         else:
             jobs = [job for job in jobs if not outcomes.must_run_alone(job)]
-        if is_counted(self._rows.limits):  # claims that are sent together would refuse each other
+        if is_counted(self._rows.limits):  # concurrent claims would compete for the same slot or rate row
             for job in jobs:
                 await self._take(job)
         else:  # all claims must have ended before an error leads to `_requeue`
@@ -255,11 +261,11 @@ class JobRunner:
 
     async def _take(self, job: JobRecord) -> None:
         """Claim a job, or add the job of a schedule."""
-        rows, seen = self._rows, (job.id, job.revision)
+        rows, version = self._rows, (job.id, job.revision)
         if job.id in self._set_aside:
             return
         try:
-            if seen in self._refusals:  # no other worker was faster, or the row would be gone
+            if version in self._refusals:  # refused before, and not by a lost race: the job is unchanged
                 await self._read_limits()
                 if await rows.repair(rows.key(*row, id_component(job.id, "job")) for row in lists_of(job)):
                     return
@@ -268,14 +274,14 @@ class JobRunner:
         except (InvalidArgumentError, DataLossError) as error:
             self._set_job_aside(job, error.message)
             return
-        if self._finder.still_next.compares:  # this refusal says nothing about the job
+        if self._finder.still_next.compares:  # a prefetched job: one with a higher priority may be the cause
             self._finder.stop_looking_ahead()
             return
         if len(self._refusals) > 1_000:
             self._refusals.clear()
-        self._refusals[seen] += 1
+        self._refusals[version] += 1
         has_contention = is_counted(rows.limits) or (job.cron is not None and job.group is not None)
-        if self._refusals[seen] >= _REFUSALS_MAX and not has_contention:
+        if self._refusals[version] >= _REFUSALS_MAX and not has_contention:
             self._set_job_aside(job, "the store refuses its claim each time")
 
     def _set_job_aside(self, job: JobRecord, why: str) -> None:
@@ -323,17 +329,20 @@ class JobRunner:
         revision = await self._move_while_alive(job, claimed, extra)
         if revision and self._has_lease():
             claimed = replace(claimed, revision=revision)
-            each = self._tries[job.id] = RunningJob(AsyncJob(rows, self._rules, claimed, data))
-            each.job.token, each.job._run.worker = revision, self._pool
-            self._places.tries.add(each)
-            each.task = self._spawn(self._run(each, claimed))
-            each.task.add_done_callback(lambda _: self._forget(job.id))
-            if self._check_count != check_count:  # that check did not know of this job
-                self._spawn(self._retrying(lambda: self._stop_if_taken(each)))
+            running = self._tries[job.id] = RunningJob(AsyncJob(rows, self._rules, claimed, data))
+            running.job.token, running.job._run.worker = revision, self._pool
+            self._places.tries.add(running)
+            running.task = self._spawn(self._run(running, claimed))
+            running.task.add_done_callback(lambda _: self._forget(job.id))
+            if self._check_count != check_count:  # `_check_workers` began during the claim and missed it
+                self._spawn(self._retrying(lambda: self._stop_if_taken(running)))
         return bool(revision)
 
     async def _fail_hung(self, job: JobRecord) -> bool:
-        """Count a try against a job that no other worker has taken. It must not run beside its thread."""
+        """Fail a try of a job whose earlier thread still runs here, and that no other worker has taken.
+
+        This worker can't start the job, because it would then run twice at once.
+        """
         why = Failure("the thread of an earlier try still runs, and no other worker has taken the job")
         after = outcomes.after_try(self._rules, replace(job.without_waits(), tries=job.tries + 1), why)
         self._pool.abandoned_at_s[self._rules.name, job.id] = self._loop.time()
@@ -367,7 +376,7 @@ class JobRunner:
 
     async def _requeue(self) -> None:
         """Put back the jobs that the store lists with this worker, and that don't run here."""
-        # Take this before the read, which then sees how all other tries have ended.
+        # Collect the ids before the read, so that the read sees the outcome of every try not among them.
         running = {*self._tries, *self._fatal_ids}
         for job in await self._rows.of(await self._claims(self._id)):
             if job.id not in running:
@@ -380,7 +389,7 @@ class JobRunner:
         return [row for span in spans async for row in scan(rows.store, *span, keys_only=True)]
 
     async def _requeue_all(self) -> None:
-        # A claim that was cut off may still be on its way. It can't come after a later write.
+        # A cancelled claim may still be in flight. It can't be applied after a later write, so write first.
         await self._merger.settle()
         await self._register()
         await self._requeue()
@@ -393,7 +402,7 @@ class JobRunner:
 
         try:
             outcome = await each.run(self._pool, self._rules.timeout_s, record_late)
-        except SystemExit:  # it comes from a signal's handler, so it must go on
+        except SystemExit:  # a signal handler raised it, so it must propagate
             self._fatal_ids.add(job.id)
             raise
         if outcome is None:
@@ -410,7 +419,7 @@ class JobRunner:
             self._places.only_to_record.add(each)
             self._places.wake()
         may_wait = each in self._places.only_to_record and self._finder.has_more
-        # Nobody else takes the job of a worker that is alive.
+        # Retry until it is stored: no other worker takes over the job of a live worker.
         await self._retrying(partial(self._recorder.record, job, after, each.job._data, may_wait))
 
     # ---- in the background
@@ -439,7 +448,7 @@ class JobRunner:
         if rows.limits_revision or "limits" in listed:
             await self._read_limits()
         running = await self._claims()
-        # Look at each claim itself: one that came after these reads is not in them.
+        # Check only the tries from before these reads. A later claim may be missing from `running`.
         stop_unless_among(tries, [row for row in running if rows.elements(row.key)[1] == self._id])
         dead_claims = [row for row in running if rows.elements(row.key)[1] not in workers]
         orphans = await rows.of(dead_claims)
@@ -453,10 +462,11 @@ class JobRunner:
         # The worker may have begun after the list of workers was read. One that is gone never comes back.
         if await rows.store.get(rows.key("workers", job.worker)) is None:
             after = outcomes.after_loss(self._rules, await self._recorder.as_counted(job))
-            if await rows.move(job, after):  # all workers try
+            if await rows.move(job, after):  # all workers race for this, and the winner reports it
                 await self._report_failure(after)
 
     async def _stop_forgotten(self) -> None:
+        """Periodically stop the running jobs whose owners were forgotten, which removes their claims."""
         while True:
             await asyncio.sleep(_FORGOTTEN_S)
             if owned := [each for each in self._tries.values() if each.job._record.owner_key_id]:

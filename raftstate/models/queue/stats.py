@@ -71,10 +71,10 @@ async def _oldest_ms(rows: JobRows, name: str, timeout: float | None) -> int:
     for _ in range(2 + _PAGES):
         page = await read_keys(rows.store, start, end, _PAGE_ROWS, timeout)
         for row in page.kvs:
-            names = rows.elements(row.key)
-            is_timed, time = names[1] != "now", cast(int, names[-2])
+            path = rows.elements(row.key)
+            is_timed, time = path[1] != "now", cast(int, path[-2])
             since_ms = min(since_ms, time if is_timed else time // 1_000)
         if not page.more:
             break
-        start = rows.span(*names[: 2 if is_timed else 3])[1]
+        start = rows.span(*path[: 2 if is_timed else 3])[1]
     return since_ms

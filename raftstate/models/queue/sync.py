@@ -1,4 +1,4 @@
-"""Queues for threads."""
+"""The blocking API of queues: `Queue`, `Job` and `Worker` wrap their async counterparts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Workers, which run the jobs of one queue or of several."""
+"""`AsyncWorker`: starts and stops the work on one or more queues, and resumes it after a lost lease."""
 
 from __future__ import annotations
 

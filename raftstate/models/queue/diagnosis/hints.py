@@ -139,7 +139,7 @@ class _Search:
     # ---- a job
 
     async def tree(self, rows: JobRows, job: JobRecord, subject: str) -> None:
-        """`subject`: the job's name in the hints."""
+        """Check a job and its descendants. `subject`: the job's name in the hints."""
         checks = self._check_due_job, self._check_unread, self._check_children
         await _run_all(check(rows, job, subject) for check in checks)
 
@@ -207,11 +207,11 @@ async def _open_children(rows: JobRows, job: JobRecord) -> list[JobLink]:
     """Return some children that have not ended: those that the job is parked on, and a few of each queue."""
     keys, store = rows.keys_of(job), rows.store
     awaited = [store.get(keys.named("step child", each.child)) for each in job.waits if each.child]
-    first, page = await asyncio.gather(
+    awaited_rows, page = await asyncio.gather(
         asyncio.gather(*awaited),
         store.range(*below(keys.of_run("step child")), limit=_LINKS_MAX, skip_count=True),
     )
-    links, taken = [link_in(row) for row in first if row is not None], Counter[str]()
+    links, taken = [link_in(row) for row in awaited_rows if row is not None], Counter[str]()
     if page.kvs:
         last = keys.of_run("step outcome", rows.elements(page.kvs[-1].key)[-1])
         start = keys.of_run("step outcome")

@@ -40,7 +40,11 @@ class Items(msgspec.Struct, frozen=True):
 
 
 class Overview(NamedTuple):
-    """`maps`: by the ids of the events that stand for them. `left_out`: how many earlier events there are."""
+    """A job's short timeline.
+
+    `maps`: the children of each large `map`, by the id of its summary event. `left_out`: how many earlier
+    events were omitted.
+    """
 
     events: list[JobEvent]
     maps: dict[str, Items]

@@ -113,7 +113,7 @@ class _ParentStore(MiddlewareStore):
     def __init__(self, parent: _Parent) -> None:
         self._parent = parent
         self._middleware = self._send
-        self.encryption = None  # the parent seals and opens the rows
+        self.encryption = None  # the parent encrypts and decrypts the rows
         self.outside = self
         self.timeout_s = TIMEOUT_S_DEFAULT
         self.job: AsyncJob | None = None
@@ -263,7 +263,7 @@ async def _as_task_of(job: AsyncJob, function: Coroutine[Any, Any, T]) -> T:
 
 
 def _run_on_job_loop(coroutine: Coroutine[Any, Any, T], /) -> T:
-    """Run a method of a job on a thread of the store, because the function may run a loop of its own."""
+    """Run a job's async method on a background loop, because the function may run a loop of its own."""
     with _starting:
         loop = _loop_of(os.getpid())
     return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
@@ -271,14 +271,14 @@ def _run_on_job_loop(coroutine: Coroutine[Any, Any, T], /) -> T:
 
 @cache
 def _loop_of(pid: int) -> asyncio.AbstractEventLoop:
-    """Return the loop that all threads of a job share, because one's wait lasts until another's step ends."""
+    """Return the loop that all threads of a job share: a wait in one may depend on a step in another."""
     loop = asyncio.new_event_loop()
     OwnThread("raftstate-job", loop.run_forever).start()
     return loop
 
 
 def main() -> None:
-    """Do the parent's orders, until it sends None."""
+    """Run the jobs that the parent sends, until it sends None."""
     job_process.is_child = True
     _die_with_parent()
     _leave_stopping_to_parent()

@@ -1,4 +1,4 @@
-"""Pools call the function of a worker. This module has their base, and the pool of asyncio tasks.
+"""A pool runs a worker's function in tasks, threads or processes. This module has `Pool` and `TaskPool`.
 
 A pool lasts as long as its worker, through all its leases.
 """
@@ -33,7 +33,7 @@ OnLateResult = Callable[[bytes], Coroutine[Any, Any, None]]
 
 
 class ByQueue(dict[str, Callable[[Any], object]]):
-    """The function of a worker that has one for each queue."""
+    """Maps queue names to functions, for a worker with one function for each queue."""
 
     def __call__(self, job: Any) -> object:
         """Call the function of a job's queue."""
@@ -96,7 +96,7 @@ class Pool(ABC):
         """How many calls could begin at once."""
 
     async def has_stopped(self) -> bool:
-        """Return `is_stopping`. A child process has to ask for that."""
+        """Return `is_stopping`. This is async because a child process has to ask its parent."""
         return self.is_stopping
 
     @abstractmethod
@@ -153,7 +153,7 @@ class Pool(ABC):
 
 
 def observe_call(job: AsyncJob, has_ended: bool) -> telemetry.Block:
-    """Return the block around `Calls.for_job`, in the task, thread or process that makes the call."""
+    """Return the tracing context for `Calls.for_job`. Enter it in the task, thread or process of the call."""
     if has_ended:
         return nullcontext()
     return telemetry.trace_job(job.queue, job.id, job.tries, job._record.trace)

@@ -1,4 +1,4 @@
-"""The pool of a worker with child processes; `child` is their program.
+"""The pool that runs a worker's jobs in child processes. The module `child` is their main program.
 
 The parent holds the lease and the claims, so no job can cost the lease. Each child is a fresh interpreter in
 a process group of its own: Ctrl-C reaches only the parent, and a kill also ends what the job has started.
@@ -41,8 +41,9 @@ _POLL_S, _AGAIN_S = 0.005, 1.0
 
 
 class Setup(NamedTuple):
-    """The first message to a child. `main`: for `multiprocessing.spawn.prepare`. `calls`: a pickle of
-    each.
+    """The first message to a child.
+
+    `main`: the argument of `multiprocessing.spawn.prepare`. `calls`: each field of `Calls`, pickled.
     """
 
     main: dict[str, Any]
@@ -76,13 +77,13 @@ class Answer(NamedTuple):
 
 
 class Early(NamedTuple):
-    """The outcome of a function whose steps still run. It counts if the job's timeout ends them."""
+    """A function's outcome, sent while its steps still run. It is used if the job times out first."""
 
     outcome: bytes | Failure | Ending
 
 
 class Last(NamedTuple):
-    """The outcome of a child in which a step still runs. Only a kill can end that."""
+    """A child's final outcome: a step is still running in it, so the parent must kill the child."""
 
     outcome: bytes | Failure | Ending
 
@@ -217,7 +218,7 @@ class _Child:
         while (code := self._process.poll()) is None:  # noqa: ASYNC110 - works on any loop and thread
             await asyncio.sleep(_POLL_S)
         if sys.platform != "win32":
-            with suppress(ChildProcessError):  # only the first process of a container inherits the others
+            with suppress(ChildProcessError):  # only PID 1 of a container inherits orphans to reap
                 for _ in range(int(STOP_S / _POLL_S)):
                     if not os.waitpid(-self._process.pid, os.WNOHANG)[0]:  # noqa: ASYNC222 - it does not wait
                         await asyncio.sleep(_POLL_S)

@@ -1,7 +1,7 @@
-"""The pool of a worker on threads.
+"""The pool that runs a worker's jobs on threads.
 
-Threads last as long as the worker, so they keep their connections. A thread can't be interrupted: if its call
-is cancelled, it is left behind, and a new one takes its place, within a bound.
+Threads last as long as the worker, so they keep their connections. A thread can't be interrupted. If its call
+is cancelled, the thread is abandoned and a new one replaces it, up to a limit; see `_THREADS_PER_PLACE`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ from raftstate.models.queue.stored.rows import log
 from raftstate.protocol.sealed import acting_for
 
 _THREADS_PER_PLACE = 3
-"""So up to twice the pool's size may be left behind before that costs places."""
+"""The limit on threads, as a multiple of the pool's size. Up to twice the size can be abandoned before the
+pool runs fewer jobs at once.
+"""
 
 _Outcome = asyncio.Future[bytes | Failure]
 
@@ -114,11 +116,11 @@ class ThreadPool(Pool):
         try:
             outcome = await asyncio.shield(running)
         except asyncio.CancelledError:
-            left = job.queue, job.id
-            self.abandoned_calls.append(left)
-            self.abandoned_at_s[left] = asyncio.get_running_loop().time()
+            queue_and_id = job.queue, job.id
+            self.abandoned_calls.append(queue_and_id)
+            self.abandoned_at_s[queue_and_id] = asyncio.get_running_loop().time()
             self._places -= 1
-            running.add_done_callback(partial(self._on_late_return, thread, left, late))
+            running.add_done_callback(partial(self._on_late_return, thread, queue_and_id, late))
             if self._places + len(self.abandoned_calls) < _THREADS_PER_PLACE * self.size:
                 self._places += 1
                 self.in_background(self._add_thread())

@@ -27,7 +27,7 @@ _SECONDS_MAX = 100 * 365 * 86_400
 """Longer times count as this long."""
 _PRIORITY_MAX = 1 << 31
 _NAME_LENGTH_MAX = 50_000
-"""Of an id, a group, a key and an owner. The record has them whole, and must fit beside a result."""
+"""The limit for an id, group, key or owner. The record holds them in full, and needs room for a result."""
 
 
 def queue_name(name: object) -> str:

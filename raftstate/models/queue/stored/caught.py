@@ -97,7 +97,7 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.stand_in(text, is_from_child)
 
     def stand_in(self, text: str, is_from_child: bool) -> Exception:
-        """Return the exception, of a subclass with this text; see `_stand_in_for`."""
+        """Rebuild the exception as an instance of a subclass whose `str` is `text`; see `_stand_in_for`."""
         error = self._without_constructor(lambda kind: _stand_in_for(kind, is_from_child))
         self.restore_attributes(error)
         vars(error)["_stored_text"] = text
@@ -187,7 +187,7 @@ def _slot_values(error: Exception) -> dict[str, object]:
 
 
 def _has_fields(value: object) -> bool:
-    """Return whether this is a program's own data, even if it has a status."""
+    """Return whether a value is a dataclass, struct or Pydantic model, even if it has an HTTP status."""
     markers = "__dataclass_fields__", "__struct_fields__", "model_dump"
     return any(hasattr(type(value), name) for name in markers)
 

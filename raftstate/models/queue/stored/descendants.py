@@ -50,9 +50,9 @@ async def _hand_over(rows: JobRows, job: JobRecord, timeout: float | None) -> Ch
             store.get(keys.ancestor, timeout=timeout),
             store.range(start, end, limit=_AT_ONCE, skip_count=True, timeout=timeout),
         )
-        same = Change((unmoved(keys.ancestor, ancestor_row),))
+        same_ancestor = Change((unmoved(keys.ancestor, ancestor_row),))
         if ancestor_row is None and not page.kvs:
-            return same + no_children
+            return same_ancestor + no_children
         if ancestor_row is None:
             ancestor = job.parent
             key = rows.of_queue(ancestor.queue).keys_of(ancestor).named("step child", ancestor.name)
@@ -61,12 +61,12 @@ async def _hand_over(rows: JobRows, job: JobRecord, timeout: float | None) -> Ch
             key = rows.of_queue(ancestor.queue).keys_of(ancestor).descendant(str(rows.name), job.id)
         link = await store.get(key, timeout=timeout)
         if link is None or link_in(link).id != job.id:  # nobody is above it any more
-            return same
+            return same_ancestor
         if not page.kvs:
-            await rows.commit(same + Change((rows.unmoved(job),), (Delete(key),)), timeout)
-            return same + no_children
+            await rows.commit(same_ancestor + Change((rows.unmoved(job),), (Delete(key),)), timeout)
+            return same_ancestor + no_children
         moves = await asyncio.gather(*(_move(rows, row, ancestor, timeout) for row in page.kvs))
-        change = sum(moves, same + Change((rows.unmoved(job), unmoved(key, link))))
+        change = sum(moves, same_ancestor + Change((rows.unmoved(job), unmoved(key, link))))
         if not await rows.commit(change.owned_by(job.sealed_for), timeout):
             return no_children  # this refuses the delete, which is then repeated
 

@@ -54,7 +54,7 @@ def encode_error(error: BaseException) -> Failure:
 def exception_of(failure: Failure, what: str) -> Exception:
     """Return the worker's exception if this process has its class, and else a `JobFailedError`.
 
-    If the class's constructor can't make it again, it is of both classes.
+    If the class's constructor can't rebuild it, the result is an instance of both classes.
     """
     error, message = failures.rebuild_exception(failure), f"{what} has failed for good: {failure.text}"
     with suppress(DataLossError):  # an earlier release or an import has left the details out

@@ -42,7 +42,7 @@ class Headers(Mapping[str, str]):
 
 
 def headers_in(headers: Any) -> dict[str, str] | None:
-    """Return what is stored of headers; None: these are none."""
+    """Return the headers to store, without secret or long ones; None: the object has no `items` method."""
     if not callable(getattr(type(headers), "items", None)):
         return None
     pairs = [(_text(name).lower(), _text(value)) for name, value in headers.items()]
@@ -52,7 +52,9 @@ def headers_in(headers: Any) -> dict[str, str] | None:
 
 
 class HttpPart(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What is stored of a response or a request. A request's headers and body may hold secrets."""
+    """The stored form of a response or a request. A request's headers and body may hold secrets, so
+    they are left out.
+    """
 
     fields: dict[str, int | bool | str]
     is_true: bool = True

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftstate.queue")
 
 _BUCKETS = 100
-"""Starts within this part of a period share an entry, so the row is small for any rate."""
+"""A rate's period is divided into this many buckets of starts, so its row stays small for any rate."""
 _MARGIN = 1.02
 """A function begins a moment after its claim, so a start counts for a little more than a period."""
 

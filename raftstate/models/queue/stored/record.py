@@ -27,7 +27,7 @@ Outcome = Literal["running", "done", "failed", "lost", "cancelled"]
 WHOLE_QUEUE = b""
 """Takes the place of a key's hash in the rows that count for the whole queue."""
 _ATTEMPTS_KEPT, _ATTEMPT_ERROR_MAX = 20, 300
-"""The history is a part of the record, which is written again at each step."""
+"""Limits on the history of tries. It is part of the record, which is rewritten at each change of state."""
 
 
 class Types(Protocol):
@@ -84,7 +84,10 @@ class Attempt(msgspec.Struct, frozen=True):
 
 
 class JobRecord(Record, frozen=True, omit_defaults=True):
-    """A job. Times are since 1970. Earlier releases drop the fields after `failure` when they write it."""
+    """A job's stored state. Times count from the Unix epoch.
+
+    Earlier releases drop the fields after `failure` when they rewrite a record.
+    """
 
     status: Status = "waiting"
     data: bytes | None = None
@@ -109,10 +112,10 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     failure: Failure | None = None
     """The failure of the last try that has failed."""
     was_due_ms: int = 0
-    """Its `due_ms`, once it has joined the jobs that may run."""
+    """The former `due_ms` of a delayed job that has become ready to run."""
     worker_name: str = ""
     attempts: tuple[Attempt, ...] = ()
-    """The last tries, except one that runs or is done. `history` adds that."""
+    """The latest tries, without a running or successful one, which `history` adds."""
     is_shared: bool = False
     """Whether other jobs may run beside this try."""
     excused: int = 0
@@ -149,12 +152,12 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
 
     @property
     def sealed_for(self) -> Owner | None:
-        """The owner of its rows, bound to the key. So no write gives a forgotten owner a new key."""
+        """The owner of its rows. It names the encryption key, so a forgotten owner gets no new one."""
         return Owner(self.owner, self.owner_key_id) if self.owner and self.owner_key_id else None
 
     @property
     def key_hash(self) -> bytes:
-        """What limits and fair shares count it under; empty: it has neither a key nor an owner."""
+        """The hash that per-key limits and fairness group it by; empty: it has neither a key nor an owner."""
         return self.owner_hash if self.key is None else _hashed("key", id_component(self.key, "job", "key"))
 
     @property
@@ -183,7 +186,7 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
         )
 
     def ended(self, status: Status, keep_s: float) -> JobRecord:
-        """Return the job as it ends now."""
+        """Return a copy that has ended now with this status, and expires after `keep_s`."""
         now = now_ms()
         until_ms = now + int(keep_s * 1e3)
         return replace(
@@ -217,7 +220,7 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
         return is_same and self.status in ("waiting", "dead")
 
     def as_ready(self) -> JobRecord:
-        """Return a delayed job as it joins those that may run. A retry keeps its place among them."""
+        """Return a copy of a delayed job that is ready to run. A retry keeps its old place in the queue."""
         due_ms = min(self.due_ms, now_ms())
         queued = self.queued_us if self.tries else due_ms * 1_000
         return replace(self.without_waits(), due_ms=0, was_due_ms=due_ms, queued_us=queued)
@@ -267,8 +270,9 @@ def owner_hash(store: Store | None, owner: str) -> bytes:
 
 
 async def owner_hashes(store: Store, owner: str, timeout: float | None) -> list[bytes]:
-    """Return all hashes that an owner may have. While a store moves to encryption, older jobs have
-    another.
+    """Return all hashes that an owner may have.
+
+    During a migration to encryption there are two, because older jobs were stored under a different hash.
     """
     await load_keys(store, timeout)
     older = [owner_hash(None, owner)] if await is_moving(store, timeout) else []
@@ -280,7 +284,7 @@ def _hashed(*elements: Element) -> bytes:
 
 
 async def with_owner(store: Store, job: JobRecord, owner: str, timeout: float | None) -> JobRecord:
-    """Return a job as it belongs to an owner, who gets a key if the store is encrypted."""
+    """Return a copy of a job with this owner. In an encrypted store, the owner gets a key."""
     owner_component(owner, "job")
     key_id, encryption = b"", store.encryption
     if encryption is not None and await encryption.phase(timeout) != "announced":
@@ -294,7 +298,7 @@ _last_us = 0
 
 
 def queued_us() -> int:
-    """Return the time in us, later than at the last call: jobs of one process keep their order."""
+    """Return the time in microseconds, strictly increasing, so that one process's jobs keep their order."""
     global _last_us
     _last_us = max(_last_us + 1, time.time_ns() // 1_000)
     return _last_us

@@ -1,7 +1,7 @@
-"""The rows of a queue, and the steps by which a job moves through them.
+"""The key layout of a queue, and the transactions that move a job from one state to the next.
 
-All keys begin with ("queue", name). A job is a record (see `records`), and has a row in one of these lists.
-That row serves as queue entry, claim and index at once:
+All keys begin with ("queue", name). A job has a record (see `base.records`), and a row in one of the lists
+below. A *list* is a key range that indexes jobs. That row serves as queue entry, claim and index at once:
 
     ("waiting", "cron", due, id)              a schedule, which adds a job each time that it is due
     ("waiting", "later", due, id)             it may run from that time on
@@ -30,7 +30,7 @@ The other rows:
     ("group", group)                          the turn of the next job, and the owner of the group's jobs
     ("of", id, ...)                           a job's large data, log and progress; see `wait_keys`, `stream`
 
-All rows of a job and of its group are sealed for its owner, so a forget takes them together.
+All rows of a job and of its group are encrypted under its owner's key, so `forget` removes them together.
 
 No clock decides who owns a job: it belongs to a worker until that worker's row is gone. With times as claims,
 jobs ran twice or not at all when clocks differed.
@@ -84,12 +84,15 @@ WAITING, RUNNING = ("waiting", "restricted"), ("with", "restricted with")
 """The lists of plain jobs, and of restricted ones."""
 
 INLINE_BYTES_MAX = 1_000
-"""Larger data have a row of their own, because a record is written again at each step."""
+"""Larger job data get their own row, because the record is rewritten at each change of state."""
 JOBS_AT_ONCE = 25
-"""Jobs that are changed in one transaction. Each takes up to four operations, and an etcd allows 120."""
+"""How many jobs are changed in one transaction. Each takes up to four operations, and etcd allows 126."""
 _CLEARED_AT_ONCE = 10 * JOBS_AT_ONCE
-"""With one transaction at a time, busy workers would end jobs faster than expired ones are deleted."""
+"""How many expired jobs are deleted at once, in concurrent transactions. With one transaction at a time, busy
+workers would end jobs faster than expired ones are deleted.
+"""
 _COPIED = (*WAITING, "restricted by key")
+"""The lists whose rows hold a copy of the job's record."""
 _packed = lru_cache(maxsize=256)(pack)
 
 
@@ -110,14 +113,14 @@ class JobRows(Records[JobRecord]):
         self._of_prefix = self.key("of")
         self.limits_key = self.key("workers", "limits")
         self.limits = NO_LIMITS
-        """As last read. Adds and claims compare `same_limits`, so they notice a change."""
+        """The limits as last read. Adds and claims compare `same_limits`, so they notice a change."""
         self.limits_revision = 0
         self.same_limits = Change((unmoved(self.limits_key, None),))
         self._limits_read_at = 0
         self._others: dict[Element, JobRows] = {}
 
     def key(self, *elements: Element) -> bytes:
-        """See `Records.key`. Each step of a job names the same few lists, so their prefixes are cached."""
+        """See `Records.key`. Every job passes through the same few lists, so their prefixes are cached."""
         return self._place + _packed(elements[:2]) + pack(elements[2:])
 
     def key_in(self, id: str, *elements: Element) -> bytes:
@@ -166,7 +169,10 @@ class JobRows(Records[JobRecord]):
         return where(self.key_of(job.id)).mod_revision == job.revision
 
     def has_no_message(self, job: JobRecord) -> Compare:
-        """Return a compare that holds until a job's first message. Each end takes one, so it is quick."""
+        """Return a compare that holds until a job's first message.
+
+        Every job needs one when it ends, so the key is built from a cached prefix.
+        """
         return where(self._of_prefix + pack((id_component(job.id, "job"),)) + MESSAGE_COUNT).mod_revision == 0
 
     def change(self, old: JobRecord | None, new: JobRecord | None) -> Change:
@@ -210,12 +216,12 @@ class JobRows(Records[JobRecord]):
     async def change_limits(
         self, changed: Callable[[QueueLimits], QueueLimits], timeout: float | None
     ) -> None:
-        """Store the limits as a function changes them. Afterwards their row exists."""
+        """Replace the stored limits with `changed(limits)`. This creates their row if it is missing."""
         while (new := changed(await self.read_limits(timeout))) != self.limits or not self.limits_revision:
             put = Put(self.limits_key, msgspec.msgpack.encode(new))
             await self.commit(self.same_limits + Change((), (put,)), timeout)
 
-    # ---- list rows that don't fit their jobs
+    # ---- list rows that don't match their jobs' records
 
     async def of(
         self, rows: Sequence[Row], *, timeout: float | None = None, strict: bool = False
@@ -244,10 +250,10 @@ class JobRows(Records[JobRecord]):
                     raise
 
     async def repair(self, keys: Iterable[bytes]) -> bool:
-        """Make list rows fit their jobs again. Return whether any did not.
+        """Delete or rewrite list rows that don't match their jobs' records. Return whether any was repaired.
 
-        A claim assumes that a copy has the revision of its record, but a restore writes each row by itself.
-        And a program of an earlier release that cancels a restricted job leaves its list rows behind.
+        A claim assumes that the copy in a list row has the record's revision, but a restore writes each row
+        separately. And an earlier release that cancels a restricted job leaves its list rows behind.
         """
         return any(await asyncio.gather(*map(self._repair, keys)))
 
@@ -255,20 +261,20 @@ class JobRows(Records[JobRecord]):
         found = (await read_keys(self.store, key, key + b"\x00", 1)).kvs
         if not found:
             return False
-        names, same = self.elements(key), unmoved(key, found[0])
-        record_key = self.key("record", names[-1])
+        path, row_unchanged = self.elements(key), unmoved(key, found[0])
+        record_key = self.key("record", path[-1])
         try:
             job = await self._read(record_key, None)
         except DataLossError as error:
-            log.error("queue %r: job %.200r can't run, and is unlisted: %s", self.name, names[-1], error)
-            return bool(await self.commit(Change((same,), (Delete(key),))))
-        if job is None or names[:-1] not in lists_of(job):
-            still = where(record_key).mod_revision == (0 if job is None else job.revision)
-            return bool(await self.commit(Change((same, still), (Delete(key),))))
-        is_copy_stale = names[0] in _COPIED and found[0].mod_revision != job.revision
+            log.error("queue %r: job %.200r can't run, and is unlisted: %s", self.name, path[-1], error)
+            return bool(await self.commit(Change((row_unchanged,), (Delete(key),))))
+        if job is None or path[:-1] not in lists_of(job):
+            record_unchanged = where(record_key).mod_revision == (0 if job is None else job.revision)
+            return bool(await self.commit(Change((row_unchanged, record_unchanged), (Delete(key),))))
+        is_copy_stale = path[0] in _COPIED and found[0].mod_revision != job.revision
         return is_copy_stale and bool(await self.commit(self.change(job, job)))
 
-    # ---- the steps of a job
+    # ---- a job's changes of state
 
     async def prepare(
         self, old: JobRecord | None, new: JobRecord | None, timeout: float | None = None
@@ -300,13 +306,14 @@ class JobRows(Records[JobRecord]):
     async def _join_group(
         self, job: JobRecord, group: str, timeout: float | None
     ) -> tuple[JobRecord, Change]:
+        """Return the job with the next turn of its group, and the change that takes that turn."""
         key, owner = self.key("group", group_component(group)), job.owner_hash.hex().encode()
         row = await self.store.get(key, timeout=timeout)
         turn, _, group_owner = (b"0", b"", owner) if row is None else row.value.partition(b" ")
         if group_owner != owner and job.owner is not None:
             hashes = await owner_hashes(self.store, job.owner, timeout)
             group_owner = owner if group_owner in [each.hex().encode() for each in hashes] else group_owner
-        if group_owner != owner:  # a forget would take the job that runs, and the others would wait for ever
+        if group_owner != owner:  # forgetting the running job's owner would block the other jobs for ever
             raise InvalidArgumentError(
                 f"group {group!r:.80} has jobs of another owner, or of none; the jobs of a group share their"
                 " owner, so choose another group",
@@ -317,7 +324,7 @@ class JobRows(Records[JobRecord]):
 
     async def delete_bulk_rows(self, job: JobRecord, timeout: float | None) -> None:
         """Delete a long log and many steps in batches. The store refuses a transaction with too many."""
-        start = self.key_in(job.id, "log")  # the data come before it, and stay to the last
+        start = self.key_in(job.id, "log")  # the data row sorts before this, and is deleted last
         end = self.span("of", id_component(job.id, "job"))[1]
         while True:
             page = await read_keys(self.store, start, end, DELETED_KEYS_MAX, timeout)
@@ -332,7 +339,7 @@ class JobRows(Records[JobRecord]):
         key = self.key("group", group_component(group))
         span = self.span("waiting turn", group_component(group))
         while True:
-            # Read the group first: a job that is added after that moves its row.
+            # Read the group's row first: a job that is added later rewrites it, which fails the compare.
             row = await self.store.get(key, timeout=timeout)
             next_in_line = await self.store.range(*span, limit=1, skip_count=True, timeout=timeout)
             if not next_in_line.kvs:
@@ -356,8 +363,8 @@ class JobRows(Records[JobRecord]):
         """
         commit = commit or partial(self.commit, timeout=timeout)
         while not await commit(await self.prepare(old, new, timeout) + (extra or Change())):
-            now = await self.stored(old.id, timeout=timeout)
-            if now is None or now.revision != old.revision:
+            current = await self.stored(old.id, timeout=timeout)
+            if current is None or current.revision != old.revision:
                 return False
         return True
 
@@ -378,7 +385,8 @@ class JobRows(Records[JobRecord]):
         Returns False if that was refused. Raises InvalidArgumentError if this machine doesn't know the zone.
         """
         assert schedule.cron is not None
-        # After both times, so that no clock can repeat a time, and a long break is made up for only once.
+        # Start from the later of the due time and now. Then a slow clock can't fire the same time twice, and
+        # a long outage causes only one catch-up job.
         due_ms = cron.next_ms(schedule.cron, schedule.zone, max(schedule.due_ms, now_ms()))
         change = self.change(schedule, replace(schedule, due_ms=due_ms))
         id = f"{schedule.id}@{datetime.fromtimestamp(schedule.due_ms // 1_000, UTC):%Y-%m-%dT%H:%M:%SZ}"
@@ -403,9 +411,7 @@ class JobRows(Records[JobRecord]):
         return self.span("ended", status)[0], self.key("ended", status, -now_ms())
 
     async def clear(self, timeout: float | None = None) -> int:
-        """Delete the jobs that have expired, and return how many. Leave them to another process that does the
-        same.
-        """
+        """Delete the expired jobs, and return how many. Back off if another process is deleting them."""
         cleared = 0
         for status in ENDED:
             start, end, more = self.kept(status)[1], self.span("ended", status)[1], True
@@ -425,12 +431,12 @@ class JobRows(Records[JobRecord]):
         change = sum(await asyncio.gather(*(self.prepare(job, None, timeout) for job in jobs)), Change())
         if jobs and await self.commit(change, timeout):
             return len(jobs)
-        # Jobs of one tree can refuse each other, because each hands its children over to the one above.
+        # Deletes within one job tree can conflict, because each hands its children over to an ancestor.
         return sum([await self.move(job, None, None, timeout) for job in jobs if job.parent is not None])
 
     async def _clear_limits(self, timeout: float | None) -> None:
         """Delete claims and starts that no longer count, and the row of the limits if nothing needs it."""
-        limits, same = await self.read_limits(timeout), self.same_limits
+        limits, same_limits = await self.read_limits(timeout), self.same_limits
         if not self.limits_revision:
             return
         for name in ("slot", "restricted with"):  # a program of an earlier release may have ended their jobs
@@ -447,7 +453,7 @@ class JobRows(Records[JobRecord]):
         has_jobs = await has_keys(self.store, start, end, timeout)
         if limits == NO_LIMITS and not has_starts and not has_jobs:
             unused = Change((where(start, range_end=end).missing(),), (Delete(self.limits_key),))
-            await self.commit(same + unused, timeout)
+            await self.commit(same_limits + unused, timeout)
 
     @property
     def busy_spans(self) -> list[tuple[bytes, bytes]]:

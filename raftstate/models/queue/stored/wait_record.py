@@ -139,7 +139,7 @@ class Sent(msgspec.Struct, frozen=True):
 
 
 class LastRetry(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The last retry of a job from a step. Until its calls are dropped, it has the job's times."""
+    """A job's last `retry(from_step=)`. The times are the job's, and are kept until its calls are dropped."""
 
     number: int
     from_step: str
