@@ -39,7 +39,7 @@ from raftstate.protocol.operations import Put
 
 _PAGE = 100
 _MESSAGES_AT_ONCE = 18
-"""Messages per transaction. Each takes up to six operations, and etcd allows 120."""
+"""Messages per transaction. Each takes up to six operations, and etcd allows 126."""
 
 _encode = msgspec.msgpack.encode
 

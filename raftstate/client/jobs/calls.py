@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import inspect
 import json
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from datetime import datetime
 from functools import cached_property, partial
 from hashlib import blake2b
@@ -18,7 +17,7 @@ from raftstate.client.jobs.awaiting import Unawaited
 from raftstate.client.jobs.handled import HandledErrors
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, JobCancelledError, RaftstateError
 from raftstate.models.base.arguments import check_whole, plain_name, unwrap_partial
-from raftstate.models.base.steps.blocks import KeepingError
+from raftstate.models.base.blocks import block
 from raftstate.models.base.steps.kept import is_final
 from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
@@ -68,12 +67,9 @@ class TypedRun:
         self.failure = Escaping(error)
         return self.failure
 
-    def calling(self, method: str | None = None) -> KeepingError:
+    @block
+    def calling(self, method: str | None = None) -> Generator[None]:
         """Return the block around a method of the context. None: around code that calls the job itself."""
-        return KeepingError(self._calling(method))
-
-    @contextmanager
-    def _calling(self, method: str | None) -> Iterator[None]:
         # A step that has begun must finish, or a sibling's mistake would make it run twice.
         if not (self._run.has_calls and self._run.calls.steps.is_in_step()):
             self.unawaited.check()
@@ -127,19 +123,19 @@ class StepFunction:
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """Return the result, or a coroutine for it."""
-        with KeepingError(_cancel_as_error()):
+        with _cancel_as_error():
             result = self._function(*args, **kwargs)
         if inspect.isawaitable(result):
             return self._awaited(result)
         return codec.Declared(result, self._shape.encode)
 
     async def _awaited(self, result: Awaitable[object]) -> codec.Declared:
-        with KeepingError(_cancel_as_error()):
+        with _cancel_as_error():
             return codec.Declared(await result, self._shape.encode)
 
 
-@contextmanager
-def _cancel_as_error() -> Iterator[None]:
+@block
+def _cancel_as_error() -> Generator[None]:
     """Turn `JobCancelled` back into `JobCancelledError` within a step, as it is in a plain job."""
     try:
         yield

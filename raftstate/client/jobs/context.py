@@ -128,7 +128,8 @@ class AsyncJobContext(BaseContext):
 
         - their class, their `__cause__`, and the first eight members of a group;
         - attributes of up to 8 kB that are plain data, enums, Decimals, dates or dataclasses;
-        - the first 8 kB of the `errors()` of Pydantic's `ValidationError`, with small inputs as JSON data;
+        - the first 8 kB of the `errors()` of Pydantic's `ValidationError`. Their `input` is None, because it
+          may hold secrets. They have no `url`, and only Pydantic's own types keep their `ctx`, as JSON data;
         - the status, URL, headers and first 8 kB of an HTTP `response`, as `status_code`, `headers`, `text`
           and `json()`. Cookies and the headers of the request are left out.
 

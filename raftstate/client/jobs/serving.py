@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Coroutine, Generator, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
@@ -18,7 +17,7 @@ from raftstate.client.sync_client import Client
 from raftstate.errors import InvalidArgumentError
 from raftstate.models import AsyncJob, AsyncQueue, AsyncWorker, Definition, Job
 from raftstate.models.base.arguments import check_whole, duration_s
-from raftstate.models.base.steps.blocks import KeepingError
+from raftstate.models.base.blocks import block
 from raftstate.models.codec import codec
 from raftstate.models.queue.pools.mixed import MixedPool
 from raftstate.models.queue.pools.pool import ByQueue, Calls, Pool, TaskPool
@@ -128,14 +127,14 @@ async def _store_schedule(queue: AsyncQueue, definition: Definition) -> None:
 
 def _run(definition: Definition, clients: Clients, job: Job) -> codec.Declared:
     shared = TypedRun(job._async, clients)
-    with KeepingError(_unwrapping_errors(shared)):
+    with _unwrapping_errors(shared):
         result = definition.function(JobContext(job, shared), *_arguments(definition, job._async))
     return codec.Declared(result, definition._result_shape.encode)
 
 
 async def _run_async(definition: Definition, clients: Clients, job: AsyncJob) -> codec.Declared:
     shared = TypedRun(job, clients)
-    with KeepingError(_unwrapping_errors(shared)):
+    with _unwrapping_errors(shared):
         result = await definition.function(AsyncJobContext(job, shared), *_arguments(definition, job))
     return codec.Declared(result, definition._result_shape.encode)
 
@@ -144,8 +143,8 @@ def _arguments(definition: Definition, job: AsyncJob) -> tuple[object, ...]:
     return () if definition._parameter is None else (job.data,)
 
 
-@contextmanager
-def _unwrapping_errors(shared: TypedRun) -> Iterator[None]:
+@block
+def _unwrapping_errors(shared: TypedRun) -> Generator[None]:
     """Return the block around a job's function. It raises the original errors in place of `Escaping` ones."""
     try:
         yield

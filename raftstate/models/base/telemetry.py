@@ -13,14 +13,15 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Generator, Mapping
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from functools import cache, partial
 from typing import Any, NamedTuple
 
 from raftstate._util.logs import get_logger
 from raftstate.errors import ConflictError
 from raftstate.models.base.arguments import unwrap_partial
+from raftstate.models.base.blocks import block
 
 NAMES = "OTEL_INSTRUMENTATION_RAFTSTATE_CAPTURE_NAMES"
 _DISABLED = "OTEL_PYTHON_DISABLED_INSTRUMENTATIONS"
@@ -176,10 +177,12 @@ def _messaging(operation: str, kind: str, queue: str) -> Attributes:
     }
 
 
-@contextmanager
-def _observe(operation: _Operation) -> Iterator[None]:
+@block
+def _observe(operation: _Operation) -> Generator[None]:
     begun_s, ending = time.perf_counter(), {"raftstate.outcome": "done"}
-    with _span(operation) as span:
+    # `closing` ends the span without the error, which OpenTelemetry's `@contextmanager` could replace.
+    with closing(ExitStack()) as stack:
+        span = stack.enter_context(_span(operation))
         try:
             yield
         except BaseException as error:
@@ -215,7 +218,7 @@ def _span(operation: _Operation) -> AbstractContextManager[Any]:
         parent = of_job or trace.set_span_in_context(trace.INVALID_SPAN)
     elif trace.get_current_span().get_span_context().is_valid:
         parent = None
-    block: AbstractContextManager[Any] = _tracer(trace.get_tracer_provider()).start_as_current_span(
+    spanning: AbstractContextManager[Any] = _tracer(trace.get_tracer_provider()).start_as_current_span(
         operation.name,
         parent,
         trace.SpanKind[operation.kind],
@@ -228,7 +231,7 @@ def _span(operation: _Operation) -> AbstractContextManager[Any]:
         record_exception=False,  # both would store the error's message
         set_status_on_exception=False,
     )
-    return block
+    return spanning
 
 
 def _measure(operation: _Operation, seconds: float, ending: Attributes) -> None:

@@ -27,7 +27,7 @@ from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
 _DELETED_AT_ONCE = 100
-"""Operations per transaction. A store may allow only 120."""
+"""Operations per transaction. A store may allow only 126."""
 
 
 class Retention(NamedTuple):

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import warnings
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -176,3 +177,18 @@ with raftstate.connect(sys.argv[1]) as store:
 assert not [name for name in sys.modules if name.startswith("opentelemetry")]
 """
     subprocess.run([sys.executable, "-c", program, f"embedded:{tmp_path / 'store'}"], check=True)
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenError(Exception):
+    code: int
+
+
+def test_a_frozen_error_passes_through_spans(store: raftstate.Client, spans: InMemorySpanExporter) -> None:
+    queue = store.queue("orders", retries=0)
+    added = queue.add()
+    queue.work(lambda job: job.step("pay", charge, [FrozenError(402)]), until_empty=True)
+    added.refresh()
+    assert added.error == "FrozenError: 402"
+    types = [span.attributes.get("error.type", "") for span in spans.get_finished_spans()]
+    assert [each.rpartition(".")[2] for each in types if each] == ["FrozenError"] * 2

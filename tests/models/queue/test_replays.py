@@ -19,6 +19,7 @@ from urllib.error import HTTPError, URLError
 import httpx
 import pydantic
 import pytest
+from pydantic_core import PydanticCustomError
 
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue
@@ -63,9 +64,26 @@ class SlotsError(Exception):
     code: int
 
 
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    code: int
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenSlotsError(Exception):
+    code: int
+
+
+class ExitGroup(ExceptionGroup):
+    def __new__(cls, errors: list[Exception], code: int) -> ExitGroup:
+        group = super().__new__(cls, "the batch has failed", errors)
+        group.code = code
+        return group
+
+
 class OwnNewError(OSError):
-    def __new__(cls, *, code: int) -> OwnNewError:
-        return super().__new__(cls)
+    def __new__(cls, *_: object, **fields: int) -> OwnNewError:
+        return super().__new__(cls, fields["code"])
 
     def __init__(self, *, code: int) -> None:
         self.code = code
@@ -78,12 +96,17 @@ class ProxyError(Exception):
         return {"code": 402}[name]
 
 
-class Order(pydantic.BaseModel):
+class Order(pydantic.BaseModel, extra="forbid"):
     counts: list[pydantic.PositiveInt]
 
 
 class Login(pydantic.BaseModel, hide_input_in_errors=True):
     pin: int
+
+    @pydantic.field_validator("pin")
+    @classmethod
+    def refuse(cls, pin: int) -> int:
+        raise PydanticCustomError("weak", "the pin is weak", {"hint": "secret"})
 
 
 def raised_by(function: Any, **arguments: object) -> Exception:
@@ -94,12 +117,15 @@ def raised_by(function: Any, **arguments: object) -> Exception:
 
 READS = {
     "slots": (SlotsError(code=402), lambda e: e.code),
+    "frozen": (FrozenError(402), lambda e: e.code),
+    "frozen slots": (FrozenSlotsError(402), lambda e: e.code),
+    "own group": (ExitGroup([KeyError("a")], 3), lambda e: (e.code, e.message, repr(e.exceptions))),
     "own __new__": (OwnNewError(code=402), lambda e: e.code),
     "own __getattr__": (ProxyError("declined"), lambda e: (e.code, str(e))),
     "unicode": (raised_by((b"a" * 9_000 + b"\xff").decode), lambda e: (e.encoding, e.start, e.end, e.reason)),
     "pydantic": (
         raised_by(Order, counts=["x", 0]),
-        lambda e: (e.title, e.errors(include_url=False), "2 validation errors for Order" in str(e)),
+        lambda e: (e.title, e.errors(include_url=False, include_input=False), "errors for Order" in str(e)),
     ),
     "pydantic, large input": (
         raised_by(Order, counts="x" * 200_000),
@@ -107,6 +133,12 @@ READS = {
     ),
     "pydantic, no JSON": (raised_by(Order, counts=b"\xff"), lambda e: e.errors()[0]["type"]),
     "pydantic, many errors": (raised_by(Order, counts=[0] * 5_000), lambda e: e.errors()[9]["loc"]),
+    "pydantic, long key": (raised_by(Order, counts=[], **{"😀" * 9_000: 1}), lambda e: e.errors()[0]["type"]),
+    "pydantic, missing field": (
+        raised_by(pydantic.create_model("Settings", port=(int, ...)), a="a" * 50, b="secret", c="c" * 50),
+        lambda e: e.errors()[0]["loc"],
+    ),
+    "pydantic, own type": (raised_by(Login, pin=1), lambda e: (e.errors()[0]["type"], e.errors()[0]["msg"])),
     "pydantic, hidden input": (raised_by(Login, pin="secret"), lambda e: e.errors()[0]["loc"]),
     "http": (
         refusal(),

@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, ParamSpec
@@ -19,8 +19,8 @@ from typing import Any, ParamSpec
 from raftstate.errors import ConflictError, InvalidArgumentError, JobCancelledError, RaftstateError
 from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import plain_name, unwrap_partial
+from raftstate.models.base.blocks import block
 from raftstate.models.base.failures import Failure, failure_of, message_of
-from raftstate.models.base.steps.blocks import KeepingError
 from raftstate.models.base.steps.kept import UNSTORABLE, StepResult
 from raftstate.models.base.steps.options import Options
 from raftstate.models.base.steps.running import FINISH_S, OpenStep, RunningSteps, log, open_steps
@@ -137,11 +137,11 @@ class StepRunner:
             StepFailedError: the step has failed for good; see `with_options`.
         """
         name = plain_name(name)
-        with KeepingError(self._calling(name)):
+        with self._calling(name):
             found = await self._begin(name, function)
             if not isinstance(found, StepResult):
                 attempting = self._attempting(name, (args, kwargs))
-                with KeepingError(attempting), KeepingError(telemetry.trace_step(name, function)):
+                with attempting, telemetry.trace_step(name, function):
                     result = await self._attempt(name, found, partial(function, *args, **kwargs))
                     found = await self.end_step(name, result)
             if asyncio.current_task() is not self.task:
@@ -183,8 +183,8 @@ class StepRunner:
         for inner in set(self._inner_names.pop(name)) - self._active:
             self.forget_step(inner)
 
-    @contextmanager
-    def _attempting(self, name: str, arguments: Arguments) -> Iterator[None]:
+    @block
+    def _attempting(self, name: str, arguments: Arguments) -> Generator[None]:
         """Wrap all attempts of a step that has no stored result. This runs on the caller's thread."""
         outer = open_steps.set((*open_steps.get(), OpenStep(self._running, name)))
         self._active.add(name)

@@ -14,7 +14,6 @@ from raftstate._util.sync_wrapper import Run
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import plain_name
-from raftstate.models.base.steps.blocks import KeepingError
 from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.steps.runner import StepRunner
 
@@ -27,11 +26,11 @@ def run_step(
 ) -> Any:
     """Run a step once and return its stored result; see `StepRunner.step`."""
     name, run = plain_name(name), partial(_run_unwrapping_stop_iteration, run)
-    with KeepingError(steps._calling(name)):
+    with steps._calling(name):
         found = run(steps._begin(name, function))
         if not isinstance(found, StepResult):
             attempting = steps._attempting(name, (args, kwargs))
-            with KeepingError(attempting), KeepingError(telemetry.trace_step(name, function)):
+            with attempting, telemetry.trace_step(name, function):
                 result = _attempt(steps, run, name, found, partial(function, *args, **kwargs))
                 if inspect.iscoroutine(result):
                     result.close()  # nobody awaits it

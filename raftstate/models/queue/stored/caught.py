@@ -14,13 +14,21 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import JobFailedError
-from raftstate.models.base.failures import Failure, add_note, failure_of, loaded_class, rebuild_exception
+from raftstate.models.base.failures import (
+    Failure,
+    add_note,
+    escape_surrogates,
+    failure_of,
+    loaded_class,
+    rebuild_exception,
+)
 from raftstate.models.codec import codec
 from raftstate.models.queue.stored.http_parts import Headers, HttpPart, StoredHttp, headers_in
 from raftstate.models.queue.stored.validation_errors import VALIDATION_ERROR, Validation
 
 _ATTRIBUTE_BYTES_MAX, _ALL_BYTES_MAX, _ATTRIBUTES_MAX = 8_000, 24_000, 30
 _MEMBERS_MAX, _DEPTH_MAX, _HTTP_PARTS_MAX = 8, 2, 3
+_MESSAGE_MAX = 1_000
 _WITH_DATA = OSError, ImportError, SyntaxError, UnicodeDecodeError, UnicodeEncodeError
 """Python's own exceptions whose slots hold data that handlers read."""
 _PLAIN_TYPES = type(None), bool, int, float, str, bytes, list, dict
@@ -46,6 +54,7 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
     is_held: bool = False
     """It was stored by a stopping worker, and not by a wait. So it applies to the next run only."""
     validation: Validation | None = None
+    group_message: str = ""
 
     @classmethod
     def of(cls, error: Exception, depth: int = 0) -> Caught:
@@ -56,8 +65,10 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
             with suppress(Exception):  # it is no data, or it refuses to be read
                 caught._add_attribute(name, value)
         if VALIDATION_ERROR in caught.classes:
-            with suppress(Exception):  # an input refuses to be shown; the replay still gets the class
+            with suppress(Exception):  # its context refuses to be shown; the replay still gets the class
                 caught = replace(caught, validation=Validation.of(error))
+        if isinstance(error, ExceptionGroup):
+            caught = replace(caught, group_message=escape_surrogates(str(error.message))[:_MESSAGE_MAX])
         if depth:  # the outermost traceback shows them all
             caught = replace(caught, failure=replace(caught.failure, traceback=""))
         if depth == _DEPTH_MAX:
@@ -135,11 +146,12 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         known = {_path(each): each for each in _with_subclasses(Exception) if each not in stand_ins}
         text = self.failure.text.partition(": ")[2]
         for kind in (known[path] for path in self.classes if path in known):
-            with suppress(TypeError):  # it wants other arguments, or has no subclasses; so a base is next
+            with suppress(Exception):  # it wants other arguments, or has no subclasses; so a base is next
                 error_class = class_for(kind)
                 if issubclass(error_class, ExceptionGroup):
                     members = [each.exception() for each in self.members] or [Exception(text)]
-                    return error_class(text.rpartition(" (")[0], members)
+                    message = self.group_message or text.rpartition(" (")[0]
+                    return ExceptionGroup.__new__(error_class, message, members)
                 error = self._allocate(error_class)
                 arguments = codec.decode(self.failure.arguments) if self.failure.arguments else (text,)
                 Exception.__init__(error, *arguments)  # a frozen dataclass refuses to set `args`
@@ -149,10 +161,10 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
     def _allocate(self, kind: type[Exception]) -> Exception:
         """Return a bare instance. Raises TypeError for a compiled class that needs arguments."""
         if VALIDATION_ERROR in map(_path, kind.__mro__):
-            return (self.validation or Validation("", [])).create(kind)
+            return (self.validation or Validation.from_text(self.failure.text)).create(kind)
         for base in kind.__mro__:
             if issubclass(base, Exception):
-                with suppress(TypeError):  # its `__new__` needs arguments, so the next base's has to do
+                with suppress(Exception):  # its `__new__` needs arguments, so the next base's has to do
                     return base.__new__(kind)
         raise TypeError(f"{kind.__name__} can't be created without arguments")
 

@@ -15,8 +15,8 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Generator
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import cached_property
 from typing import Any, NoReturn, Protocol
@@ -25,6 +25,7 @@ import msgspec
 
 from raftstate._util.loop_lock import LoopLock
 from raftstate.errors import ConflictError, DataLossError, JobCancelledError
+from raftstate.models.base.blocks import block
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.scan import DELETED_KEYS_MAX, read_keys
@@ -293,8 +294,8 @@ class JobRun(JobClaim):
 
     # ---- suspending
 
-    @contextmanager
-    def calling(self) -> Iterator[None]:
+    @block
+    def calling(self) -> Generator[None]:
         """Wrap a named call. The job does not park while one is in progress."""
         is_in_step = self.calls.steps.is_in_step()
         if self.ending is not None:
@@ -306,8 +307,8 @@ class JobRun(JobClaim):
         with self._track_call(is_in_step):
             yield
 
-    @contextmanager
-    def _track_call(self, is_in_step: bool) -> Iterator[None]:
+    @block
+    def _track_call(self, is_in_step: bool) -> Generator[None]:
         with self.calls.tasks.calling(is_in_step):
             try:
                 yield

@@ -9,16 +9,15 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Generator
 from typing import Any
 
 import msgspec
 
 from raftstate.errors import FailedPreconditionError
+from raftstate.models.base.blocks import block
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.records import id_component, now_ms
-from raftstate.models.base.steps.blocks import KeepingError
 from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.steps.runner import Arguments, StepRunner
 from raftstate.models.codec import codec
@@ -62,8 +61,8 @@ class JobSteps(StepRunner):
     def _require_claim(self) -> None:
         self.run.require_claim()
 
-    @contextmanager
-    def _calling(self, name: str) -> Iterator[None]:
+    @block
+    def _calling(self, name: str) -> Generator[None]:
         with self.run.calling():
             self._note_work()
             if self._strict is not None and self.task is None and threading.get_ident() != self.run.thread:
@@ -80,8 +79,8 @@ class JobSteps(StepRunner):
             message = "%s has %s steps, and replays them after each wait; loop with job.again()"
             log.warning(message, self._what, f"{_MANY_STEPS:,}")
 
-    @contextmanager
-    def named_call(self, name: str, what: str) -> Iterator[None]:
+    @block
+    def named_call(self, name: str, what: str) -> Generator[None]:
         """Wrap a wait or a `start`. If the call fails, its name can be used again."""
         with self.run.calling():
             check_name(name, what)
@@ -107,8 +106,8 @@ class JobSteps(StepRunner):
                 f"{self._what} can't wait for {name!r:.80} within a step; wait before or after the step"
             )
 
-    @contextmanager
-    def _attempting(self, name: str, arguments: Arguments) -> Iterator[None]:
+    @block
+    def _attempting(self, name: str, arguments: Arguments) -> Generator[None]:
         if self.rules.shows_arguments:
             self._arguments[name] = arguments
         is_main_thread = threading.get_ident() == self.run.thread
@@ -116,7 +115,7 @@ class JobSteps(StepRunner):
             self.run.own_steps += 1
         begun_s = time.monotonic()
         try:
-            with KeepingError(super()._attempting(name, arguments)):
+            with super()._attempting(name, arguments):
                 yield
         except asyncio.CancelledError:
             if not self._running.is_in_step():

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection, Generator, Iterable, Iterator
 from types import FrameType
 from typing import Any
 
+from raftstate.models.base.blocks import block
 from raftstate.models.queue.waits.escaping import unwrap_error
 
 LINGER_S = 0.02
@@ -60,8 +60,8 @@ class JobTasks:
         task = None if self._main is None else asyncio.current_task(self._main.get_loop())
         return None if task is self._main else task
 
-    @contextmanager
-    def calling(self, is_in_step: bool) -> Iterator[None]:
+    @block
+    def calling(self, is_in_step: bool) -> Generator[None]:
         """Return the block around a call."""
         if not is_in_step:
             self.is_shared |= bool(self.calls)
@@ -78,8 +78,8 @@ class JobTasks:
             self.changes += 1
             self._last_active_s = time.monotonic()
 
-    @contextmanager
-    def idle(self) -> Iterator[None]:
+    @block
+    def idle(self) -> Generator[None]:
         """Return a block within a call, in which that call has nothing to do but wait."""
         task = asyncio.current_task()
         self._idle.add(task)
