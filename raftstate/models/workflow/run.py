@@ -210,9 +210,9 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
 
         Args:
             retries: how often to repeat a step that raised.
-            wait: seconds before the first retry. Each further wait is twice as long, up to a minute. Or a
-                function that gets the error and the attempt's number, from 1, and returns the wait; if it
-                returns None, the default applies.
+            wait: seconds before the first retry. Each further wait is twice as long, up to a minute; a longer
+                first wait stays the same. Or a function that gets the error and the attempt's number, from 1,
+                and returns the wait; if it returns None, the default applies.
             timeout: seconds for each attempt. A longer one is cancelled and fails with `StepTimeoutError`. A
                 plain function can't be stopped, so call it with `asyncio.to_thread`.
             keep_errors: exceptions that count as the step's final result. They are stored, and the step is

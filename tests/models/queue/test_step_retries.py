@@ -36,6 +36,7 @@ async def test_only_the_chosen_errors_are_retried(store: raftstate.AsyncClient, 
     ("wait", "suspend_after", "pauses_s"),
     [
         (40, None, [40, 60, 60]),
+        (300, None, [300, 300, 300]),
         (2_000, 30, [2_000, 3_600, 3_600]),
         (lambda error, attempt: [DAY, None, -5][attempt - 1], None, [86_400, 2, 0]),
     ],

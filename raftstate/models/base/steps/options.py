@@ -73,8 +73,8 @@ class Options(NamedTuple):
                 return 0.0  # such as a Retry-After whose date has passed
             return duration_s(custom_wait, "the result of wait")
         first_s = _WAIT_S if callable(self.wait) else self.wait
-        limit_s = _PAUSE_S_MAX if self.suspend_after_s is None else max(first_s, _SUSPENDED_PAUSE_S_MAX)
-        return min(first_s * 2.0 ** min(attempt - 1, 60), limit_s)
+        limit_s = _PAUSE_S_MAX if self.suspend_after_s is None else _SUSPENDED_PAUSE_S_MAX
+        return min(first_s * 2.0 ** min(attempt - 1, 60), max(first_s, limit_s))
 
     def _is_retried(self, error: Exception) -> bool:
         if is_final(error):
