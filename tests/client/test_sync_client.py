@@ -82,6 +82,7 @@ def test_an_unused_client_starts_no_thread() -> None:
         assert threading.active_count() == before
 
 
+@pytest.mark.gate
 async def test_a_client_that_is_garbage_collected_ends_its_thread(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -171,6 +172,7 @@ async def test_a_child_forked_before_the_first_call_has_a_session_of_its_own(clu
     assert len({batch.session.nonce for batch in cluster.batches}) == 2
 
 
+@pytest.mark.gate
 @pytest.mark.case(74)
 async def test_a_child_forked_after_the_first_call_has_a_session_of_its_own_and_leaves_its_parent_s(
     cluster: FakeCluster,

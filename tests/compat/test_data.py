@@ -64,6 +64,7 @@ def test_an_embedded_store_opens_with_all_its_contents(release: Path, name: str,
     assert {path.stat().st_mode & 0o777 for path in (folder / "data").rglob("*/")} == {0o700}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("release", each_with("backup.tar.xz"))
 def test_a_backup_can_be_restored(release: Path, tmp_path: Path) -> None:
     assert held.restored(release / "backup.tar.xz", tmp_path) == contents(release, "backup")

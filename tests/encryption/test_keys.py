@@ -109,6 +109,7 @@ def test_a_rotation_changes_the_master_key_and_the_secrets_but_no_value(url, raw
     assert not any(master in row.value for row in raw.scan() for master in MASTERS.values())
 
 
+@pytest.mark.gate
 def test_the_commands_take_a_plain_store_to_a_forget(url, run, monkeypatch):
     def told(*arguments):
         done = run(*arguments, "--url", url, "--json")

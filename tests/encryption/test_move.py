@@ -44,6 +44,7 @@ def test_deleted_memories_are_not_learned_again_after_the_move(plain, store):
     assert list(store.memories()) == []
 
 
+@pytest.mark.gate
 def test_all_models_are_as_before_and_their_owners_can_be_forgotten(plain, store, other, raw):
     add_without_owner(plain, "his", fill(plain, "his", BOB, only_old=True), only_old=True)
     plain.put("his", b"secret")
@@ -120,6 +121,7 @@ def test_the_index_of_workflows_and_the_timeouts_of_agents_move_to_their_owner(p
     assert not data_keys(raw)
 
 
+@pytest.mark.gate
 def test_a_move_loses_no_write_and_waits_for_a_running_job(plain, store, other, raw):
     plain.queue("q").add("secret")
     plain.memory(ANN).add_many(f"secret {number}" for number in range(30))

@@ -153,6 +153,7 @@ def test_locks_and_elections(store: raftstate.Client) -> None:
 # ---- workflows
 
 
+@pytest.mark.gate
 def test_checkpoints_are_listed_restored_pruned_and_deleted(store: raftstate.Client) -> None:
     workflow = store.workflow("w")
     states = [{"turns": list(range(number))} for number in range(130)]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ast
 
+import pytest
+
 from tests.proofs.cases import CASES, ROOT, TITLES, find, marked
 
 MARKED = """
@@ -33,6 +35,7 @@ def test_marks_are_found_on_tests_parameters_classes_and_modules() -> None:
     ]
 
 
+@pytest.mark.gate
 def test_every_mark_names_a_case_and_no_case_has_lost_its_tests() -> None:
     found = find(ROOT)
     assert sorted(TITLES) == list(range(1, CASES + 1))

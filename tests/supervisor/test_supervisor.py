@@ -242,6 +242,7 @@ def test_nodes_do_not_inherit_the_settings_of_their_parent(
     assert said(tmp_path, "n2")[0]["environment"] == []
 
 
+@pytest.mark.gate
 @pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="waits for processes that are not its children")
 def test_nodes_end_when_their_parent_is_killed(tmp_path: Path) -> None:
     program = f"""

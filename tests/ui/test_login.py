@@ -84,6 +84,7 @@ def test_the_token_of_a_page_is_good_only_for_its_own_login(server, tokens):
     assert (one.ask("/api/me").status, other.ask("/api/me").status) == (401, 200)
 
 
+@pytest.mark.gate
 def test_a_token_that_may_read_one_prefix_is_shown_nothing_else(server, tokens):
     alice, reader = bearing(server, tokens["alice"]), bearing(server, tokens["reader"])
     others = re.compile(
@@ -183,6 +184,7 @@ def test_a_stream_ends_with_the_right_to_its_keys(cluster, server, tokens, path)
     assert (rest[-1]["data"]["status"], "narrow/late" in str(rest)) == (403, False)
 
 
+@pytest.mark.gate
 def test_other_machines_are_not_served_in_plain_text_or_without_users(run, cluster, tmp_path, monkeypatch):
     monkeypatch.setattr(
         "raftstate.ui.server._listen", lambda *_: pytest.fail("it must refuse before it listens")
@@ -228,6 +230,7 @@ def test_a_form_that_came_without_the_cookie_logs_in(server, tokens):
     assert logged_in(server, tokens["alice"]).ask("/login", form).status == 303
 
 
+@pytest.mark.gate
 def test_behind_a_proxy_all_addresses_stay_under_its_path(server, tokens):
     proxied = server.having(**{"X-Forwarded-Prefix": "/ops/", "X-Forwarded-Proto": "https"})
     assert proxied.ask("/api").headers["location"] == "/ops/api/"

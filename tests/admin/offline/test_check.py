@@ -173,6 +173,7 @@ def test_a_flipped_bit_in_the_state_is_found_or_changes_no_row(tmp_path: Path) -
     assert found > 30
 
 
+@pytest.mark.gate
 def test_page_tables_read_the_same_rows_as_lmdb(tmp_path: Path) -> None:
     folder = stopped(tmp_path / "node", 300)
     generation = current_generation(folder / "data")

@@ -63,6 +63,7 @@ def test_the_new_cluster_has_everything_up_to_the_end_of_the_log(
         client.put("more", b"of it")
 
 
+@pytest.mark.gate
 def test_a_node_with_a_damaged_identity_keeps_its_data(tmp_path: Path) -> None:
     folder = stopped(tmp_path / "node")
     (folder / "data" / "identity").write_bytes(b"\xe1")
@@ -175,6 +176,7 @@ def test_a_recovered_node_serves_and_does_not_mix_with_the_other_old_nodes(tmp_p
             assert [member.name for member in statuses[0].members] == [survivor.name]
 
 
+@pytest.mark.gate
 @pytest.mark.case(73)
 def test_the_data_of_a_node_that_gave_up_as_a_second_cluster_can_be_recovered(tmp_path: Path) -> None:
     folder = stopped(tmp_path / "node")
@@ -185,6 +187,7 @@ def test_the_data_of_a_node_that_gave_up_as_a_second_cluster_can_be_recovered(tm
     assert keys_of(folder) == {f"key{number}" for number in range(KEYS)}
 
 
+@pytest.mark.gate
 def test_data_that_a_replacement_was_about_to_discard_can_be_recovered(tmp_path: Path) -> None:
     """The cluster had replaced this node, and the node was killed before it moved its old data away."""
     folder = stopped(tmp_path / "node")

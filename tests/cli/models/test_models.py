@@ -141,6 +141,7 @@ def test_conversation_list_show_and_erase(run: Run, url: str) -> None:
     assert run("conversation", "list").out == b""
 
 
+@pytest.mark.gate
 def test_workflow_timeline_diff_restore_fork_and_verify(run: Run, url: str) -> None:
     with raftstate.connect(url) as store, store.workflow("a").claim() as claimed:
         claimed.step("load", lambda: 1)
@@ -193,6 +194,7 @@ def test_special_characters_in_names_and_messages_are_escaped(run: Run, url: str
     assert run("conversation", "show", "a\nb").out.endswith(b"  two\\nlines \\x1b[31m\n")
 
 
+@pytest.mark.gate
 def test_a_thread_of_langgraph_is_shown_without_langgraph(run: Run, url: str) -> None:
     threads.store(url, "t")
     program = "import sys; sys.modules['langgraph'] = None; from raftstate.cli import main; main()"

@@ -85,6 +85,7 @@ def test_a_worker_is_told_how_long_dead_jobs_stay(run: Run, monkeypatch: pytest.
     assert lines(run, "show", "send", "--status", "dead") == []
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("_worked")
 def test_mistakes_are_named(run: Run) -> None:
     for arguments, code, says in (
@@ -119,6 +120,7 @@ def test_limits_pauses_and_changes_in_bulk(run: Run) -> None:
     assert [each["outcome"] for each in lines(run, "show", "send", "bad")[0]["attempts"]] == ["failed"]
 
 
+@pytest.mark.gate
 def test_a_waiting_job_is_shown_answered_and_cancelled(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -230,6 +230,7 @@ async def test_a_write_that_was_given_up_above_the_floor_is_named_in_the_next_ba
     assert [key for key, _ in cluster.executed] == [b"k0", b"k2"]
 
 
+@pytest.mark.gate
 async def test_a_write_that_was_never_sent_fails_definitely_and_says_what_was_tried() -> None:
     # Long enough for both addresses to be tried, also on a busy machine.
     async with raftstate.connect_async("127.0.0.1:1,127.0.0.1:2", timeout=3) as store:

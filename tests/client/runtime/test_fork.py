@@ -98,6 +98,7 @@ print(store.get("k").version)
 """
 
 
+@pytest.mark.gate
 def test_a_child_of_the_host_goes_on_when_the_host_has_died(tmp_path):
     assert run(DAEMON, f"embedded:{tmp_path}") == ["3"]
     assert not (tmp_path / "data" / "socket").exists()  # the process that it started has ended with it

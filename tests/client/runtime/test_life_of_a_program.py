@@ -117,6 +117,7 @@ threading.Thread(target=work).start()
 
 # Each use has a process of its own. If one event loop follows another at once, grpcio may log that the first
 # one is closed, because it has had calls that were cancelled at the end.
+@pytest.mark.gate
 @pytest.mark.parametrize("use", ["asyncio.run(use_asyncio())", "use_threads()"])
 async def test_a_store_can_be_opened_after_the_last_line_or_the_error_says_what_to_do(
     url: str, use: str
@@ -176,6 +177,7 @@ print(steps > 20, store.get("last words").value)
 """
 
 
+@pytest.mark.gate
 async def test_a_signal_handler_may_use_a_client_at_any_step_of_another_call(url: str) -> None:
     assert await run(SIGNAL_AT_EACH_STEP, url) == ["True b'x'"]
 

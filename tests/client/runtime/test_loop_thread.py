@@ -90,6 +90,7 @@ async def test_closing_a_client_does_not_wait_for_an_interrupted_call_of_another
     await asyncio.to_thread(use)
 
 
+@pytest.mark.gate
 async def test_clients_can_be_opened_and_closed_on_many_threads_at_once(cluster: FakeCluster) -> None:
     def use(number: int) -> None:
         with raftstate.connect(cluster.url, timeout=HANG_S) as store:

@@ -180,6 +180,7 @@ def test_files_that_must_be_copied_are_remembered_until_a_start_works(settings: 
     assert restarts.distrust == set()
 
 
+@pytest.mark.gate
 def test_a_truncated_state_is_an_error_and_does_not_kill_the_process(tmp_path: Path) -> None:
     folder = tmp_path / "node"
     with raftstate.connect(f"embedded:{folder}") as client:

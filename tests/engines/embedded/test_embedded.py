@@ -145,6 +145,7 @@ def test_written_data_survive_a_restart(url: str) -> None:
             store.put(f"k{number}", b"v")
 
 
+@pytest.mark.gate
 def test_the_node_stops_cleanly_and_silently_at_the_end_of_the_process(url: str, tmp_path: Path) -> None:
     program = "import sys, raftstate\nstore = raftstate.connect(sys.argv[1])\nstore.put('a', b'1')\n"
     ended = run(program, url)
@@ -154,6 +155,7 @@ def test_the_node_stops_cleanly_and_silently_at_the_end_of_the_process(url: str,
         assert store.get("a") is not None
 
 
+@pytest.mark.gate
 def test_an_async_client_that_was_not_closed_also_stops_cleanly(url: str, tmp_path: Path) -> None:
     program = (
         "import asyncio, sys, raftstate\n"

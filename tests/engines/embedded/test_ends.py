@@ -147,6 +147,7 @@ def abandon(url: str) -> None:
     cycle.append(cycle)
 
 
+@pytest.mark.gate
 def test_a_client_that_is_collected_on_the_thread_of_another_node_blocks_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

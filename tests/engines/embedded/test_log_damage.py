@@ -50,6 +50,7 @@ def test_damage_of_the_record_that_was_applied_last_is_harmless(tmp_path: Path, 
         assert [pair.value for pair in client.range(prefix="key")] == [b"after"] * 20
 
 
+@pytest.mark.gate
 @pytest.mark.case(85)
 def test_a_put_that_is_under_way_when_damage_is_found_gets_its_answer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

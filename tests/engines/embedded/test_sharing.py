@@ -101,6 +101,7 @@ def test_a_guest_takes_over_with_its_watch_and_its_lock(start, folder, url, how)
     assert not (folder / "data" / "socket").exists()
 
 
+@pytest.mark.gate
 async def test_a_guest_has_all_calls_and_their_errors(start, url):
     start(url)
     async with raftstate.connect_async(url, timeout=HANG_S) as store:
@@ -124,6 +125,7 @@ def test_processes_that_begin_at_once_make_one_store(start, url):
     assert sorted(process("store.put('k', b'').revision") for process in processes) == [*range(2, 8)]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("descriptors", [unix_socket._DESCRIPTORS, "/none"])
 def test_a_folder_may_have_a_long_path(start, tmp_path, descriptors, monkeypatch):
     monkeypatch.setattr(unix_socket, "_DESCRIPTORS", descriptors)
@@ -144,6 +146,7 @@ def test_only_the_owner_can_reach_the_socket(folder, url):
         os.umask(umask)
 
 
+@pytest.mark.gate
 def test_a_host_that_stands_still_is_named_and_not_pushed_aside(start, folder, url):
     host = start(url)
     advice = f"process {host.popen.pid} hosts the folder.*`raftstate serve --data {folder}`"
@@ -178,6 +181,7 @@ def test_a_folder_on_a_network_file_system_opens_but_is_not_shared(folder, url, 
         assert not (folder / "data" / "socket").exists()
 
 
+@pytest.mark.gate
 def test_a_guest_does_not_begin_anew_in_a_folder_that_was_moved(start, folder, url):
     host = start(url)
     with raftstate.connect(url) as store:
@@ -223,6 +227,7 @@ def test_the_process_that_wants_a_port_becomes_the_host(start, folder, url):
         assert far.get("k").value == b"1"
 
 
+@pytest.mark.gate
 def test_a_dead_holder_s_lease_ends_although_no_host_lives_as_long_as_the_grace(url):
     began = time.monotonic()
     with raftstate.connect(url) as store:
@@ -252,6 +257,7 @@ def test_a_process_with_an_old_guest_can_host_a_store_that_was_put_in_its_place(
             assert new.get("k").value == b"new"
 
 
+@pytest.mark.gate
 def test_a_guest_asks_the_next_host_for_its_status(start, url, monkeypatch):
     host, call = start(url), guest._call
 

@@ -135,6 +135,7 @@ def test_a_mirror_of_an_etcd_is_refused() -> None:
         raftstate.connect_async("etcd://127.0.0.1:1").mirror("a")
 
 
+@pytest.mark.gate
 @needs_etcd
 @pytest.mark.processes
 async def test_a_range_too_large_for_one_answer_comes_in_pages(store: raftstate.AsyncClient) -> None:

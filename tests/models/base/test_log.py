@@ -398,6 +398,7 @@ async def ids_of(store: MemoryStore) -> dict[str, list[str]]:
     return {name: [entry.id for entry in await log(store, name).page(limit=99)] for name in "abcd"}
 
 
+@pytest.mark.gate
 @given(st.lists(st.tuples(STEPS, st.none() | st.integers(0, 12)), max_size=25), st.integers(1, 5))
 def test_logs_match_the_model_even_if_writers_die_at_any_request(
     steps: list[tuple[Any, int | None]], page_max: int

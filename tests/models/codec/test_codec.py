@@ -111,6 +111,7 @@ def test_the_msgpack_library_reads_the_same_state(state: Any) -> None:
     assert msgpack.unpackb(codec.encode(state), strict_map_key=False) == state
 
 
+@pytest.mark.gate
 @given(st.lists(TIMED) | st.dictionaries(st.text(), st.lists(TIMED)))
 def test_datetimes_and_uuids_come_back_with_their_types(state: Any) -> None:
     loaded = codec.decode(codec.encode(state))
@@ -169,6 +170,7 @@ EVERYTHING = st.builds(
 )
 
 
+@pytest.mark.gate
 @on_a_busy_machine
 @given(EVERYTHING)
 def test_every_state_that_can_be_encoded_decodes_to_its_own_type(state: Everything) -> None:

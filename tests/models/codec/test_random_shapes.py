@@ -6,6 +6,7 @@ import json
 
 import jsonschema
 import msgspec
+import pytest
 from hypothesis import HealthCheck, given, settings
 
 from raftstate.models.codec import codec
@@ -13,6 +14,7 @@ from raftstate.models.codec.shapes import shape_of
 from tests.support.annotated import annotated_values, classes_of
 
 
+@pytest.mark.gate
 @settings(
     max_examples=250,
     derandomize=True,

@@ -401,6 +401,7 @@ with ThreadPoolExecutor(8) as pool:
 """
 
 
+@pytest.mark.gate
 def test_threads_may_first_use_a_recursive_type_at_once():
     command = [sys.executable, "-c", FIRST_USE_ON_THREADS, "150"]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

@@ -98,6 +98,7 @@ def test_a_local_class_is_found_in_the_closure_and_may_name_itself():
     assert shape.decode(shape.encode(make(), "result"), "the result") == make()
 
 
+@pytest.mark.gate
 def test_a_closure_and_the_owner_of_a_method_are_not_kept_alive():
     def ask(hit):
         def step() -> str:

@@ -101,6 +101,7 @@ async def test_erase_also_removes_old_revisions(store: raftstate.AsyncClient) ->
     assert (await other.append("new", id="m1")).position == 1
 
 
+@pytest.mark.gate
 async def test_large_deletes_are_split_into_several_transactions(
     store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -496,6 +497,7 @@ async def test_a_context_read_during_an_erase_has_only_the_new_messages(
     assert await chat.context(100, count=count) == ["new"]
 
 
+@pytest.mark.gate
 def test_the_synchronous_api_and_invalid_arguments(tmp_path: Path) -> None:
     with raftstate.connect(f"embedded:{tmp_path / 'store'}") as store:
         chat = store.conversation("c" * 1_000)

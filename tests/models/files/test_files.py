@@ -329,6 +329,7 @@ def engine(request: pytest.FixtureRequest, store: raftstate.Client, tmp_path: Pa
         yield running.enter_context(raftstate.connect(url, timeout=60))
 
 
+@pytest.mark.gate
 def test_random_programs_agree_with_a_dict(engine: raftstate.Client, tiny: None, clock: list[int]) -> None:
     dice, names = random.Random(3), ["a", "a/\x00", "a/b", "\x00" * 70, "ä" * 200]
     twin: dict[str, tuple[bytes, int, int]] = {}

@@ -124,6 +124,7 @@ async def test_nothing_is_stored_of_a_person_who_was_forgotten_while_the_model_r
     assert (learned, memory_keys(store)) == ([], [])
 
 
+@pytest.mark.gate
 async def test_nothing_is_left_of_a_person_who_is_forgotten_at_any_request_of_learning() -> None:
     async def left_after(requests: int) -> list[bytes] | None:
         store = MemoryStore()

@@ -140,6 +140,7 @@ def test_a_thread_s_step_counts_if_it_returns_after_the_job_s_timeout(tmp_path: 
     assert charges == [1]
 
 
+@pytest.mark.gate
 async def test_a_step_has_one_idempotency_key_and_shares_it_with_no_other(
     store: raftstate.AsyncClient,
 ) -> None:

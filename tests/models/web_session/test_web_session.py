@@ -224,6 +224,7 @@ async def test_a_second_save_adds_only_what_is_new(store: Store) -> None:
     assert await opened(store, id) == {"n": 5, "cart": [0, 1, 2, 3, 4]}
 
 
+@pytest.mark.gate
 async def test_50_requests_at_once_give_50_books(client: raftstate.AsyncClient) -> None:
     id, all_have_read = await stored(client, {}, "ann"), asyncio.Barrier(50)
 

@@ -250,6 +250,7 @@ async def test_checkpoints_saved_during_a_prune_can_be_restored(
             assert await store.workflow("w").restore(checkpoint.id) is not None
 
 
+@pytest.mark.gate
 async def test_a_prune_finishes_although_writers_never_pause(url: str) -> None:
     async with raftstate.connect_async(url) as store:
         is_pruned = False

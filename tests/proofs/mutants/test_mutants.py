@@ -79,6 +79,7 @@ def test_only_failed_checks_count_as_a_proof(error: BaseException, proof: bool) 
     assert is_proof(error) is proof
 
 
+@pytest.mark.gate
 def test_the_report_says_which_failures_are_a_proof(tmp_path: Path) -> None:
     (tmp_path / "test_these.py").write_text(TESTS)
     report = tmp_path / "failures.json"
@@ -104,6 +105,7 @@ def test_the_report_says_which_failures_are_a_proof(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.gate
 def test_a_mutant_whose_test_is_skipped_has_not_survived(tmp_path: Path) -> None:
     test = tmp_path / "test_root.py"
     test.write_text("import pytest\n@pytest.mark.skip(reason='needs root')\ndef test_it(): pass\n")
@@ -156,6 +158,7 @@ def product(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "MUTANTS", mutants)
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("product")
 def test_the_last_line_counts_only_caught_mutants(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     report = tmp_path / "report.json"

@@ -165,6 +165,7 @@ def failing() -> tuple[FailingTables, Machine, list[EntryResult]]:
     return tables, machine, machine.apply(tables, PROGRAM[:3])
 
 
+@pytest.mark.gate
 @pytest.mark.case(46)
 @pytest.mark.case(65)
 def test_after_an_abort_at_any_write_the_same_entries_give_the_same_result() -> None:

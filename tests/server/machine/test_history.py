@@ -206,6 +206,7 @@ def test_a_range_of_the_past_may_begin_and_end_with_more_bytes_than_a_key_can_ha
             assert keys == ([] if gone else expected)
 
 
+@pytest.mark.gate
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.binary(min_size=1, max_size=70) | st.sampled_from(AWKWARD_KEYS), min_size=2, max_size=2))
 def test_milestones_are_in_the_order_of_keys_then_of_revisions(keys: list[bytes]) -> None:
@@ -425,6 +426,7 @@ steps = st.one_of(
 )
 
 
+@pytest.mark.gate
 @settings(max_examples=60, deadline=None)
 @given(st.lists(steps, max_size=20), st.lists(keys, min_size=2, max_size=2))
 def test_random_histories_can_be_read_at_every_revision(

@@ -154,6 +154,7 @@ FIELDS = {
 }
 
 
+@pytest.mark.gate
 @settings(max_examples=100, deadline=None)
 @given(
     st.lists(steps, max_size=15),

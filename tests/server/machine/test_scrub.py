@@ -241,6 +241,7 @@ def test_a_state_that_is_replaced_during_a_pass_does_not_count_as_damaged() -> N
     assert passing.scrub.is_lost
 
 
+@pytest.mark.gate
 def test_no_message_names_a_key() -> None:
     """Messages go to logs, from which an erase can't remove a key."""
     for table in (Table.INDEX, Table.MILESTONES, Table.CHANGES):

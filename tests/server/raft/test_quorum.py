@@ -46,6 +46,7 @@ def test_a_majority_commits_the_same_index_as_a_simple_count(
     assert MajorityConfig(voters).committed_index(acked) == dumb_committed_index(voters, acked)
 
 
+@pytest.mark.gate
 @settings(max_examples=300, deadline=None)
 @given(incoming=VOTERS, outgoing=VOTERS, acked=ACKED)
 def test_a_joint_configuration_commits_what_both_halves_commit(
@@ -57,6 +58,7 @@ def test_a_joint_configuration_commits_what_both_halves_commit(
     )
 
 
+@pytest.mark.gate
 @settings(max_examples=300, deadline=None)
 @given(voters=VOTERS, votes=VOTES)
 def test_a_majority_decides_a_vote_as_a_simple_count_does(
@@ -65,6 +67,7 @@ def test_a_majority_decides_a_vote_as_a_simple_count_does(
     assert MajorityConfig(voters).vote_result(votes) is dumb_vote_result(voters, votes)
 
 
+@pytest.mark.gate
 @settings(max_examples=300, deadline=None)
 @given(incoming=VOTERS, outgoing=VOTERS, votes=VOTES)
 def test_a_joint_configuration_wins_only_in_both_halves_and_loses_in_either(

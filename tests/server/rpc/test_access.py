@@ -173,6 +173,7 @@ async def test_only_the_rights_that_a_call_needs_let_it_through(
             )
 
 
+@pytest.mark.gate
 async def test_the_request_of_a_stranger_is_not_even_read(guarded: Guarded) -> None:
     put = kv_pb2.PutRequest(key=KEY, value=bytes(8 << 20))
     error = await guarded.ask("KV/Put", put, "unknown")

@@ -423,6 +423,7 @@ async def test_the_batches_and_bytes_in_flight_of_a_stream_are_limited(
     await writing
 
 
+@pytest.mark.gate
 async def test_a_node_reads_no_more_from_a_client_that_does_not_read_its_answers(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:

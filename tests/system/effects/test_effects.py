@@ -11,6 +11,7 @@ from tests.system.effects.__main__ import main
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("engine", ["folder", pytest.param("sqlite", marks=ON_SQLITE)])
 def test_a_few_programs_have_the_right_effects(engine: str) -> None:
     assert main(["--programs", "30", "--stalls", "0", "--without", "kill", "--engine", engine]) == 0

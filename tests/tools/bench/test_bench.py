@@ -102,6 +102,7 @@ def test_the_error_about_a_missing_system_says_what_to_install(
         parse_peers(peer)
 
 
+@pytest.mark.gate
 def test_an_unknown_system_gives_exit_code_1() -> None:
     done = bench("compare", "--peers", "nosuch", "--seconds", "0.1")
     assert done.returncode == 1

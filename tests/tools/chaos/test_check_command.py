@@ -169,6 +169,7 @@ def test_the_verdict_as_json(file: Path, tmp_path: Path, capsys: pytest.CaptureF
     assert json.loads((tmp_path / "verdict.json").read_text())["verdict"] == "violation"
 
 
+@pytest.mark.gate
 def test_the_check_command_runs_as_a_module(file: Path) -> None:
     write_history(file, STALE)
     command = [sys.executable, "-m", "chaos", "check", str(file), "--model", "register"]

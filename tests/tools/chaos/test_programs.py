@@ -81,6 +81,7 @@ def test_an_exception_that_nobody_awaits_ends_the_run(error: BaseException) -> N
             run_all(time)
 
 
+@pytest.mark.gate
 def test_without_faults_the_library_s_writes_succeed_and_its_watch_is_complete() -> None:
     simulation = Simulation(4, 20.0, [])
     run = simulation.go()
@@ -140,6 +141,7 @@ def test_a_library_that_repeats_unanswered_writes_in_a_new_session_is_found(
     assert found("lost-session").startswith("exactly_once: ")
 
 
+@pytest.mark.gate
 def test_a_watch_that_misses_a_change_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     news = Watches.next
 

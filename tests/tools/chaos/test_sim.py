@@ -93,6 +93,7 @@ def test_a_seed_gives_the_same_run_in_every_process() -> None:
     assert len(traces[0].stdout.splitlines()) > 100
 
 
+@pytest.mark.gate
 def test_without_faults_everything_is_acknowledged() -> None:
     run = Simulation(3, 20.0, []).go()
     assert run.violation == ""

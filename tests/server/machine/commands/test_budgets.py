@@ -215,6 +215,7 @@ def test_transactions_of_few_operations_add_up() -> None:
 # ---- pairs
 
 
+@pytest.mark.gate
 def test_a_transaction_returns_up_to_ten_thousand_pairs_and_may_count_more() -> None:
     assert (COMMAND_PAIRS_MAX, BATCH_PAIRS_MAX) == (10_000, 20_000)
     rig = rig_of_keys(10_001)

@@ -74,6 +74,7 @@ def test_a_full_node_refuses_the_bulk_and_takes_the_small_write_of_another(monke
     assert isinstance(other[0], Executed)
 
 
+@pytest.mark.gate
 def test_a_write_that_would_wait_for_most_of_its_time_is_refused_at_once():
     cluster, leader = crowded("leader")
     bulk = [submit(leader, "bulk", puts(10)) for _ in range(400)]
@@ -86,6 +87,7 @@ def test_a_write_that_would_wait_for_most_of_its_time_is_refused_at_once():
     assert [type(patient[0]), type(other[0])] == [Executed, Executed]
 
 
+@pytest.mark.gate
 def test_a_write_waits_for_its_turn_at_a_follower_longer_than_it_would_for_a_leader():
     cluster, follower = crowded("follower")
     bulk = [submit(follower, "bulk", puts(10), timeout_s=50) for _ in range(600)]

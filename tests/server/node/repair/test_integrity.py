@@ -428,6 +428,7 @@ def test_after_many_failed_attempts_the_alarm_names_the_command_for_a_replacemen
     assert odd.rebuilds == 0
 
 
+@pytest.mark.gate
 def test_two_quarantined_nodes_take_writes_and_are_rebuilt_when_the_third_node_is_back() -> None:
     """For minutes, each of them refuses to send the other one a copy. These refusals must not count against
     the copies."""

@@ -83,6 +83,7 @@ keys = st.binary(min_size=1, max_size=40)
 tables = st.dictionaries(st.sampled_from(Table), st.dictionaries(keys, st.binary(max_size=200), min_size=1))
 
 
+@pytest.mark.gate
 @given(tables, st.integers(1, 5), st.integers(1, 400))
 @settings(max_examples=150, deadline=None)
 def test_any_rows_are_read_unchanged(
@@ -100,6 +101,7 @@ def test_any_rows_are_read_unchanged(
 # -- damage
 
 
+@pytest.mark.gate
 @pytest.mark.case(42)
 @pytest.mark.case(56)
 def test_every_flipped_bit_is_noticed() -> None:
@@ -110,6 +112,7 @@ def test_every_flipped_bit_is_noticed() -> None:
             parse(bytes(damaged))
 
 
+@pytest.mark.gate
 @pytest.mark.case(42)
 def test_every_truncation_is_noticed() -> None:
     for size in range(len(WHOLE)):

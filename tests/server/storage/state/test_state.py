@@ -128,6 +128,7 @@ def test_random_transactions_leave_the_same_rows_as_in_a_dict(store: StateStore)
     assert rows_in(store) == workload.model
 
 
+@pytest.mark.gate
 def test_estimate_of_dirtied_bytes_is_never_below_what_a_commit_writes(store: StateStore) -> None:
     workload, data_file = Workload(Random(2)), store.path / "data.mdb"
     estimated = written = 0
