@@ -22,8 +22,10 @@ from raftstate.protocol.types import KeyValue
 
 
 class Listed(NamedTuple):
-    """A key of a store. `owner`: empty for the store's own; None: forgotten. `at_ms`: when it was made, or
-    forgotten.
+    """One key in a listing.
+
+    `owner`: empty for the store's own key; None if the key was forgotten. `master`: the name of the master
+    key that wraps it. `generations`: its number of secrets. `at_ms`: when it was created or forgotten.
     """
 
     id: str
@@ -38,7 +40,9 @@ async def init(keys: Keys) -> Phase:
     if await keys.raw.get(ROOT) is None:
         if await keys.is_empty(None):
             await keys.begin("encrypted", None)
-        await keys.begin("announced", None)  # it has values, which may have come just now
+        # This does nothing if the store has keys by now. Otherwise it has values, perhaps written since the
+        # check above.
+        await keys.begin("announced", None)
     return (await keys.refresh(None)).root.phase
 
 
@@ -56,8 +60,8 @@ async def listed(keys: Keys, owner: str | None = None) -> AsyncIterator[Listed]:
 
 
 async def rotate(keys: Keys, master: str, report: Callable[[int], None]) -> int:
-    """Wrap all keys by a master key, and give each a new secret for the values from now on. Return their
-    number; `report` gets it as it grows.
+    """Wrap all keys with a master key, and give each a new secret for future values. Return the number of
+    rotated keys. `report` is called with the running total.
 
     No value is written, so no revision of the data changes. The old secrets stay, for the values and the
     backups that need them.

@@ -29,7 +29,7 @@ class EmbeddedTransport:
         self._url = url
         self._node: EmbeddedNode | None = None
         self._opening: Outcome[None] | None = None
-        """Not a future, because the loop that opens the node may end, and another one may close this."""
+        """Not a future, because the loop that opens the node may end before another loop calls `close`."""
         self._releasing: tuple[EmbeddedNode, Call[bool]] | None = None
         self._closed = False
         self._guest = SharedReads(Guest(self.opened))
@@ -49,7 +49,8 @@ class EmbeddedTransport:
             try:
                 return await self._unary(address, method, request, timeout_s, silent_s)
             except RpcFailure as failure:
-                # The client repeats reads and writes, but takes a node without a status for dead.
+                # Only status requests are retried here. The client retries reads and writes itself, but it
+                # treats a node as dead if a status request fails.
                 timeout_s = end - loop.time() - RETRY_S
                 is_cut_off = failure.error is None and failure.status in _CUT_OFF
                 if method.name != STATUS.name or not is_cut_off or timeout_s <= 0:
@@ -65,7 +66,7 @@ class EmbeddedTransport:
         silent_s: float | None,
     ) -> Response:
         node = await self.opened()
-        if node.methods:
+        if node.methods:  # this process is the host
             return await local.unary(node, address, method, request, timeout_s)
         try:
             return await self._guest.unary(address, method, request, timeout_s, silent_s)
@@ -112,11 +113,11 @@ class EmbeddedTransport:
             opening.succeed(None)
 
     async def close(self) -> None:
-        """See `connection.transport.Transport.close`. If cancelled, another call does the rest."""
+        """See `connection.transport.Transport.close`. If it is cancelled, call it again to finish."""
         self._closed = True
         await self._guest.close()
         if (opening := self._opening) is not None:
-            with suppress(Exception):  # the calls report it
+            with suppress(Exception):  # `opened` raises this error to its callers
                 await opening
         node, self._node = self._node, None
         if node is not None and asyncio.get_running_loop() is node.loop:
@@ -127,6 +128,6 @@ class EmbeddedTransport:
             node.begin(release)
         if self._releasing is not None:
             node, release = self._releasing
-            with suppress(ClosedError):  # it has stopped
-                if await release.shielded():
+            with suppress(ClosedError):  # the node has already stopped
+                if await release.shielded():  # this was the last user, so the node stops
                     await node.ended  # after `close`, others must be able to open the directory

@@ -2,8 +2,11 @@
 
     await resolve_external_event(store, token, "approved")
 
-A wait is three steps of the workflow. The first makes the token, and the second passes it on. The token's
-holder stores the result of the third: the answer. In a job, the answer is a message.
+A wait is three steps of the workflow. The first stores a secret for the token, and the second passes the
+token to the `ask` callback. The third holds the answer: `resolve_external_event` writes its result from
+outside. In a job, the answer is sent as a message instead.
+
+A token is a JSON list in base64: `[workflow, wait, secret]` or `[queue, job id, wait, secret]`.
 """
 
 from __future__ import annotations
@@ -91,7 +94,7 @@ async def _answer_job(queue: AsyncQueue, id: str, wait: str, secret: str, outcom
 
 
 def _topic(secret: str) -> str:
-    """Return a topic that no other wait has. Lists show topics, so it does not reveal the secret."""
+    """Return the wait's own topic. The secret is hashed, because job lists show topics."""
     return f"answer {blake2b(secret.encode(), digest_size=8).hexdigest()}"
 
 
@@ -196,7 +199,7 @@ class Waiter(ExternalEventWaiter):
                 await self._until_answered(wait)
         except TimeoutError:
             if not limit.expired():
-                raise  # the store's
+                raise  # a timeout of the store, not of the wait
             await _store_once(run._store, run, _answer_step(wait), _timeout_outcome(timeout))
         return _payload(await journal.record(_answer_step(wait), self._raise_lost))
 
@@ -210,5 +213,5 @@ class Waiter(ExternalEventWaiter):
                         return
 
     def _raise_lost(self) -> None:
-        """Raise `ConflictError`: the answer was there, so somebody has deleted the workflow."""
+        """Raise `ConflictError`. This runs only if the stored answer is gone: the workflow was deleted."""
         raise self._run._claim.lost()

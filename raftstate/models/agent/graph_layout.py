@@ -94,6 +94,7 @@ def _ranks(names: Sequence[str], edges: Sequence[Edge]) -> dict[str, int]:
         targets[source].append(target)
     order: list[str] = []
     seen: set[str] = set()
+    # Order the nodes by depth-first search, in reverse postorder for each root.
     for root in (name for name in names if name not in seen):
         seen.add(root)
         path, finished = [root], []
@@ -107,6 +108,7 @@ def _ranks(names: Sequence[str], edges: Sequence[Edge]) -> dict[str, int]:
         order += reversed(finished)
     places = {name: place for place, name in enumerate(order)}
     ranks = dict.fromkeys(names, 0)
+    # For each edge, put the node that is later in that order at least one rank below the other.
     for upper, lower in sorted(sorted(map(places.__getitem__, edge)) for edge in edges):
         ranks[order[lower]] = max(ranks[order[lower]], ranks[order[upper]] + 1)
     return ranks
@@ -143,6 +145,7 @@ def _count_crossings(upper: list[Box], lower: list[Box]) -> int:
 
 
 def _set_x(layers: list[list[Box]]) -> None:
+    """Repeatedly move each box towards the mean x of the boxes that it is connected to."""
     for _ in range(min(4 * _SWEEPS, 1 + _MOVES_MAX // sum(map(len, layers)))):
         for layer in (*layers, *reversed(layers)):
             _spread(layer, [fmean([each.x for each in box.above + box.below] or [box.x]) for box in layer])
@@ -174,6 +177,7 @@ def _min_distance(one: Box, other: Box) -> float:
 
 
 def _set_y(layers: list[list[Box]]) -> None:
+    """Stack the layers from the top down, and shift the drawing so that its left edge is at x = 0."""
     left, top = min(box.x - box.width / 2 for layer in layers for box in layer), 0.0
     for layer in layers:
         room = max(box.height for box in layer)
@@ -188,6 +192,8 @@ def _spread(layer: list[Box], wanted: list[float]) -> None:
     offsets = [0.0]
     for one, other in pairwise(layer):
         offsets.append(offsets[-1] + _min_distance(one, other))
+    # `x - offset` is where a box wants the layer to start. Neighbouring groups overlap if the left one wants
+    # a later start, so they merge and use their mean.
     groups: list[list[float]] = []
     for x, offset in zip(wanted, offsets, strict=True):
         groups.append([x - offset])

@@ -27,7 +27,7 @@ class Span(NamedTuple):
 
 
 class LogHead(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The description of what a log reads.
+    """Says which entries belong to a log, and which branches hold them.
 
     `label`: see `Log`. `first`, `length`: the positions of its first and last entry. `branch`:
     the branch that it writes to. `past`: the branches that it reads before its own, each with its last
@@ -89,7 +89,7 @@ class LogHead(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 
 def unread(span: Span, readers: Iterable[LogHead]) -> Iterator[Span]:
-    """Yield the parts of a span that none of these readers reads."""
+    """Yield the parts of a span that none of these logs includes."""
     read = sorted(each for reader in readers for each in reader.spans() if each.branch == span.branch)
     begin = span.first
     for _, first, last in read:

@@ -58,11 +58,11 @@ class StepRunner:
         """The names that this run has used, each with the time at which its step began."""
         self._attempt_started_s: dict[str, float] = {}
         self._inner_names: dict[str, list[str]] = {}
-        """The names that the last attempt of a step has used. Its next attempt may use them again."""
+        """Step -> the names of the steps nested in its last attempt. Its next attempt may reuse them."""
         self._active: set[str] = set()
         """The steps that have begun and not ended, also between their attempts."""
         self._code: dict[str, object] = {}
-        """The function (see `_code_of`) of each step that this run has called, and that has no result."""
+        """Step -> its function (see `_code_of`), for steps that this run has called without a result."""
 
     # ---- what a subclass provides
 
@@ -103,7 +103,7 @@ class StepRunner:
 
     def _result_of(self, stored: StepResult) -> Any:
         if stored.error == UNSTORABLE:
-            self.forget_step(stored.name)  # as in the run that has stored it
+            self.forget_step(stored.name)  # free the name, as the run that stored the error did
         return stored.result()
 
     # ---- a step
@@ -154,6 +154,7 @@ class StepRunner:
         if stored is not None and stored.error != UNSTORABLE:
             return stored
         # A program that has caught the error of an unstorable result may try another function under the name.
+        # So the run's first function gets the stored error, and a different one is called.
         code = _code_of(function)
         if self._code.setdefault(name, code) == code and stored is not None:
             return stored
@@ -337,6 +338,6 @@ class StepRunner:
 
 
 def _code_of(function: object) -> object:
-    """Return a value that identifies a function. All its closures and `partial`s have the same."""
+    """Return a value that identifies a function. Its closures and `partial`s give the same value."""
     function = unwrap_partial(function)
     return getattr(function, "__code__", None) or getattr(function, "__qualname__", type(function))

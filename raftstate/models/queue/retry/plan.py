@@ -1,6 +1,7 @@
 """Chooses the calls that `retry(from_step=)` drops, and builds the `RetryPlan`.
 
 A *call* is a step, a wait or a child of the job. Dropping it deletes its result, so that it runs again.
+A *join* is a wait for children.
 """
 
 from __future__ import annotations
@@ -65,7 +66,15 @@ class Drop(NamedTuple):
 
 
 def drop_from(history: History, name: str, what: str) -> Drop:
-    """Return what a retry from a call drops. Raises InvalidArgumentError. `what`: the job, in messages."""
+    """Return the calls that a retry from `name` drops. `what`: the job's name in messages.
+
+    The *targets* are the named call, with its joins if it is a child, or all children of the named `map`.
+    A retry drops the targets, the calls nested in them, the steps that enclose them, and the calls that began
+    after the first target ended.
+
+    Raises:
+        InvalidArgumentError: the job has no call with that name.
+    """
     calls, exact = history.in_order(), history.get(name)
     named = [call for call in calls if call is exact or call.map_name == name]
     if not named:
@@ -80,6 +89,8 @@ def drop_from(history: History, name: str, what: str) -> Drop:
     def is_dropped(call: Call) -> bool:
         if call in enclosing:
             return True
+        # A nested call is dropped or kept with its outermost step. Steps that merely enclose a target don't
+        # count for this.
         outer = [step for step in history.outer_steps(call) if step not in enclosing or step in targets]
         ancestry = [call, *outer]
         return not targets.isdisjoint(ancestry) or history.began_after(ancestry[-1], after)
@@ -88,7 +99,11 @@ def drop_from(history: History, name: str, what: str) -> Drop:
 
 
 def _joins_of(child: Call, history: History) -> list[Call]:
-    """Return the joins that have waited for a child. A join that did not record its children may have."""
+    """Return the joins that may have waited for a child.
+
+    If a join has the name of the child or its `map`, return only that one. Otherwise return the later joins
+    that list the child, and those that recorded no list and started no child of their own.
+    """
     for name in filter(None, (child.name, child.map_name)):
         if (join := history.get(name)) is not None and join.is_join:
             return [join]
@@ -113,16 +128,18 @@ def _unknown_call_message(name: str, calls: list[Call], what: str) -> str:
 async def plan_for(
     rows: JobRows, job: JobRecord, history: History, from_step: str | None, drop: Drop, timeout: float | None
 ) -> RetryPlan:
-    """Return what a retry of a job that has ended will do."""
+    """Build the `RetryPlan` for a job that has ended. Nothing is written."""
     dropped = {call.name for call in drop.calls}
     remedy = await remedy_for(rows, job, timeout, dropped)
     span = below(rows.keys_of(job).of_run("step outcome"))
     outcomes = scan(rows.store, *span, timeout=timeout)
+    # `child_statuses` and `caught` are looked up by `Call.part`, a call's name as it appears in keys.
     child_statuses = {unpack(row.key)[-1]: outcome_in(row).status async for row in outcomes}
     span = below(rows.keys_of(job).of_run("step caught"))
     caught = {unpack(row.key)[-2] async for row in scan(rows.store, *span, keys_only=True, timeout=timeout)}
     again, kept = list[Call](), list[Call]()
     for call in history.in_order():
+        # A step with neither a result nor a caught error runs again, unless an enclosing step has a result.
         lacks_result = call.is_step and call.last("step") is None and call.part not in caught
         is_repeated = lacks_result and not any(each.last("step") for each in history.outer_steps(call))
         if call.name in dropped or call.name in remedy.names or is_repeated:
@@ -158,6 +175,7 @@ def _maybe_nested(history: History, from_step: str | None, kept: list[Call]) -> 
 
 
 async def _parent_obstacle(rows: JobRows, job: JobRecord, timeout: float | None) -> list[str]:
+    """Return a warning if the job's parent won't use the new result; otherwise an empty list."""
     if (parent := job.parent) is None:
         return []
     keys, get = rows.of_queue(parent.queue).keys_of(parent), rows.store.get

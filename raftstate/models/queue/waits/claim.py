@@ -2,6 +2,8 @@
 
 A worker *claims* a job by writing its record, and the revision of that write is the fencing `token`. The
 job's writes compare it, so they are refused once the job was cancelled or taken from the worker.
+
+A *run* is one call of the job's function, under one claim.
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ class JobClaim:
 
     token = 0
     is_stopped = False
+    """Whether this run has ended, was told to stop, or has lost its claim."""
     knows_of_stop = False
     """Whether the function may have ended early, because it has seen `is_stopped`."""
     has_lost_lease = False
@@ -49,7 +52,7 @@ class JobClaim:
         self._plain_rows = rows
         self.record = record
         self.numbers = count(1)
-        """Orders the lines of the log, and the timeline."""
+        """Sequence numbers for this run's log lines and timeline entries."""
 
     @property
     def queue_name(self) -> str:
@@ -63,17 +66,17 @@ class JobClaim:
 
     @cached_property
     def rows(self) -> JobRows:
-        """The queue. Its requests outlast an outage, until the try is stopped."""
+        """The queue's rows. Requests are retried during an outage, until the run is stopped."""
         return self._plain_rows.on(OutageProofStore(self._plain_rows.store, self._leave_if_stopped))
 
     @cached_property
     def _lasting_rows(self) -> JobRows:
-        """The same, but requests are retried even after the try is stopped."""
+        """Like `rows`, but requests are retried even after the run is stopped."""
         return self._plain_rows.on(OutageProofStore(self._plain_rows.store, self._note_outage))
 
     @cached_property
     def keys(self) -> JobKeys:
-        """The keys of its rows."""
+        """The keys of the job's rows."""
         return self._plain_rows.keys_of(self.record)
 
     @cached_property
@@ -83,7 +86,13 @@ class JobClaim:
     # ---- writing
 
     def require_claim(self) -> None:
-        """Raise unless this is the job's worker, as far as it knows."""
+        """Raise unless this run may still write. This does not ask the store.
+
+        Raises:
+            FailedPreconditionError: this process has not claimed the job.
+            Suspended: the run was stopped after an outage or a lost lease.
+            ConflictError: the run was stopped for another reason.
+        """
         if not self.token:
             raise FailedPreconditionError(f"only the worker that runs {self.what} can write to it")
         if self.is_stopped:
@@ -108,12 +117,14 @@ class JobClaim:
     async def commit(self, change: Change) -> bool:
         """Apply a change under the claim. Return False if one of its own compares has failed.
 
-        The change may also have been applied: if the reply was lost, the retry fails its own compares.
+        False doesn't prove that nothing was written: after a lost reply, the retry can fail its compares
+        because the first request was applied. A lost claim raises; see `require_claim`.
         """
         self.require_claim()
         if await self.rows.commit(self._fenced(change)):
             self._has_met_outage = False
             return True
+        # Find out whether the fence failed. If the change has no compares of its own, it must have.
         row = await self.rows.store.get(self.rows.key_of(self.record.id)) if change.compares else None
         self.is_stopped |= row is None or row.mod_revision != self.token
         self.require_claim()
@@ -131,13 +142,17 @@ class JobClaim:
         """Store the result of a step, however long an outage lasts.
 
         This works even after the try has ended, until the next try begins, so that the step is not repeated.
+        A stopped run still raises afterwards; see `require_claim`.
         """
         if not self.token:
             self.require_claim()
         rows, claimed = self._lasting_rows, self.record
         if await rows.commit(self._fenced(Change((), puts))):
+            # A stopped run keeps the flag, so that `require_claim` raises `Suspended` after an outage.
             self._has_met_outage &= self.is_stopped
         else:
+            # The claim is lost. If the job is waiting or dead, and has not started again, store the result
+            # anyway, fenced by the record's current revision.
             self.is_stopped, tried_revision = True, 0
             while (stored := await rows.stored(claimed.id)) is not None:
                 if stored.revision == tried_revision or not stored.follows(claimed):
@@ -156,16 +171,16 @@ class JobClaim:
                     await self._lasting_rows.commit(change)
 
     def entry(self, entry: TimelineRow) -> Put:
-        """Return the row that adds something to the timeline."""
+        """Return the put that adds an entry to the timeline."""
         key = self.keys.of_run("timeline", now_ms(), self.token, next(self.numbers))
         return Put(key, msgspec.msgpack.encode(entry))
 
     # ---- what earlier runs have stored
 
     async def stored(self, key: bytes) -> Row | None:
-        """Return a row that only this run can write while it lasts."""
+        """Return a step's row, or None. It may be cached, so use this only for rows with no other writer."""
         return await self._stored.get(self.rows.store, key)
 
     async def read_ahead(self) -> dict[bytes, Row]:
-        """Return rows as they were when the run began. Some may be left out."""
+        """Return the cached step rows that `stored` has not taken yet. The cache may be incomplete."""
         return await self._stored.ahead(self.rows.store)

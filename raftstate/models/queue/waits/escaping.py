@@ -1,4 +1,4 @@
-"""Errors that must get past a function's `except Exception`, which would take them for a step's failure."""
+"""Errors that bypass `except Exception` in a job's function, so they aren't mistaken for a failed step."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 
 class Escaping(BaseException):
-    """Carries an error out of a typed job's function. The try then ends as if that had raised the error."""
+    """Carries an error out of a typed job's function. The job's try then ends with that error."""
 
     def __init__(self, error: Exception) -> None:
         super().__init__(str(error))
@@ -21,7 +21,7 @@ class JobCancelled(Escaping):
 
 
 def unwrap_error(error: BaseException) -> BaseException:
-    """Return the error that an exception carries, also within a group. Others are returned as they are."""
+    """Replace each `Escaping` with the error that it carries, even in a group. Other errors are unchanged."""
     if isinstance(error, Escaping):
         return error._error
     if isinstance(error, BaseExceptionGroup) and error.subgroup(Escaping) is not None:

@@ -1,25 +1,24 @@
 """Decides whether a peer belongs to this node's cluster, or to another one with the same id.
 
-A cluster is born when its first leader draws a random number and commits it (`machine.types.Birth`). A node
-that begins alone under the id of a running cluster, because it lost its disk or its settings name no other
-member, founds another cluster, with another birth. Both go on calling each other:
+A cluster's *birth* is a random number that its first leader commits (`machine.types.Birth`). An *older
+release* is one from before births existed. A *call* is a peer's attempt to connect.
 
-    the peer has         then
-    the same birth       it is of this cluster: what it says about removals holds, because ids are never used
-                         again
-    another birth        it is of another cluster: no node halts because of what it says
-    a birth, and this    if this node's state is of an older release, and includes the index of the birth's
-    node has none yet    entry, it is another cluster. If the peer's cluster ran such a release, too, this
-                         node is only behind. Otherwise it is undecidable: a cluster that has only just begun
-                         looks like any other
-    no birth             it is of an older release, or its cluster is only just beginning: undecidable
+A node may start alone under the id of a running cluster, because it lost its disk or its settings name no
+other member. It then founds a second cluster, with another birth. So a node compares births before it
+believes a peer's report that it was removed:
+
+    who has a birth    the peer belongs to
+    both, the same     this cluster. Its report is final, because member ids are never reused
+    both, different    another cluster. Its report is ignored
+    only the peer      undecidable, unless this node's state is from an older release; see `is_same_cluster`
+    not the peer       undecidable: it runs an older release, or its cluster is just starting
 
 In the undecidable cases, a removal counts once a majority of the voters has reported it.
 
-A node that is alone in its cluster and is called by a running member of another one is probably the one that
-began by mistake. So it refuses clients for as long as it is called, also across a restart. The caller may
-have no birth, because a new cluster gets one only when all its members are connected. Then the caller's id
-shows it: this node's cluster has never had a member with that id.
+If the only member of a cluster is called by a running member of another, it has probably started by mistake.
+So it refuses clients while the calls go on, even after a restart. The caller may have no birth yet, because a
+new cluster gets one only when all its members are connected. Such a caller is recognised by its node id, if
+this node's cluster has never had a member with that id.
 """
 
 from __future__ import annotations
@@ -55,9 +54,11 @@ def is_same_cluster(
         return own.number == peer_birth.number
     if machine_version >= BIRTH_SINCE:
         return None
+    # This state is from an older release. In the same cluster, applying that entry would have set `own`.
     if peer_birth.index <= applied_index:
         return False
-    # A node that begins alone gives its cluster a birth at once.
+    # A cluster founded by mistake gets its birth at once. `was_older` shows an upgraded cluster instead, so
+    # this node is just behind.
     return True if peer_birth.was_older else None
 
 
@@ -81,7 +82,7 @@ class ClusterIdentity:
         self._others = others
         self._lowest_id = lowest_id
         self.called_by = NONE
-        """The node of another cluster because of which this one refuses clients."""
+        """The foreign node whose call made this node refuse clients; `NONE`: there is none."""
         self._quiet_ns = 0
         """The time since the last such call. It is counted in ticks, because a paused node hears no calls."""
         self._early_calls: dict[int, tuple[Hello, bool]] = {}
@@ -121,8 +122,8 @@ class ClusterIdentity:
     def may_judge(self, hello: Hello) -> bool:
         """Return whether to tell a caller that it was removed or replaced.
 
-        A caller of an older release believes it at once, without comparing births. So only a cluster that ran
-        such releases itself may say it, because only there can the caller have been a member.
+        A caller of an older release believes this without comparing births. So it is told only if this
+        cluster has run an older release, too. Otherwise it can't have been a member.
         """
         own = self.own
         was_older = self._driver.applied.machine_version < BIRTH_SINCE if own is None else own.was_older
@@ -130,7 +131,10 @@ class ClusterIdentity:
 
     def is_foreign(self, hello: Hello, *, was_removed: bool) -> bool:
         """Return whether a caller belongs to another cluster with the same id, or this node's data are an old
-        copy. `was_removed`: whether the caller was a member, and is none any more, by this node's state.
+        copy. `was_removed`: whether this node's state shows the caller as a former member.
+
+        If this node is its cluster's only member, a foreign call also makes it refuse clients, unless the
+        caller has lost its log. That decision waits until this node has applied its own log.
         """
         is_other = self.is_same(hello.birth) is False
         if not hello.wiped and self._is_alone():
@@ -154,7 +158,7 @@ class ClusterIdentity:
         return leads or raft_log.applied == raft_log.last_index()
 
     def applied(self) -> None:
-        """Judge the early calls again. Call this before the applied entries' requests are answered."""
+        """Recheck `_early_calls`. Call this after applying entries, before their requests are answered."""
         calls, self._early_calls = self._early_calls, {}
         for hello, was_removed in calls.values():
             self.is_foreign(hello, was_removed=was_removed)

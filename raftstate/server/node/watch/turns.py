@@ -1,14 +1,16 @@
-"""Limits how much memory the events take that are on their way to clients.
+"""Limits the memory used by watch events on their way to clients.
 
     small (nearly all) ──┬── a bounded number of bytes in one turn of the loop ──> handed out ──> written
     large ── wait for ───┘
              memory
 
+A stream's *news* is the events that wait to be sent on it. News is *large* above `WatchLimits.small_bytes`.
+
 Each stream gets its news in turn, and then holds its own encoded copy until its client has read it. If many
 streams watch a large value, they get it one after the other. So their copies are never all in memory at once,
 and making them does not block the event loop for long.
 
-If a client does not read its large news while others wait for that memory, the node gives up its stream after
+If a client does not read its large news while others wait for that memory, the node closes its stream after
 a while. The client can watch again from where it was.
 """
 
@@ -51,8 +53,8 @@ class Turns:
         self._timer: Timer | None = None
 
     async def wait(self, stream: Stream) -> None:
-        """Wait until a stream may take its news. The news counts from then until `leave`. Each stream may
-        have only one call waiting."""
+        """Wait until a stream may take its news. Large news counts against the memory limit until `leave`.
+        Each stream may have only one call waiting."""
         size = stream.waiting_bytes
         queue = self._queue_for(size)
         if not queue and self._has_room(size):
@@ -79,7 +81,7 @@ class Turns:
             self._turn_soon()
 
     def close(self) -> None:
-        """Stop giving up streams."""
+        """Cancel the timer that closes the streams of slow clients."""
         if self._timer is not None:
             self._timer.cancel()
 
