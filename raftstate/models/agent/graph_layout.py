@@ -83,7 +83,7 @@ def lay_out(
     layers = _order_layers(layers)
     _set_x(layers)
     _straighten(layers, [route.boxes[1:-1] for route in routes.values()])
-    _set_y(layers)
+    _position_layers(layers)
     return nodes, routes
 
 
@@ -176,7 +176,7 @@ def _min_distance(one: Box, other: Box) -> float:
     return (one.width + other.width) / 2 + GAP_X
 
 
-def _set_y(layers: list[list[Box]]) -> None:
+def _position_layers(layers: list[list[Box]]) -> None:
     """Stack the layers from the top down, and shift the drawing so that its left edge is at x = 0."""
     left, top = min(box.x - box.width / 2 for layer in layers for box in layer), 0.0
     for layer in layers:

@@ -116,10 +116,10 @@ class StepRunner:
         step runs again the next time. It also runs again if the worker dies before the result is stored; see
         `raftstate.idempotency_key`.
 
-        If the store fails to take a result, this raises its error, and the run keeps the result. The next
-        call of the step stores it, and so does the end of the claim's block. That end waits for steps that
-        still run, unless a cancel, Ctrl-C or SIGTERM ends it. To repeat a step whose result was no plain
-        data, give it another name.
+        If writing the result fails, this raises the store's error. The run keeps the result in memory, and
+        writes it when you call the step again or leave the claim's block. Leaving the block waits for running
+        steps, except after a cancel, Ctrl-C or SIGTERM. To repeat a step whose result was not plain data,
+        give it another name.
 
         Args:
             name: the step's name, unique within the workflow or job.
@@ -156,9 +156,10 @@ class StepRunner:
         # A program that has caught the error of an unstorable result may try another function under the name.
         # So the run's first function gets the stored error, and a different one is called.
         code = _code_of(function)
-        if self._code.setdefault(name, code) == code and stored is not None:
-            return stored
+        is_other_function = name in self._code and self._code[name] != code
         self._code[name] = code
+        if stored is not None and not is_other_function:
+            return stored
         try:
             attempts_made = await self._resume_attempts(name)
             await self._begin_attempt(name)

@@ -146,21 +146,25 @@ class JobClaim:
         """
         if not self.token:
             self.require_claim()
-        rows, claimed = self._lasting_rows, self.record
-        if await rows.commit(self._fenced(Change((), puts))):
-            # A stopped run keeps the flag, so that `require_claim` raises `Suspended` after an outage.
-            self._has_met_outage &= self.is_stopped
-        else:
-            # The claim is lost. If the job is waiting or dead, and has not started again, store the result
-            # anyway, fenced by the record's current revision.
-            self.is_stopped, tried_revision = True, 0
-            while (stored := await rows.stored(claimed.id)) is not None:
-                if stored.revision == tried_revision or not stored.follows(claimed):
-                    break
-                tried_revision, late = stored.revision, Change((rows.unmoved(stored),), puts)
-                if await rows.commit(late.owned_by(claimed.sealed_for)):
-                    break
+        claimed = self.record
+        if not await self._lasting_rows.commit(self._fenced(Change((), puts))):
+            self.is_stopped = True
+            await self._write_after_lost_claim(claimed, puts)
+        elif not self.is_stopped:  # a stopped run keeps the flag, so that `require_claim` raises `Suspended`
+            self._has_met_outage = False
         self.require_claim()
+
+    async def _write_after_lost_claim(self, claimed: JobRecord, puts: tuple[Put | Delete, ...]) -> None:
+        """Store rows if the job has not started again. The record's current revision is the fence."""
+        rows, tried_revision = self._lasting_rows, 0
+        while True:
+            current = await rows.stored(claimed.id)
+            if current is None or current.revision == tried_revision or not current.follows(claimed):
+                return
+            tried_revision = current.revision
+            change = Change((rows.unmoved(current),), puts)
+            if await rows.commit(change.owned_by(claimed.sealed_for)):
+                return
 
     async def send_again(self, commits: list[Change]) -> None:
         """Finish the commits of a child process that was killed in an outage, such as a step's result."""

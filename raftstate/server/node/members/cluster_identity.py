@@ -86,7 +86,7 @@ class ClusterIdentity:
         self._quiet_ns = 0
         """The time since the last such call. It is counted in ticks, because a paused node hears no calls."""
         self._early_calls: dict[int, tuple[Hello, bool]] = {}
-        """Caller -> the arguments of `is_foreign`, for calls that came before the log was applied."""
+        """Caller -> arguments of `detect_foreign`, for calls that came before the log was applied."""
         self._refused_ns: dict[int, int] = {}
         """Peer -> when it last said that this node was removed or replaced, if it is undecidable whether the
         peer is of the same cluster.
@@ -129,7 +129,7 @@ class ClusterIdentity:
         was_older = self._driver.applied.machine_version < BIRTH_SINCE if own is None else own.was_older
         return hello.machine_version >= BIRTH_SINCE or was_older
 
-    def is_foreign(self, hello: Hello, *, was_removed: bool) -> bool:
+    def detect_foreign(self, hello: Hello, *, was_removed: bool) -> bool:
         """Return whether a caller belongs to another cluster with the same id, or this node's data are an old
         copy. `was_removed`: whether this node's state shows the caller as a former member.
 
@@ -161,7 +161,7 @@ class ClusterIdentity:
         """Recheck `_early_calls`. Call this after applying entries, before their requests are answered."""
         calls, self._early_calls = self._early_calls, {}
         for hello, was_removed in calls.values():
-            self.is_foreign(hello, was_removed=was_removed)
+            self.detect_foreign(hello, was_removed=was_removed)
 
     def refuse_clients(self, caller: int) -> None:
         """Refuse clients for a while, because a node of another cluster has called."""

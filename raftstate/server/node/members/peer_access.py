@@ -128,7 +128,7 @@ class PeerAccess:
         if hello.from_id == own.node_id:
             return Welcome(f"node {hello.from_id} is this node itself")
         was_removed = self._was_removed(hello.from_id)
-        if self.identity.is_foreign(hello, was_removed=was_removed):
+        if self.identity.detect_foreign(hello, was_removed=was_removed):
             return Welcome(
                 f"node {own.node_id} is of another cluster with the same id, and does not know the caller",
                 reason=Reason.WRONG_CLUSTER,
