@@ -17,7 +17,7 @@ from raftstate.client.jobs.awaiting import Unawaited
 from raftstate.client.jobs.handled import HandledErrors
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, JobCancelledError, RaftstateError
 from raftstate.models.base.arguments import check_whole, plain_name, unwrap_partial
-from raftstate.models.base.blocks import block
+from raftstate.models.base.steps.blocks import block
 from raftstate.models.base.steps.kept import is_final
 from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec

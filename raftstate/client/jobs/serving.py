@@ -17,7 +17,7 @@ from raftstate.client.sync_client import Client
 from raftstate.errors import InvalidArgumentError
 from raftstate.models import AsyncJob, AsyncQueue, AsyncWorker, Definition, Job
 from raftstate.models.base.arguments import check_whole, duration_s
-from raftstate.models.base.blocks import block
+from raftstate.models.base.steps.blocks import block
 from raftstate.models.codec import codec
 from raftstate.models.queue.pools.mixed import MixedPool
 from raftstate.models.queue.pools.pool import ByQueue, Calls, Pool, TaskPool

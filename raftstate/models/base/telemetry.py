@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from raftstate._util.logs import get_logger
 from raftstate.errors import ConflictError
 from raftstate.models.base.arguments import unwrap_partial
-from raftstate.models.base.blocks import block
+from raftstate.models.base.steps.blocks import block
 
 NAMES = "OTEL_INSTRUMENTATION_RAFTSTATE_CAPTURE_NAMES"
 _DISABLED = "OTEL_PYTHON_DISABLED_INSTRUMENTATIONS"

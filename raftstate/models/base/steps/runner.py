@@ -19,8 +19,8 @@ from typing import Any, ParamSpec
 from raftstate.errors import ConflictError, InvalidArgumentError, JobCancelledError, RaftstateError
 from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import plain_name, unwrap_partial
-from raftstate.models.base.blocks import block
 from raftstate.models.base.failures import Failure, failure_of, message_of
+from raftstate.models.base.steps.blocks import block
 from raftstate.models.base.steps.kept import UNSTORABLE, StepResult
 from raftstate.models.base.steps.options import Options
 from raftstate.models.base.steps.running import FINISH_S, OpenStep, RunningSteps, log, open_steps

@@ -25,10 +25,10 @@ import msgspec
 
 from raftstate._util.loop_lock import LoopLock
 from raftstate.errors import ConflictError, DataLossError, JobCancelledError
-from raftstate.models.base.blocks import block
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.scan import DELETED_KEYS_MAX, read_keys
+from raftstate.models.base.steps.blocks import block
 from raftstate.models.base.steps.kept import is_final
 from raftstate.models.base.steps.running import RunningSteps
 from raftstate.models.base.store import Row

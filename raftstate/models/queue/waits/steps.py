@@ -15,9 +15,9 @@ from typing import Any
 import msgspec
 
 from raftstate.errors import FailedPreconditionError
-from raftstate.models.base.blocks import block
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.records import id_component, now_ms
+from raftstate.models.base.steps.blocks import block
 from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.steps.runner import Arguments, StepRunner
 from raftstate.models.codec import codec

@@ -12,7 +12,7 @@ from collections.abc import Collection, Generator, Iterable, Iterator
 from types import FrameType
 from typing import Any
 
-from raftstate.models.base.blocks import block
+from raftstate.models.base.steps.blocks import block
 from raftstate.models.queue.waits.escaping import unwrap_error
 
 LINGER_S = 0.02
