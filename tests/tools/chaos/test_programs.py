@@ -131,7 +131,7 @@ def test_a_library_that_repeats_unanswered_writes_in_a_new_session_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def renew(self: Ledger, _reason: RaftstateError) -> None:
-        self._queue_again()
+        self._queue_resends()
         for write in self._open.values():
             write.serial = 0
         self._open.clear()
