@@ -32,11 +32,17 @@ WITH_MCP = [
 ]
 
 
+def skip_without(package: str) -> None:
+    module = pytest.importorskip(package, reason=f"needs the package {package}; see docs/development.md")
+    if package == "django" and module.VERSION < (6, 0):
+        skip_without("django_tasks")  # `make bench` installs Django without it
+
+
 @pytest.mark.parametrize(("release", "package"), PROGRAMS)
 def test_a_program_continues_with_what_an_earlier_release_has_stored(
     release: Path, package: str, tmp_path: Path
 ) -> None:
-    pytest.importorskip(package, reason=f"needs the package {package}; see docs/development.md")
+    skip_without(package)
     before = json.loads((release / "frameworks.json").read_text())[package]
     check_kept(release.name, before["offer"], offer.integration(package))
     url = f"embedded:{held.unpack(release / 'embedded.tar.xz', tmp_path)}"
@@ -51,7 +57,7 @@ def test_a_program_continues_with_what_an_earlier_release_has_stored(
 def test_a_program_continues_in_each_kind_of_store(
     release: Path, form: str, place: str, package: str, tmp_path: Path
 ) -> None:
-    pytest.importorskip(package, reason=f"needs the package {package}; see docs/development.md")
+    skip_without(package)
     with with_models.opened(release, form, place, tmp_path) as url:
         found = json.loads(json.dumps(frameworks.PROGRAMS[package](url)))
     assert found == recorded(release, f"{form} {place}")["frameworks"][package]
