@@ -64,17 +64,21 @@ def killed_writers(path, logs, count, kills):
             process.wait()
 
 
-def check(path, logs):
+def answers(logs):
     outputs = [each.read_bytes().split(b"\n")[:-1] for each in logs.glob("*.out")]
-    answered = {key: int(revision) for lines in outputs for key, revision in map(bytes.split, lines)}
+    return {key: int(revision) for lines in outputs for key, revision in map(bytes.split, lines)}
+
+
+def check(path, logs, answered):
+    writers = len(list(logs.glob("*.out")))
     with raftstate.connect(f"sqlite:///{path}", timeout=60) as store:
         stored = {row.key: row.mod_revision for row in store.scan(prefix="own/")}
         assert store.get("all").version == len(stored)
     assert answered.items() <= stored.items()
-    assert len(stored) - len(answered) <= len(outputs)
+    assert len(stored) - len(answers(logs)) <= writers
     assert sorted(stored.values()) == list(range(2, len(stored) + 2))
     assert diagnose(str(path), verifies=True)[0].verdict == "ok"
-    print(f"{len(answered):,} answered writes of {len(outputs)} processes")
+    print(f"{len(answered):,} answered writes of {writers} processes")
 
 
 @pytest.mark.timeout(900)
@@ -85,7 +89,7 @@ def check(path, logs):
 def test_kills(path, tmp_path, count, kills):
     with killed_writers(path, tmp_path, count, kills):
         pass
-    check(path, tmp_path)
+    check(path, tmp_path, answers(tmp_path))
 
 
 @pytest.mark.root
@@ -97,6 +101,8 @@ def test_kills(path, tmp_path, count, kills):
 def test_kills_and_a_power_cut(tmp_path, count, kills):
     with small_disk(tmp_path, 2 << 30, journal=True) as disk:
         with killed_writers(disk.path / "state.db", tmp_path, count, kills):
+            # A real power cut ends the writers, too. Here they live on, so their later answers don't count.
+            answered = answers(tmp_path)
             disk.cut_power()
         disk.restore_power()
-        check(disk.path / "state.db", tmp_path)
+        check(disk.path / "state.db", tmp_path, answered)
