@@ -137,7 +137,9 @@ class Connection:
             # SQLite would open it for reading, and leave a -shm file that the owner can't write.
             raise PermissionError("it is read-only for this user")
         uri = f"{Path(self.path).as_uri()}?mode=rw"
-        db = sqlite3.connect(uri, self._busy_s, isolation_level=None, check_same_thread=False, uri=True)
+        db = sqlite3.connect(
+            uri, timeout=self._busy_s, isolation_level=None, check_same_thread=False, uri=True
+        )
         try:
             db.text_factory = bytes  # one flipped bit turns a blob into text
             for pragma in _PRAGMAS + (_WRITER_PRAGMAS if self._writes else ()):

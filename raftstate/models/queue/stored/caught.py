@@ -228,6 +228,8 @@ def _stand_in_for(kind: type[Exception], is_from_child: bool) -> type[Exception]
             bases = (JobFailedError,) if issubclass(JobFailedError, kind) else (kind, JobFailedError)
         names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
         methods = {"__str__": text, "__getattr__": missing, "__reduce__": pickled}
+        # From Python 3.14 on, ValueError and its like inherit their constructor, so ours would win.
+        methods["__init__"] = bases[0].__init__  # type: ignore[misc]
         _stand_ins[kind, is_from_child] = type(kind.__name__, bases, {**names, **methods})
     return _stand_ins[kind, is_from_child]
 
