@@ -18,7 +18,7 @@ from tests.support.commands import run  # noqa: F401 (a fixture)
 from tests.support.ports import keep_to_own_ports
 from tests.support.postgres_server import postgres  # noqa: F401 (a fixture)
 
-pytest_plugins = ["tests.support.results", "tests.support.skips"]
+pytest_plugins = ["tests.support.results", "tests.support.skips", "tests.support.stores"]
 collect_ignore = [] if os.name == "nt" else ["windows"]
 
 # A deadline and that health check would fail a test because the machine is slow at the moment. CI draws the
@@ -33,11 +33,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     """Add options to run only a random part of the tests, and to run them on encrypted stores."""
     parser.addoption("--one-in", type=int, default=1, metavar="N", help="run one test in N, chosen by --draw")
     parser.addoption("--draw", default="", metavar="TEXT", help="another TEXT chooses other tests")
-    parser.addoption("--with-keys", action="store_true", help="give all clients a master key")
     parser.addoption(
-        "--on-postgres", action="store_true", help="give tests/integrations stores in PostgreSQL"
+        "--with-keys", action="store_true", help="give all clients a master key, and use folders"
     )
-    parser.addoption("--on-sqlite", action="store_true", help="give tests/integrations SQLite files")
+    parser.addoption("--on-postgres", action="store_true", help="put the `store` fixture on PostgreSQL")
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -31,9 +31,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 @pytest.fixture
-def store(cluster: LocalCluster) -> Iterator[Client]:
-    with connect(cluster.url, timeout=30) as store:
-        yield store
+def url(cluster: LocalCluster) -> str:
+    return cluster.url
 
 
 @contextmanager

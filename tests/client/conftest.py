@@ -4,7 +4,6 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-import raftstate
 from tests.client.fake_cluster import FakeCluster
 from tests.client.fake_watch import FakeWatches
 
@@ -16,9 +15,14 @@ async def cluster() -> AsyncIterator[FakeCluster]:
 
 
 @pytest.fixture
-async def store(cluster: FakeCluster) -> AsyncIterator[raftstate.AsyncClient]:
-    async with raftstate.connect_async(cluster.url) as store:
-        yield store
+def url(cluster: FakeCluster) -> str:
+    return cluster.url
+
+
+@pytest.fixture
+def connect_options() -> dict[str, object]:
+    """These tests check the defaults."""
+    return {}
 
 
 @pytest.fixture

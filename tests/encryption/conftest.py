@@ -31,9 +31,8 @@ def url(tmp_path):
 
 
 @pytest.fixture
-def store(url):
-    with raftstate.connect(url, timeout=30, keys=keyring()) as store:
-        yield store
+def connect_options():
+    return {"timeout": 30, "keys": keyring()}
 
 
 @pytest.fixture

@@ -1,12 +1,9 @@
-"""Fixtures with an empty store. It is embedded; in a database, with `--on-postgres` or `--on-sqlite`; or the
-one that `python -m tests.integrations` starts.
-"""
+"""Gives the tests the store that `python -m tests.integrations` has started, if there is one."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -14,29 +11,13 @@ import pytest
 import raftstate
 from raftstate.client import AsyncClient
 from raftstate.integrations._shared import retry
+from tests.support.stores import emptied
 
 
 @pytest.fixture
-def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    if request.config.getoption("on_postgres"):
-        return request.getfixturevalue("postgres").new_url()
-    if request.config.getoption("on_sqlite"):
-        return f"sqlite:///{tmp_path / 'store.db'}"
-    return os.environ.get("RAFTSTATE_TEST_URL") or f"embedded:{tmp_path / 'store'}"
-
-
-@pytest.fixture
-def store(url: str) -> Iterator[raftstate.Client]:
-    with raftstate.connect(url) as store:
-        store.delete("", prefix=True)
-        yield store
-
-
-@pytest.fixture
-async def async_store(url: str) -> AsyncIterator[raftstate.AsyncClient]:
-    async with raftstate.connect_async(url) as store:
-        await store.delete("", prefix=True)
-        yield store
+def url(url: str) -> str:
+    shared = os.environ.get("RAFTSTATE_TEST_URL")
+    return emptied(shared) if shared else url
 
 
 @pytest.fixture

@@ -26,9 +26,8 @@ def url(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def store(url):
-    with raftstate.connect(url, timeout=30, keys=keyring()) as store:
-        yield store
+def connect_options():
+    return {"timeout": 30, "keys": keyring()}
 
 
 @pytest.fixture
@@ -191,13 +190,13 @@ def test_a_put_keeps_the_owner_that_another_worker_has_just_given_an_item(store,
     assert hers.get(("ann",), "food") is None
 
 
-async def test_a_session_of_openais_sdk_goes_with_its_owner(store, raw):
+async def test_a_session_of_openais_sdk_goes_with_its_owner(sync_store, raw):
     pytest.importorskip("agents")
     from raftstate.integrations.openai_agents import RaftSession
 
-    await RaftSession("s", store, owner="ann").add_items([{"role": "user", "content": TEXT}])
-    await RaftSession("s", store).add_items([{"role": "user", "content": "more"}])
-    store.forget("ann")
+    await RaftSession("s", sync_store, owner="ann").add_items([{"role": "user", "content": TEXT}])
+    await RaftSession("s", sync_store).add_items([{"role": "user", "content": "more"}])
+    sync_store.forget("ann")
     assert not data_keys(raw)
 
 

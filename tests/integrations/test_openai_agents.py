@@ -28,22 +28,22 @@ def messages(*texts: str) -> list[dict[str, str]]:
 
 
 async def test_get_items_returns_the_last_items_in_their_order(
-    store: raftstate.Client,
+    sync_store: raftstate.Client,
 ) -> None:
-    session = RaftSession("s", store, session_settings={"limit": 3})
+    session = RaftSession("s", sync_store, session_settings={"limit": 3})
     many = messages(*map(str, range(120)))
     await session.add_items(many[:70])
     await session.add_items(many[70:])
     assert await session.get_items() == many[-3:]
     assert await session.get_items(1_000) == many
     assert await session.get_items(0) == []
-    assert await RaftSession("t", store).get_items() == []
+    assert await RaftSession("t", sync_store).get_items() == []
 
 
 async def test_items_that_workers_add_at_the_same_time_stay_together(
-    store: raftstate.Client,
+    sync_store: raftstate.Client,
 ) -> None:
-    sessions = [RaftSession("s", store) for _ in range(10)]
+    sessions = [RaftSession("s", sync_store) for _ in range(10)]
     await asyncio.gather(
         *(each.add_items(messages(f"{n} asks", f"{n} hears")) for n, each in enumerate(sessions))
     )
@@ -53,49 +53,51 @@ async def test_items_that_workers_add_at_the_same_time_stay_together(
 
 
 @pytest.mark.parametrize("items", [messages(*map(str, range(1_000))), messages("a" * 600_000, "b" * 600_000)])
-async def test_items_are_added_atomically(items: list[Any], store: raftstate.Client) -> None:
-    before = store.range(prefix="").revision
-    await RaftSession("s", store).add_items(items)
-    assert store.range(prefix="").revision == before + 1
+async def test_items_are_added_atomically(items: list[Any], sync_store: raftstate.Client) -> None:
+    before = sync_store.range(prefix="").revision
+    await RaftSession("s", sync_store).add_items(items)
+    assert sync_store.range(prefix="").revision == before + 1
 
 
-async def test_items_too_large_for_one_step_are_stored_in_several(store: raftstate.Client) -> None:
-    session = RaftSession("s", store)
+async def test_items_too_large_for_one_step_are_stored_in_several(sync_store: raftstate.Client) -> None:
+    session = RaftSession("s", sync_store)
     many = messages(*(letter * 900_000 for letter in "abcdefghij"))
     await session.add_items(many)
     assert await session.get_items() == many
 
 
-async def test_rows_with_a_single_item_are_read_and_popped(store: raftstate.Client) -> None:
-    session = RaftSession("s", store)
-    store.put(pack((*session._prefix, -1)), json.dumps(messages("a")[0]).encode())
+async def test_rows_with_a_single_item_are_read_and_popped(sync_store: raftstate.Client) -> None:
+    session = RaftSession("s", sync_store)
+    sync_store.put(pack((*session._prefix, -1)), json.dumps(messages("a")[0]).encode())
     await session.add_items(messages("b", "c"))
     assert await session.get_items() == messages("a", "b", "c")
     assert [await session.pop_item() for _ in range(4)] == [*messages("c", "b", "a"), None]
 
 
 async def test_a_session_with_more_rows_than_one_delete_takes_is_cleared(
-    store: raftstate.Client, monkeypatch: pytest.MonkeyPatch
+    sync_store: raftstate.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftstate.server.machine.commands.budget.RANGE_DELETE_KEYS_MAX", 10_000)
-    session = RaftSession("s", store)
-    store.put_many(((pack((*session._prefix, -number)), b"{}") for number in range(1, 10_002)), timeout=60)
+    session = RaftSession("s", sync_store)
+    sync_store.put_many(
+        ((pack((*session._prefix, -number)), b"{}") for number in range(1, 10_002)), timeout=60
+    )
     await session.clear_session()
     assert await session.get_items() == []
 
 
-async def test_a_session_is_compacted_atomically(store: raftstate.Client) -> None:
+async def test_a_session_is_compacted_atomically(sync_store: raftstate.Client) -> None:
     async def compact(**_: Any) -> Any:
         return SimpleNamespace(output=messages("all"), usage=None)
 
     openai: Any = SimpleNamespace(responses=SimpleNamespace(compact=compact))
-    session = RaftSession("s", store)
+    session = RaftSession("s", sync_store)
     for text in "abc":
         await session.add_items(messages(text))
-    before = store.range(prefix="").revision
+    before = sync_store.range(prefix="").revision
     compacted = OpenAIResponsesCompactionSession("s", session, client=openai)
     await compacted.run_compaction({"force": True})
-    assert store.range(prefix="").revision == before + 1
+    assert sync_store.range(prefix="").revision == before + 1
     await session.add_items(messages("d"))
     assert await session.get_items() == messages("all", "d")
 
@@ -123,16 +125,16 @@ class Subclass(RaftSession):
 @pytest.mark.parametrize("is_automatic", [True, False])
 @pytest.mark.parametrize("call", ["add_items", "pop_item", "clear_session", "get_items"])
 async def test_a_compaction_never_undoes_another_workers_change(
-    store: raftstate.Client, kind: Any, is_automatic: bool, call: str
+    sync_store: raftstate.Client, kind: Any, is_automatic: bool, call: str
 ) -> None:
-    other, changed = RaftSession("s", store), []
+    other, changed = RaftSession("s", sync_store), []
 
     async def meanwhile() -> None:
         await (other.add_items(messages("c")) if call == "add_items" else getattr(other, call)())
         changed.append(await other.get_items())
 
     await other.add_items(messages("a"))
-    session = compacting(kind("s", store), meanwhile)
+    session = compacting(kind("s", sync_store), meanwhile)
     if is_automatic:
         agent = Agent("helper", model=ScriptedModel([[assistant_message("Yes.")]]))
         await Runner.run(agent, "b", session=session, run_config=RunConfig(tracing_disabled=True))
@@ -142,16 +144,16 @@ async def test_a_compaction_never_undoes_another_workers_change(
     assert await other.get_items() == (messages("a+b") if call == "get_items" else changed[0])
 
 
-async def test_a_second_compaction_reads_what_others_have_added(store: raftstate.Client) -> None:
-    session = compacting(RaftSession("s", store))
+async def test_a_second_compaction_reads_what_others_have_added(sync_store: raftstate.Client) -> None:
+    session = compacting(RaftSession("s", sync_store))
     for text in "ab":
-        await RaftSession("s", store).add_items(messages(text))
+        await RaftSession("s", sync_store).add_items(messages(text))
         await session.run_compaction()
     assert await session.get_items() == messages("a+b")
 
 
-async def test_a_compaction_does_not_bypass_a_wrappers_filter(store: raftstate.Client) -> None:
-    session = RaftSession("s", store)
+async def test_a_compaction_does_not_bypass_a_wrappers_filter(sync_store: raftstate.Client) -> None:
+    session = RaftSession("s", sync_store)
 
     class Filter:
         def __getattr__(self, name: str) -> Any:
@@ -170,9 +172,9 @@ async def test_a_compaction_does_not_bypass_a_wrappers_filter(store: raftstate.C
     [(0, "S", "", "abS"), (1, "S", "c", "abcS"), (2, "", "ab", "cd"), (1, "S", "abc", "S")],
 )
 async def test_a_compaction_of_the_last_items_keeps_earlier_ones_unless_they_have_expired(
-    store: raftstate.Client, start: int, output: str, expired: str, left: str
+    sync_store: raftstate.Client, start: int, output: str, expired: str, left: str
 ) -> None:
-    session = RaftSession("s", store)
+    session = RaftSession("s", sync_store)
     for texts in ("ab", "cd", "ef"):
         await session.add_items(messages(*texts))
     snapshot = await session._get_compaction_snapshot(4, prune_prefix=lambda item: item["content"] in expired)
@@ -182,8 +184,8 @@ async def test_a_compaction_of_the_last_items_keeps_earlier_ones_unless_they_hav
     assert await session.get_items() == messages(*left, "z")
 
 
-async def test_each_item_is_popped_by_only_one_worker(store: raftstate.Client) -> None:
-    sessions = [RaftSession("s", store) for _ in range(6)]
+async def test_each_item_is_popped_by_only_one_worker(sync_store: raftstate.Client) -> None:
+    sessions = [RaftSession("s", sync_store) for _ in range(6)]
     await sessions[0].add_items(messages(*"abcde"))
     popped = await asyncio.gather(*(each.pop_item() for each in sessions))
     assert sorted(item["content"] for item in popped if item) == list("abcde")
@@ -192,38 +194,38 @@ async def test_each_item_is_popped_by_only_one_worker(store: raftstate.Client) -
 
 
 async def test_popping_an_item_does_not_rewrite_all_others(
-    store: raftstate.Client,
+    sync_store: raftstate.Client,
 ) -> None:
-    session = RaftSession("s", store)
+    session = RaftSession("s", sync_store)
     many = messages(*map(str, range(1_000)))
     await session.add_items(many)
     assert [await session.pop_item() for _ in range(20)] == many[:-21:-1]
-    assert len(store.range(prefix="").kvs[0].value) < 1_000
+    assert len(sync_store.range(prefix="").kvs[0].value) < 1_000
     assert await session.get_items() == many[:-20]
 
 
 async def test_nothing_is_stored_if_json_cannot_represent_an_item(
-    store: raftstate.Client,
+    sync_store: raftstate.Client,
 ) -> None:
-    session = RaftSession("s", store)
+    session = RaftSession("s", sync_store)
     with pytest.raises(TypeError, match="not JSON serializable"):
         await session.add_items([*messages("a"), {"role": "user", "content": object()}])
     assert await session.get_items() == []
 
 
-async def test_nothing_is_stored_if_an_item_is_too_large(store: raftstate.Client) -> None:
-    session = RaftSession("s", store)
+async def test_nothing_is_stored_if_an_item_is_too_large(sync_store: raftstate.Client) -> None:
+    session = RaftSession("s", sync_store)
     with pytest.raises(InvalidArgumentError, match=r"one of 61 takes 8,000,0\d\d bytes; the limit is 8,0"):
         await session.add_items(messages(*map(str, range(60)), "x" * 8_000_000))
     assert await session.get_items() == []
 
 
 @pytest.mark.parametrize("name", ["\0" * 240, "\0" * 256, "é" * 128, "x" * 1_000, " ", "a/b\n"])
-async def test_any_text_can_be_the_name_of_a_session(name: str, store: raftstate.Client) -> None:
-    session = RaftSession(name, store)
+async def test_any_text_can_be_the_name_of_a_session(name: str, sync_store: raftstate.Client) -> None:
+    session = RaftSession(name, sync_store)
     await session.add_items(messages("a"))
     assert await session.get_items() == messages("a")
-    assert await RaftSession(name + "x", store).get_items() == []
+    assert await RaftSession(name + "x", sync_store).get_items() == []
 
 
 def test_a_session_needs_a_name(store: raftstate.Client) -> None:
@@ -231,8 +233,10 @@ def test_a_session_needs_a_name(store: raftstate.Client) -> None:
         RaftSession("", store)
 
 
-async def test_a_session_waits_for_silent_nodes(store: raftstate.Client, silence: Callable[[], None]) -> None:
-    session = RaftSession("s", store)
+async def test_a_session_waits_for_silent_nodes(
+    sync_store: raftstate.Client, silence: Callable[[], None]
+) -> None:
+    session = RaftSession("s", sync_store)
     silence()
     await session.add_items(messages("a", "b"))
     assert await session.pop_item() == messages("b")[0]

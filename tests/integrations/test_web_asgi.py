@@ -18,13 +18,6 @@ from raftstate.models.base import records
 View = Callable[[AsyncWebSession], Awaitable[object]]
 
 
-@pytest.fixture
-async def store(url: str) -> Any:
-    async with raftstate.connect_async(url, timeout=60) as store:
-        await store.delete("", prefix=True)
-        yield store
-
-
 async def ask(
     store: raftstate.AsyncClient, view: View, id: str = "", status: int = 200, **options: Any
 ) -> tuple[str | None, list[dict[str, Any]]]:

@@ -35,7 +35,8 @@ from raftstate.integrations.django_sessions import SessionStore  # noqa: E402
 
 
 @pytest.fixture
-def store(url: str) -> Iterator[raftstate.Client]:
+def sync_store(url: str) -> Iterator[raftstate.Client]:
+    """Django's own client, with the settings that the manual shows."""
     if not settings.configured:
         settings.configure(SECRET_KEY="for tests")
         django.setup()
@@ -46,7 +47,6 @@ def store(url: str) -> Iterator[raftstate.Client]:
         INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions"],
         **shown | {"RAFTSTATE": {"URL": url, "TIMEOUT": 60}},
     ):
-        django_client.client().delete("", prefix=True)
         yield django_client.client()
         django_client.close()
 

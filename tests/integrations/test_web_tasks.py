@@ -46,13 +46,13 @@ async def greet(name: str) -> str:
 
 
 @pytest.fixture
-def store(url: str) -> Iterator[raftstate.Client]:
+def sync_store(url: str) -> Iterator[raftstate.Client]:
+    """Django's own client, with the settings that the manual shows."""
     shown: dict[str, Any] = {"INSTALLED_APPS": []}
     [block] = (each for each in blocks("python") if each.text.startswith("# task_settings.py"))
     exec(block.text, {}, shown)
     ran.clear()
     with override_settings(**shown, RAFTSTATE={"URL": url, "TIMEOUT": 60}):
-        django_client.client().delete("", prefix=True)
         yield django_client.client()
         django_client.close()
 

@@ -14,7 +14,7 @@ from tests.support.sqlite_file import ON_SQLITE
 _LONG = pytest.mark.slow, pytest.mark.processes
 
 with_seeds = pytest.mark.parametrize(
-    ("url", "seeds"),
+    ("shared_url", "seeds"),
     [
         ("embedded", range(1)),
         pytest.param("embedded", range(1, 7), marks=pytest.mark.slow),
@@ -23,13 +23,13 @@ with_seeds = pytest.mark.parametrize(
         pytest.param("postgres", range(13, 14), marks=ON_POSTGRES),
         pytest.param("sqlite", range(13, 14), marks=ON_SQLITE),
     ],
-    indirect=["url"],
+    indirect=["shared_url"],
     ids=str,
 )
 
 
 @pytest.fixture(scope="module")
-def url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def shared_url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     folder = tmp_path_factory.mktemp("store")
     if request.param == "embedded":
         yield f"embedded:{folder}"

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from itertools import count
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -112,8 +111,8 @@ def outcome(store: raftstate.Client, kind: type, name: str, argument: str, durat
     [each for each in (*CLIENTS, *OF_MODELS) if "Async" not in each.__name__ and any(durations_of(each))],
     ids=lambda kind: kind.__name__,
 )
-def test_a_timedelta_does_what_its_seconds_do(tmp_path: Path, kind: type) -> None:
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+def test_a_timedelta_does_what_its_seconds_do(url: str, kind: type) -> None:
+    with raftstate.connect(url, timeout=60) as store:
         with_seconds, with_timedelta = (
             {
                 f"{name}({each.name}=)": outcome(store, kind, name, each.name, duration)

@@ -14,6 +14,7 @@ import raftstate
 from raftstate.models import NewEvent
 from raftstate.supervisor import LocalCluster
 from tests.support.etcd_server import EtcdServer, needs_etcd
+from tests.support.stores import emptied
 
 
 class Engines:
@@ -59,14 +60,7 @@ def engines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engines]:
     ]
 )
 def url(request: pytest.FixtureRequest, engines: Engines) -> str:
-    return engines.url(request.param)
-
-
-@pytest.fixture
-def store(url: str) -> Iterator[raftstate.Client]:
-    with raftstate.connect(url, timeout=30) as store:
-        store.delete("", prefix=True)
-        yield store
+    return emptied(engines.url(request.param))
 
 
 # ---- the key-value API that the models use
@@ -245,7 +239,7 @@ def test_a_second_worker_takes_over_from_one_that_was_paused_for_longer_than_its
 
 
 async def test_messages_of_two_clients_are_stored_once_and_in_one_order(
-    url: str, store: raftstate.Client
+    url: str, sync_store: raftstate.Client
 ) -> None:
     async with raftstate.connect_async(url) as one, raftstate.connect_async(url) as other:
         chats = [each.conversation("c") for each in (one, other)]

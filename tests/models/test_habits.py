@@ -119,9 +119,9 @@ MODELS = {
 
 
 @pytest.fixture
-def url(tmp_path, monkeypatch):
+def url(url, monkeypatch):
     monkeypatch.setattr(keys, "TRUST_S", 0.05)
-    return f"embedded:{tmp_path}"
+    return url
 
 
 def test_each_model_is_here():

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from itertools import count, product
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -117,8 +116,8 @@ async def test_a_conversation_that_gets_messages_without_a_pause_can_be_edited_a
     assert store.rows == {}
 
 
-async def test_workflows_are_filtered(tmp_path: Path) -> None:
-    async with raftstate.connect_async(f"embedded:{tmp_path / 'store'}", timeout=60) as store:
+async def test_workflows_are_filtered(url: str) -> None:
+    async with raftstate.connect_async(url, timeout=60) as store:
 
         async def found(**filters: Any) -> str:
             return "".join([name async for name in store.workflows(**filters)])

@@ -38,12 +38,6 @@ MISSING = {
 }
 
 
-@pytest.fixture
-def store(tmp_path):
-    with raftstate.connect(f"sqlite:///{tmp_path}/state.db") as client:
-        yield client
-
-
 @pytest.mark.parametrize("thing", MISSING)
 def test_a_missing_thing_raises_a_subclass_of_the_released_error(store, thing) -> None:
     with pytest.raises(raftstate.OutOfRangeError) as raised:

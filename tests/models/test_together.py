@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -14,10 +13,7 @@ import raftstate
 from raftstate import AsyncTogether, Get, Put, Together, where
 from raftstate.client import together
 from raftstate.client.txn import TxnCommand
-from tests.models.queue import queues
 from tests.models.queue.queues import echo
-
-store = queues.store
 
 MARKS = b"\x07together"
 
@@ -243,7 +239,7 @@ async def test_calls_for_keys_give_what_they_give_on_the_store(
     assert outcomes[0] == outcomes[1]
 
 
-def test_threads_have_it_too_and_what_can_t_be_a_part_is_refused(tmp_path: Path) -> None:
+def test_threads_have_it_too_and_what_can_t_be_a_part_is_refused(url: str) -> None:
     def save(t: Together) -> bool:
         assert t.txn().when(where("k").missing()).then(Put("k", b"v")).commit().succeeded
         return t.queue("q").add(t.get("k").value, id="a").new
@@ -256,7 +252,7 @@ def test_threads_have_it_too_and_what_can_t_be_a_part_is_refused(tmp_path: Path)
         for number in range(1_100):
             t.put(f"row/{number}", b"")
 
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as client:
+    with raftstate.connect(url, timeout=60) as client:
         assert client.together(save)
         assert client.queue("q").job("a").data == b"v"
         with pytest.raises(raftstate.FailedPreconditionError, match="can't claim"):

@@ -17,7 +17,7 @@ from raftstate.protocol import waiting
 from raftstate.supervisor import LocalCluster
 from tests.models import engines
 
-url = engines.url
+shared_url = engines.shared_url
 Waits = dict[str, Callable[[float], Awaitable[object]]]
 
 
@@ -60,8 +60,8 @@ async def errors_of(waits: Waits, timeout: float) -> dict[str, type]:
 
 @engines.with_seeds
 @pytest.mark.usefixtures("slow_machine")
-async def test_a_store_that_answers_gives_a_wait_timeout(url: str, seeds: range) -> None:
-    async with raftstate.connect_async(url, timeout=60) as store, waits_in_vain(store) as waits:
+async def test_a_store_that_answers_gives_a_wait_timeout(shared_url: str, seeds: range) -> None:
+    async with raftstate.connect_async(shared_url, timeout=60) as store, waits_in_vain(store) as waits:
         assert await errors_of(waits, 1) == dict.fromkeys(waits, WaitTimeoutError)
         del waits["watch"]  # its timeout is above 0
         assert await errors_of(waits, 0) == dict.fromkeys(waits, WaitTimeoutError)
@@ -94,9 +94,9 @@ async def test_a_store_that_stalls_during_a_wait_gives_a_plain_deadline_error(
 
 @pytest.mark.usefixtures("slow_machine")
 async def test_a_wait_whose_watch_is_silent_still_finds_what_has_happened(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=60) as store, AsyncExitStack() as held:
+    async with raftstate.connect_async(url, timeout=60) as store, AsyncExitStack() as held:
         watch, watching = store.watch, asyncio.Semaphore(0)
 
         def silent(*_: object, **__: object) -> raftstate.AsyncWatch:
@@ -123,8 +123,8 @@ async def test_a_wait_whose_watch_is_silent_still_finds_what_has_happened(
 
 
 @pytest.mark.usefixtures("slow_machine")
-def test_a_watch_for_threads_gives_a_wait_timeout(tmp_path: Path) -> None:
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store, store.watch("quiet") as watch:
+def test_a_watch_for_threads_gives_a_wait_timeout(url: str) -> None:
+    with raftstate.connect(url, timeout=60) as store, store.watch("quiet") as watch:
         store.put("other", b"")
         with pytest.raises(WaitTimeoutError, match="no event came within"):
             watch.next(0.01)

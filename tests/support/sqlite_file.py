@@ -24,7 +24,7 @@ ON_SQLITE = [pytest.mark.sqlite, pytest.mark.gate]
 
 def sql(path: Path, statement: str, *values: object) -> list[Any]:
     """Run one statement, and return its rows."""
-    with locked(path), closing(sqlite3.connect(path, 60, isolation_level=None)) as db:
+    with locked(path), closing(sqlite3.connect(path, timeout=60, isolation_level=None)) as db:
         return db.execute(statement, values).fetchall()
 
 

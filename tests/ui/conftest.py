@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-import raftstate
 from raftstate.supervisor import LocalCluster
 from tests.ui import shop
 from tests.ui.serving import TIMEOUT_S, serving
@@ -18,10 +17,9 @@ def cluster(tmp_path_factory):
         yield cluster
 
 
-@pytest.fixture(scope="module")
-def store(cluster):
-    with raftstate.connect(cluster.url, timeout=TIMEOUT_S) as store:
-        yield store
+@pytest.fixture
+def url(cluster) -> str:
+    return cluster.url
 
 
 @pytest.fixture(scope="module")

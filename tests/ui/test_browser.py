@@ -266,8 +266,9 @@ def store_markup(store, url):
 
 
 @pytest.fixture(scope="module")
-def markup(store, cluster, server):
-    paths = store_markup(store, cluster.url)
+def markup(cluster, server):
+    with raftstate.connect(cluster.url, timeout=60) as store:
+        paths = store_markup(store, cluster.url)
     assert server.post("queue/pause", queue=IN_MARKUP).status == 200  # Home reads again after an action
     server.home()
     return paths

@@ -20,8 +20,9 @@ MAIL = r"rw \x07queue\x00\x07mail\x00"
 
 
 @pytest.fixture(scope="module")
-def tokens(cluster, store):
-    store.put_many([("jobs/1", b"one"), ("jobs-secret/1", b"two")])
+def tokens(cluster):
+    with raftstate.connect(cluster.url, timeout=60) as store:
+        store.put_many([("jobs/1", b"one"), ("jobs-secret/1", b"two")])
     rights = {"reader": ["r jobs/"], "mailer": [MAIL], "desk": [MAIL, r"rw \x07ui note\x00"]}
     return close(cluster, **rights, leaving=["r"], parts=["r stock/berlin/0001", "r stock/leeds/"])
 

@@ -6,8 +6,8 @@ import pytest
 
 from raftstate.testing import JobDriver
 from tests.admin.export.conftest import Place
-from tests.client.jobs import shop
-from tests.client.jobs.shop import APPROVAL, Order
+from tests.models.queue.typed import shop
+from tests.models.queue.typed.shop import APPROVAL, Order
 
 pytestmark = pytest.mark.gate
 

@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from raftstate import AsyncClient, Get, InvalidArgumentError, NeededKeyMissingError, Put, connect_async, where
+from raftstate import AsyncClient, Get, InvalidArgumentError, NeededKeyMissingError, Put, where
 from tests.support.etcd_server import EtcdServer, needs_etcd
 
 
 @pytest.fixture(
     params=["embedded", pytest.param("etcd", marks=[needs_etcd, pytest.mark.processes, pytest.mark.slow])]
 )
-async def store(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[AsyncClient]:
+def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     if request.param == "embedded":
-        async with connect_async(f"embedded:{tmp_path}") as store:
-            yield store
+        yield f"embedded:{tmp_path}"
         return
     with EtcdServer(tmp_path) as server:
-        async with connect_async(server.url) as store:
-            yield store
+        yield server.url
 
 
 async def test_puts_and_transactions_run_only_while_the_key_exists(store: AsyncClient) -> None:

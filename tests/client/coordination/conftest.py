@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-import raftstate
 from tests.client.watched_cluster import WatchedCluster
 
 
@@ -14,9 +13,3 @@ from tests.client.watched_cluster import WatchedCluster
 async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[WatchedCluster]:
     async with WatchedCluster(monkeypatch) as cluster:
         yield cluster
-
-
-@pytest.fixture
-async def store(cluster: WatchedCluster) -> AsyncIterator[raftstate.AsyncClient]:
-    async with cluster.connect() as store:
-        yield store

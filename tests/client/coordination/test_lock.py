@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Coroutine, Iterator
+from collections.abc import Coroutine
 from typing import Any
 
 import pytest
@@ -456,13 +456,6 @@ def is_lost(lock: AsyncLock) -> bool:
 
 
 # ---- threads
-
-
-@pytest.fixture
-def sync_store(cluster: WatchedCluster) -> Iterator[raftstate.Client]:
-    store = raftstate.connect(cluster.url)
-    yield store
-    store.close()
 
 
 async def test_threads_take_turns(cluster: WatchedCluster, sync_store: raftstate.Client) -> None:

@@ -9,7 +9,6 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -32,12 +31,6 @@ from raftstate.supervisor import LocalCluster
 @pytest.fixture
 def url(tmp_path: Path) -> str:
     return f"embedded:{tmp_path / 's'}"
-
-
-@pytest.fixture
-def store(url: str) -> Iterator[raftstate.Client]:
-    with raftstate.connect(url) as store:
-        yield store
 
 
 def run(program: str, *arguments: object, input: str | None = None) -> subprocess.CompletedProcess[str]:

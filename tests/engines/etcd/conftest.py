@@ -3,29 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import grpc
 import pytest
 
-import raftstate
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.engines.etcd.calls import TXN, Members
 from tests.support.etcd_server import EtcdServer
+from tests.support.stores import emptied
 
 
 @pytest.fixture(scope="package")
-def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdServer]:
     with EtcdServer(tmp_path_factory.mktemp("etcd")) as server:
-        yield server.url
+        yield server
 
 
 @pytest.fixture
-async def store(url: str) -> AsyncIterator[raftstate.AsyncClient]:
-    async with raftstate.connect_async(url, timeout=30) as store:
-        await store.delete("", prefix=True)
-        yield store
+def url(etcd: EtcdServer) -> str:
+    return emptied(etcd.url)
 
 
 class Network:

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-
 import pytest
 
-import raftstate
 from tests.support.postgres_server import PostgresServer
 
 
@@ -18,9 +15,3 @@ def url(postgres: PostgresServer) -> str:
 @pytest.fixture
 def schema(url: str) -> str:
     return url.rpartition("=")[2]
-
-
-@pytest.fixture
-async def store(url: str) -> AsyncIterator[raftstate.AsyncClient]:
-    async with raftstate.connect_async(url, timeout=60) as store:
-        yield store

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-import raftstate
 from raftstate.engines.sqlite import upkeep, writer
 
 
@@ -19,13 +17,6 @@ def path(tmp_path: Path) -> Path:
 @pytest.fixture
 def url(path: Path) -> str:
     return f"sqlite:///{path}"
-
-
-@pytest.fixture
-async def store(url: str) -> AsyncIterator[raftstate.AsyncClient]:
-    async with raftstate.connect_async(url, timeout=60) as store:
-        await store.get("makes the store")
-        yield store
 
 
 @pytest.fixture

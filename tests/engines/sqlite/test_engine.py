@@ -175,7 +175,7 @@ def test_a_reader_that_stays_does_not_hold_up_each_round_of_upkeep(url, path, mo
     monkeypatch.setattr(writer, "UPKEEP_S", 3_600)
     with raftstate.connect(url, timeout=60) as store:
         store.put("a", b"")
-        with closing(sqlite3.connect(path, 60, isolation_level=None)) as reader:
+        with closing(sqlite3.connect(path, timeout=60, isolation_level=None)) as reader:
             reader.execute("begin")
             reader.execute("select * from meta").fetchall()
             store.erase("a")
@@ -191,7 +191,10 @@ def test_the_wal_is_truncated_although_some_reader_is_always_busy(url, path, mon
     is_done, sizes = threading.Event(), [0]
 
     def read_in_relay():
-        with closing(sqlite3.connect(path, 60)) as first, closing(sqlite3.connect(path, 60)) as second:
+        with (
+            closing(sqlite3.connect(path, timeout=60)) as first,
+            closing(sqlite3.connect(path, timeout=60)) as second,
+        ):
             while not is_done.wait(0.005):
                 first.execute("begin").execute("select * from meta").fetchall()
                 second.rollback()
@@ -228,7 +231,7 @@ async def test_an_erased_key_has_no_past(store):
 def test_an_erase_is_done_only_when_no_file_has_the_key_or_its_values(url, path):
     with raftstate.connect(url, timeout=60) as store:
         store.put_many((f"other/{n}", bytes(n)) if n % 9 else ("SECRET key", b"SECRET") for n in range(900))
-        with closing(sqlite3.connect(path, 60, isolation_level=None)) as reader:
+        with closing(sqlite3.connect(path, timeout=60, isolation_level=None)) as reader:
             reader.execute("begin")
             reader.execute("select * from meta").fetchall()
             erased = store.erase("SECRET key")

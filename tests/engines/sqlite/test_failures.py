@@ -257,7 +257,7 @@ async def test_the_doctor_notices_rows_that_have_vanished(store, path, table):
 
 @contextmanager
 def foreign_transaction(path):
-    with closing(sqlite3.connect(path, 60, isolation_level=None)) as db:
+    with closing(sqlite3.connect(path, timeout=60, isolation_level=None)) as db:
         db.execute("begin immediate")
         yield
 

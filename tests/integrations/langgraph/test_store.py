@@ -112,9 +112,9 @@ def test_results_equal_those_of_the_store_in_memory(store: raftstate.Client) -> 
 
 
 async def test_async_methods_work_on_an_event_loop(
-    store: raftstate.Client,
+    sync_store: raftstate.Client,
 ) -> None:
-    ours = RaftStore(store)
+    ours = RaftStore(sync_store)
     await ours.aput(("a",), "x", {"number": 1})
     await asyncio.gather(*(ours.aput(("a",), str(each), {"number": each}) for each in range(20)))
     assert len(await ours.asearch(("a",), limit=100)) == 21
@@ -325,13 +325,13 @@ def test_namespaces_are_listed_as_in_the_store_in_memory(store: raftstate.Client
         assert ours.list_namespaces(**options) == theirs.list_namespaces(**options)
 
 
-async def test_cached_values_are_shared_until_they_expire(store: raftstate.Client) -> None:
+async def test_cached_values_are_shared_until_they_expire(sync_store: raftstate.Client) -> None:
     clock = [1_000.0]
-    ours = RaftCache(store, now=lambda: clock[0])
+    ours = RaftCache(sync_store, now=lambda: clock[0])
     short, long, other = (("n", "a"), "x"), (("n", "a"), "y"), (("n", "b"), "x")
     ours.set({short: ({"a": 1}, 10), long: ("text", None)})
     await ours.aset({other: ([1, 2], 10)})
-    again = RaftCache(store, now=lambda: clock[0])
+    again = RaftCache(sync_store, now=lambda: clock[0])
     assert again.get([short, long, other, (("n",), "x")]) == {short: {"a": 1}, long: "text", other: [1, 2]}
     clock[0] += 10
     assert await again.aget([short, long, other]) == {long: "text"}

@@ -88,9 +88,9 @@ async def test_a_run_waits_for_a_large_checkpoint_that_is_still_being_serialized
 
 
 async def test_an_update_after_a_stop_changes_the_last_step(
-    store: raftstate.Client,
+    sync_store: raftstate.Client,
 ) -> None:
-    graph, config = graph_of(RaftSaver(store)), {"configurable": {"thread_id": "t"}}
+    graph, config = graph_of(RaftSaver(sync_store)), {"configurable": {"thread_id": "t"}}
     async for _ in graph.astream({"said": ["first"]}, config):
         break
     await graph.aupdate_state(config, {"said": ["changed"]}, as_node="answer")

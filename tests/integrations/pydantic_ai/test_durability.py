@@ -470,10 +470,10 @@ async def test_a_worker_that_was_cancelled_is_followed_by_one_that_repeats_only_
 
 
 async def test_durable_says_what_it_takes(
-    async_store: raftstate.AsyncClient, store: raftstate.Client
+    async_store: raftstate.AsyncClient, sync_store: raftstate.Client
 ) -> None:
     said = r"async with store\.workflow\(name\)\.claim"
-    with store.workflow("w").claim() as run:
+    with sync_store.workflow("w").claim() as run:
         for wrong in (run, async_store.workflow("w")):
             with pytest.raises(InvalidArgumentError, match=said), durable(wrong):  # type: ignore[arg-type]
                 pass

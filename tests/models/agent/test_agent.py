@@ -73,8 +73,8 @@ async def names(store, state=None, idle=None, owner=None):
     return [agent.name async for agent in agents(store, state, idle, owner, None)]
 
 
-def test_the_first_lines_work_with_threads_and_in_one_commit(tmp_path, clock):
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+def test_the_first_lines_work_with_threads_and_in_one_commit(url, clock):
+    with raftstate.connect(url, timeout=60) as store:
         chat = store.conversation("chat", owner="ann")
         chat.append("hello")
         agent = store.agent("billing-7", type=Case, states=STATES)

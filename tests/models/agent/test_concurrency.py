@@ -20,7 +20,7 @@ from tests.models.memory_store import MemoryStore, StoppedError
 from tests.models.queue import queues
 from tests.support.etcd_server import needs_etcd
 
-clock, url = queues.clock, engines.url
+clock, shared_url = queues.clock, engines.shared_url
 
 TICKING = {"on": {"tick": "on", "stop": "off"}, "off": {}}
 
@@ -121,8 +121,8 @@ async def test_senders_hand_overs_and_deletes_leave_whole_agents(seed):
     assert store.rows == {}
 
 
-async def test_together_begins_anew_after_a_long_history_has_expired(tmp_path, clock):
-    async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=60) as store:
+async def test_together_begins_anew_after_a_long_history_has_expired(url, clock):
+    async with raftstate.connect_async(url, timeout=60) as store:
         await store.agent("a", states=TICKING, keep=60).send("tick")
         for _ in range(12):  # more rows than one commit can delete
             await AgentRows(store).log("a").append([(None, b"")] * APPEND_MAX)

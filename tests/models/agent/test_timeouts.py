@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,12 +21,6 @@ STATES = {"new": {"ask": "asking"}, "asking": {"yes": "done", "nudge": "asking",
 
 class Store(MemoryStore, ModelCalls):
     pass
-
-
-@pytest.fixture
-async def client(tmp_path: Path) -> AsyncIterator[raftstate.AsyncClient]:
-    async with raftstate.connect_async(f"embedded:{tmp_path / 'store'}", timeout=60) as client:
-        yield client
 
 
 async def asking(store: Any, seconds: float = 60, **more: Any) -> Any:
@@ -69,27 +61,27 @@ async def test_all_who_look_at_once_fire_a_timeout_once(monkeypatch: pytest.Monk
     assert len([job async for job in store.queue("mail").jobs()]) == 1
 
 
-async def test_a_worker_fires_a_timeout_and_gets_its_job(client: raftstate.AsyncClient) -> None:
-    await asking(client, 0.05, starts={"late": "mail"}, owner="ann")
+async def test_a_worker_fires_a_timeout_and_gets_its_job(store: raftstate.AsyncClient) -> None:
+    await asking(store, 0.05, starts={"late": "mail"}, owner="ann")
     got: asyncio.Queue[Any] = asyncio.Queue()
-    async with client.queue("mail").worker(lambda job: got.put((job.owner, job.data))):
+    async with store.queue("mail").worker(lambda job: got.put((job.owner, job.data))):
         assert await got.get() == (
             "ann",
             {"agent": "a", "event": "late", "state": "done", "data": {"number": 7}},
         )
 
 
-async def test_a_transition_wakes_a_job_in_its_commit(client: raftstate.AsyncClient) -> None:
+async def test_a_transition_wakes_a_job_in_its_commit(store: raftstate.AsyncClient) -> None:
     async def order(job: Any) -> Any:
         return (await job.receive("answer"))["event"]
 
-    orders = client.queue("orders")
+    orders = store.queue("orders")
     job = await orders.add(id="order-7")
-    agent = await asking(client, wakes=dict.fromkeys(("yes", "nudge"), ("orders", "order-7", "answer")))
+    agent = await asking(store, wakes=dict.fromkeys(("yes", "nudge"), ("orders", "order-7", "answer")))
     await orders.work(order, until_empty=True)
-    before = (await client.range(limit=1)).revision
-    await client.agent("a").send("nudge")
-    assert (await client.range(limit=1)).revision == before + 1
+    before = (await store.range(limit=1)).revision
+    await store.agent("a").send("nudge")
+    assert (await store.range(limit=1)).revision == before + 1
     await orders.work(order, until_empty=True)
     assert await job.result() == "nudge"
     assert (await agent.send("yes")).target == "done"  # though the job has ended

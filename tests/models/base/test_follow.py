@@ -23,9 +23,7 @@ from raftstate import (
 from raftstate.models import JobStatus, Update
 from raftstate.models.base import follow
 from raftstate.supervisor import LocalCluster
-from tests.models.queue import queues
 
-store = queues.store
 WAIT_S = 60
 
 
@@ -63,6 +61,7 @@ async def test_a_reader_gets_old_and_new_events_and_another_goes_on_from_any_of_
 
 
 @pytest.mark.gate
+@pytest.mark.parametrize("url", ["embedded"], indirect=True)  # only a node counts its watches
 async def test_a_thousand_readers_share_one_watch_and_each_read(store, monkeypatch):
     await store.conversation("c").append("first")
     followers = [store.conversation("c").follow() for _ in range(1_000)]
@@ -312,7 +311,7 @@ def test_an_update_is_one_server_sent_event():
     assert json.loads(data.removeprefix("data: ")) == told
 
 
-def test_closing_a_follower_or_its_client_ends_a_thread_that_waits(tmp_path):
+def test_closing_a_follower_or_its_client_ends_a_thread_that_waits(url):
     ended = []
 
     def read(follower):
@@ -324,7 +323,7 @@ def test_closing_a_follower_or_its_client_ends_a_thread_that_waits(tmp_path):
             ended.append("closed")
 
     has_read = threading.Semaphore(0)
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=WAIT_S) as store:
+    with raftstate.connect(url, timeout=WAIT_S) as store:
         store.conversation("c").append("hi")
         followers = [store.conversation("c").follow() for _ in "12"]
         threads = [threading.Thread(target=read, args=(each,), daemon=True) for each in followers]

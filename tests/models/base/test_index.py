@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -68,12 +66,6 @@ def large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lists, "SMALL_KEYS_MAX", 0)
 
 
-@pytest.fixture
-async def client(tmp_path: Path) -> AsyncIterator[raftstate.AsyncClient]:
-    async with raftstate.connect_async(f"embedded:{tmp_path / 'store'}", timeout=60) as client:
-        yield client
-
-
 async def listed(store: Any, **filters: Any) -> list[str]:
     return [name async for name in store.workflows(**filters)]
 
@@ -107,19 +99,19 @@ async def test_lists_and_upkeep_read_the_same_however_many_workflows_there_are(c
     assert costs[0] == costs[1]
 
 
-async def test_what_an_earlier_release_writes_is_listed(client: raftstate.AsyncClient) -> None:
+async def test_what_an_earlier_release_writes_is_listed(store: raftstate.AsyncClient) -> None:
     long = "b" * 300
-    await client.workflow("a").checkpoint(1)
-    await older_workflow(client, long).checkpoint(1)
-    await client.workflow("c", owner="ann").checkpoint(1)
-    assert await listed(client, newest_first=True) == ["c", long, "a"]
-    await older_workflow(client, "a").events.append("e")
-    assert await listed(client, newest_first=True) == ["a", "c", long]
-    async with older_workflow(client, long).claim(ttl=120, record=False):
-        assert await listed(client, status="running") == [long]
-    await older_workflow(client, "c").delete()
-    await older_workflow(client, "c").checkpoint(1)
-    assert await listed(client, status="running") == await listed(client, owner="ann") == []
+    await store.workflow("a").checkpoint(1)
+    await older_workflow(store, long).checkpoint(1)
+    await store.workflow("c", owner="ann").checkpoint(1)
+    assert await listed(store, newest_first=True) == ["c", long, "a"]
+    await older_workflow(store, "a").events.append("e")
+    assert await listed(store, newest_first=True) == ["a", "c", long]
+    async with older_workflow(store, long).claim(ttl=120, record=False):
+        assert await listed(store, status="running") == [long]
+    await older_workflow(store, "c").delete()
+    await older_workflow(store, "c").checkpoint(1)
+    assert await listed(store, status="running") == await listed(store, owner="ann") == []
 
 
 @pytest.mark.usefixtures("large")

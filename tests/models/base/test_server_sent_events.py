@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 import anyio.to_thread
 import pytest
@@ -12,15 +12,9 @@ from starlette.responses import StreamingResponse
 import raftstate
 
 
-@pytest.fixture
-def store(tmp_path) -> Iterator[raftstate.Client]:
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
-        yield store
-
-
-async def test_waiting_readers_take_none_of_starlette_s_threads(store):
+async def test_waiting_readers_take_none_of_starlette_s_threads(sync_store):
     limiter = anyio.to_thread.current_default_thread_limiter()
-    chat = store.conversation("chat")
+    chat = sync_store.conversation("chat")
     body = aiter(StreamingResponse(chat.follow().sse(3_600)).body_iterator)
     assert await anext(body) == ": keep-alive\n\n"
     waiting = asyncio.ensure_future(anext(body))
@@ -31,8 +25,8 @@ async def test_waiting_readers_take_none_of_starlette_s_threads(store):
     assert (await waiting, borrowed) == (chat.follow().next(60).sse(), 0)
 
 
-async def test_aiter_gives_the_same_events_and_is_no_plain_iterable(store):
-    chat = store.conversation("chat")
+async def test_aiter_gives_the_same_events_and_is_no_plain_iterable(sync_store):
+    chat = sync_store.conversation("chat")
     chat.append("hi")
     follower = chat.follow()
     events = aiter(follower.sse(3_600))
@@ -42,14 +36,14 @@ async def test_aiter_gives_the_same_events_and_is_no_plain_iterable(store):
     assert [each async for each in events] == []
 
 
-async def test_a_reader_that_has_left_stops_waiting_and_the_others_learn_of_the_close(store):
-    left, stayed = (aiter(store.conversation("chat").follow().sse(3_600)) for _ in range(2))
+async def test_a_reader_that_has_left_stops_waiting_and_the_others_learn_of_the_close(sync_store):
+    left, stayed = (aiter(sync_store.conversation("chat").follow().sse(3_600)) for _ in range(2))
     await anext(left), await anext(stayed)
     leaving, staying = asyncio.ensure_future(anext(left)), asyncio.ensure_future(anext(stayed))
     await asyncio.sleep(0.02)
     leaving.cancel()
     await asyncio.wait([leaving])
-    store.close()
+    sync_store.close()
     with pytest.raises(raftstate.ClosedError):
         await staying
 

@@ -6,9 +6,7 @@ import logging
 import subprocess
 import sys
 import warnings
-from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -31,12 +29,6 @@ def spans(monkeypatch: pytest.MonkeyPatch) -> InMemorySpanExporter:
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
     return exporter
-
-
-@pytest.fixture
-def store(tmp_path: Path) -> Iterator[raftstate.Client]:
-    with raftstate.connect(f"embedded:{tmp_path / 'store'}", timeout=60) as client:
-        yield client
 
 
 def charge(errors: list[Exception]) -> str:
@@ -94,13 +86,13 @@ def test_a_job_is_one_trace_without_any_text_of_a_user(store: raftstate.Client, 
 
 
 async def test_a_failed_try_names_only_the_class_of_its_error(
-    tmp_path: Path, spans: Any, monkeypatch: pytest.MonkeyPatch
+    url: str, spans: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(job: Any) -> None:
         raise ValueError("secret")
 
     monkeypatch.setenv(telemetry.NAMES, "true")
-    async with raftstate.connect_async(f"embedded:{tmp_path / 'store'}", timeout=60) as store:
+    async with raftstate.connect_async(url, timeout=60) as store:
         queue = store.queue("q", retries=1, wait=0)
         await queue.add(id="job-1")
         await queue.work(fail, until_empty=True)
@@ -151,9 +143,8 @@ def test_it_can_be_turned_off(store: raftstate.Client, spans: Any, monkeypatch: 
     assert (store.queue("q").add()._async._record.trace, spans.get_finished_spans()) == ("", ())
 
 
-async def test_debug_lines_have_names_but_no_data(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_debug_lines_have_names_but_no_data(url: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "raftstate.models")
-    url = f"embedded:{tmp_path / 'store'}"
     async with raftstate.connect_async(url, timeout=60) as store, store.workflow("w").claim() as run:
         await run.step("pay", charge, [])
         await run.checkpoint("secret")
@@ -168,7 +159,7 @@ async def test_debug_lines_have_names_but_no_data(tmp_path: Path, caplog: pytest
 
 
 @pytest.mark.gate
-def test_without_an_sdk_nothing_of_it_is_imported(tmp_path: Path) -> None:
+def test_without_an_sdk_nothing_of_it_is_imported(url: str) -> None:
     program = """
 import sys, raftstate
 with raftstate.connect(sys.argv[1]) as store:
@@ -176,7 +167,7 @@ with raftstate.connect(sys.argv[1]) as store:
     store.queue("q").work(lambda job: job.step("s", int), until_empty=True)
 assert not [name for name in sys.modules if name.startswith("opentelemetry")]
 """
-    subprocess.run([sys.executable, "-c", program, f"embedded:{tmp_path / 'store'}"], check=True)
+    subprocess.run([sys.executable, "-c", program, url], check=True)
 
 
 @dataclass(frozen=True, slots=True)

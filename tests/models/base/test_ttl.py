@@ -7,10 +7,9 @@ import contextlib
 import copy
 import itertools
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -46,12 +45,6 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return Clock(monkeypatch)
 
 
-@pytest.fixture
-async def client(tmp_path: Path) -> AsyncIterator[raftstate.AsyncClient]:
-    async with raftstate.connect_async(f"embedded:{tmp_path / 'store'}", timeout=60) as client:
-        yield client
-
-
 async def cleared(store: Any) -> dict[str, int]:
     return {kind: count for kind, count in (await upkeep(store, None)).items() if count}
 
@@ -60,8 +53,8 @@ async def contents(store: Any, name: str = "c") -> list[str]:
     return [message.content for message in await store.conversation(name).messages()]
 
 
-async def test_no_call_shows_a_workflow_that_has_expired(client: raftstate.AsyncClient, clock: Clock) -> None:
-    workflow = client.workflow("w", keep=timedelta(minutes=1))
+async def test_no_call_shows_a_workflow_that_has_expired(store: raftstate.AsyncClient, clock: Clock) -> None:
+    workflow = store.workflow("w", keep=timedelta(minutes=1))
     async with workflow.claim(ttl=120) as run:
         await run.checkpoint(1, tag="t")
         [first] = await run.list()
@@ -71,10 +64,10 @@ async def test_no_call_shows_a_workflow_that_has_expired(client: raftstate.Async
     clock.tick(59)
     assert len(await workflow.steps()) == 1
     clock.tick(1)
-    revision = (await client.range()).revision
+    revision = (await store.range()).revision
     assert await workflow.restore() is None
     assert [await workflow.list(), await workflow.steps(), await workflow.events.list()] == [[]] * 3
-    assert [name async for name in client.workflows()] == []
+    assert [name async for name in store.workflows()] == []
     for call in (
         workflow.restore(first.id),
         workflow.restore(tag="t"),
@@ -83,11 +76,11 @@ async def test_no_call_shows_a_workflow_that_has_expired(client: raftstate.Async
     ):
         with pytest.raises(OutOfRangeError):
             await call
-    assert (await client.range()).revision == revision  # readers need no right to write
-    async with client.workflow("w").claim(ttl=120) as run:
+    assert (await store.range()).revision == revision  # readers need no right to write
+    async with store.workflow("w").claim(ttl=120) as run:
         assert await run.step("s", lambda: "anew") == "anew"
     clock.tick(1_000)
-    assert await cleared(client) == {}  # the new workflow has no `keep`
+    assert await cleared(store) == {}  # the new workflow has no `keep`
 
 
 async def test_no_call_shows_a_conversation_that_has_expired(clock: Clock) -> None:
@@ -115,14 +108,14 @@ async def test_a_checkpoint_after_the_deadline_begins_a_new_workflow(clock: Cloc
         clock.tick(60)
 
 
-async def test_a_claimed_workflow_does_not_expire(client: raftstate.AsyncClient, clock: Clock) -> None:
-    async with client.workflow("w", keep=60).claim(ttl=120) as run:
+async def test_a_claimed_workflow_does_not_expire(store: raftstate.AsyncClient, clock: Clock) -> None:
+    async with store.workflow("w", keep=60).claim(ttl=120) as run:
         await run.checkpoint(1)
         clock.tick(100)
-        assert await cleared(client) == {}
-        assert len(await client.workflow("w").list()) == 1
-    assert await cleared(client) == {"workflows": 1}
-    assert (await client.range()).kvs == ()
+        assert await cleared(store) == {}
+        assert len(await store.workflow("w").list()) == 1
+    assert await cleared(store) == {"workflows": 1}
+    assert (await store.range()).kvs == ()
 
 
 async def test_a_writer_without_keep_does_not_put_back_one_that_was_changed(clock: Clock) -> None:
@@ -318,11 +311,11 @@ async def test_a_write_to_something_kept_is_one_commit(clock: Clock) -> None:
 
 
 async def test_keep_works_in_together_which_leaves_other_things_alone(
-    client: raftstate.AsyncClient, clock: Clock
+    store: raftstate.AsyncClient, clock: Clock
 ) -> None:
     for name in ("c", "other"):
-        await client.conversation(name, owner="ann", keep=60).append("old")
-        await client.workflow(name, keep=60).checkpoint("old")
+        await store.conversation(name, owner="ann", keep=60).append("old")
+        await store.workflow(name, keep=60).checkpoint("old")
     clock.tick(60)
 
     async def save(t: Any) -> list[str]:
@@ -331,12 +324,12 @@ async def test_keep_works_in_together_which_leaves_other_things_alone(
         await t.workflow("c", keep=10).checkpoint("new")
         return [each.last.content for each in await t.recent_conversations("ann")]
 
-    before = (await client.range()).revision
-    assert await client.together(save) == ["b"]
-    assert (await client.range()).revision == before + 1
-    assert (await contents(client), len(await client.workflow("c").list())) == (["a", "b"], 1)
+    before = (await store.range()).revision
+    assert await store.together(save) == ["b"]
+    assert (await store.range()).revision == before + 1
+    assert (await contents(store), len(await store.workflow("c").list())) == (["a", "b"], 1)
     clock.tick(10)
-    assert await cleared(client) == {"workflows": 2, "conversations": 2}
+    assert await cleared(store) == {"workflows": 2, "conversations": 2}
 
 
 @pytest.mark.parametrize("keep", [0, -1, math.nan, "7d", True, timedelta(0)])

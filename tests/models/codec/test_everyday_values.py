@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import enum
 from collections import OrderedDict
-from collections.abc import Iterator
 from typing import Any
 
 import pydantic
@@ -35,12 +34,6 @@ class Review(pydantic.BaseModel):
 T = Text("t")
 GIVEN = {T: [T, Score(0.5), OrderedDict(a=T)], **Review().model_dump()}
 PLAIN = {"t": ["t", 0.5, {"a": "t"}], "mood": "glad", "votes": {"glad": 1}}
-
-
-@pytest.fixture(scope="module")
-def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[raftstate.Client]:
-    with raftstate.connect(f"embedded:{tmp_path_factory.mktemp('values')}", timeout=60) as client:
-        yield client
 
 
 def test_they_have_the_bytes_of_their_plain_values() -> None:

@@ -170,9 +170,9 @@ def test_a_saved_state_that_does_not_fit_is_refused(saved, says):
         codec.decode(codec.encode(saved), Plan)
 
 
-def test_every_model_of_the_store_takes_them(tmp_path):
+def test_every_model_of_the_store_takes_them(url):
     task, plain = Task(name="a"), {"name": "a"}
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+    with raftstate.connect(url, timeout=60) as store:
         with store.workflow("w").claim(ttl=600) as run:
             run.checkpoint(EVERYTHING, {"task": task})
             assert run.step("one", lambda: task) == run.events.append("done", task).data == plain

@@ -23,7 +23,7 @@ from raftstate.models.conversation.keys import NOTES, pending_key
 from tests.models.base.test_follow import WAIT_S, take
 from tests.models.queue import queues
 
-store, clock = queues.store, queues.clock
+clock = queues.clock
 
 
 @pytest.fixture
@@ -232,7 +232,7 @@ async def test_a_stored_answer_is_no_error_if_its_lease_cannot_be_revoked(store,
 
 
 @pytest.mark.parametrize("moment", ["after __aenter__", "before __aexit__"])
-def test_a_keyboard_interrupt_at_the_edge_of_the_block_frees_the_question(tmp_path, moment):
+def test_a_keyboard_interrupt_at_the_edge_of_the_block_frees_the_question(url, moment):
     def interrupting(coroutine):
         if moment == f"before {coroutine.__name__}":
             coroutine.close()
@@ -242,7 +242,7 @@ def test_a_keyboard_interrupt_at_the_edge_of_the_block_frees_the_question(tmp_pa
             raise KeyboardInterrupt
         return result
 
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=WAIT_S) as store:
+    with raftstate.connect(url, timeout=WAIT_S) as store:
         chat = store.conversation("c")
         chat.append("why?", id="q", pending=True)
         answer = chat.answer("q", ttl=600)
@@ -252,8 +252,8 @@ def test_a_keyboard_interrupt_at_the_edge_of_the_block_frees_the_question(tmp_pa
         assert [each.id for each in chat.pending()] == ["q"]
 
 
-def test_threads_answer_too(tmp_path):
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=WAIT_S) as store:
+def test_threads_answer_too(url):
+    with raftstate.connect(url, timeout=WAIT_S) as store:
         chat = store.conversation("c")
         chat.append("why?", id="q", pending=True)
         with chat.answer("q", ttl=600) as answer, chat.follow(after=1) as follower:

@@ -7,9 +7,8 @@ import itertools
 import random
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,12 +20,6 @@ from raftstate.models.conversation.tokens import estimate_tokens
 from raftstate.models.conversation.tool_calls import LEFT_OUT, NO_RESULT
 from raftstate.server.machine.commands import budget
 from tests.models.memory_store import MemoryStore, StoppedError
-
-
-@pytest.fixture
-async def store(tmp_path: Path) -> AsyncIterator[raftstate.AsyncClient]:
-    async with raftstate.connect_async(f"embedded:{tmp_path / 'store'}") as store:
-        yield store
 
 
 async def test_a_message_that_is_appended_twice_is_stored_once(store: raftstate.AsyncClient) -> None:
@@ -498,8 +491,8 @@ async def test_a_context_read_during_an_erase_has_only_the_new_messages(
 
 
 @pytest.mark.gate
-def test_the_synchronous_api_and_invalid_arguments(tmp_path: Path) -> None:
-    with raftstate.connect(f"embedded:{tmp_path / 'store'}") as store:
+def test_the_synchronous_api_and_invalid_arguments(url: str) -> None:
+    with raftstate.connect(url) as store:
         chat = store.conversation("c" * 1_000)
         message = chat.append({"a": 1}, id="x" * 1_000)
         assert chat.latest() == chat.messages() == [message]
@@ -549,10 +542,7 @@ with raftstate.connect(sys.argv[1], timeout=30) as store:
 @pytest.mark.parametrize(
     "kills", [1, pytest.param(200, marks=[pytest.mark.prove, pytest.mark.timeout(1_800)])]
 )
-def test_each_question_has_one_answer_even_if_the_back_end_is_killed_repeatedly(
-    tmp_path: Path, kills: int
-) -> None:
-    url = f"embedded:{tmp_path / 'store'}"
+def test_each_question_has_one_answer_even_if_the_back_end_is_killed_repeatedly(url: str, kills: int) -> None:
     dice = random.Random(kills)
     for stops_at in [*(dice.randrange(19) for _ in range(kills)), None]:
         command = [sys.executable, "-c", BACK_END, url]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from secrets import token_hex
 from typing import Any
 
@@ -69,23 +68,17 @@ FORMATS = {
 }
 
 
-@pytest.fixture(scope="module")
-def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[raftstate.Client]:
-    with raftstate.connect(f"embedded:{tmp_path_factory.mktemp('formats')}", timeout=60) as client:
-        yield client
-
-
-def chat_of(client: raftstate.Client, *messages: Any) -> Any:
-    chat = client.conversation(token_hex(8))
+def chat_of(store: raftstate.Client, *messages: Any) -> Any:
+    chat = store.conversation(token_hex(8))
     for message in messages:
         chat.append(message)
     return chat
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_a_result_stays_for_as_long_as_its_call(client: raftstate.Client, name: str) -> None:
+def test_a_result_stays_for_as_long_as_its_call(store: raftstate.Client, name: str) -> None:
     says, call, result = FORMATS[name]
-    chat = chat_of(client, says("a"), call, result, says("b"))
+    chat = chat_of(store, says("a"), call, result, says("b"))
     assert chat.context(8_000) == [says("a"), call, result, says("b")]
     assert chat.context(2, count=lambda _: 1) == [says("b")]
     chat.summarize("so far", upto=2)
@@ -105,8 +98,8 @@ def test_a_result_stays_for_as_long_as_its_call(client: raftstate.Client, name: 
         [{"type": "function_call", "call_id": "c", **FUNCTION}, {"type": "function_result", "call_id": "c"}],
     ],
 )
-def test_half_known_formats_pass_through_whole(client: raftstate.Client, messages: list[Any]) -> None:
-    assert chat_of(client, user("a"), *messages).context(8_000) == [user("a"), *messages]
+def test_half_known_formats_pass_through_whole(store: raftstate.Client, messages: list[Any]) -> None:
+    assert chat_of(store, user("a"), *messages).context(8_000) == [user("a"), *messages]
 
 
 def test_langchains_calls_are_repaired_in_their_own_format() -> None:
@@ -115,6 +108,6 @@ def test_langchains_calls_are_repaired_in_their_own_format() -> None:
     assert repair([HEARS, hi, ASKS, hi, HEARS, ASKS]) == [hi, ASKS, HEARS, hi, ASKS, lost]
 
 
-def test_langchains_system_message_always_comes_first(client: raftstate.Client) -> None:
+def test_langchains_system_message_always_comes_first(store: raftstate.Client) -> None:
     system, hi = langchain("system", "Be kind."), langchain("human", "hi")
-    assert chat_of(client, system, hi, ASKS, HEARS, hi).context(3, count=lambda _: 1) == [system, hi]
+    assert chat_of(store, system, hi, ASKS, HEARS, hi).context(3, count=lambda _: 1) == [system, hi]

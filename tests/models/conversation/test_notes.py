@@ -11,9 +11,6 @@ from raftstate.models.conversation.context import SUMMARY_BEGINS
 from tests.models.base.test_follow import take
 from tests.models.conversation.test_answers import notes
 from tests.models.memory_store import MemoryStore
-from tests.models.queue import queues
-
-store = queues.store
 
 
 def said(role, text):

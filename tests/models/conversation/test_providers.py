@@ -18,7 +18,7 @@ from raftstate.models.conversation.tool_calls import NO_RESULT, repair
 from tests.models.conversation.test_streams import CALL, content_of
 from tests.models.queue import queues
 
-store, clock = queues.store, queues.clock
+clock = queues.clock
 
 RECORDED = Path(__file__).parents[4] / "shared" / "provider-streams"
 HI = {"role": "user", "content": "hi"}

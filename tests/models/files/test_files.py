@@ -57,18 +57,6 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return now_ms
 
 
-@pytest.fixture(scope="module")
-def embedded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[raftstate.Client]:
-    with raftstate.connect(f"embedded:{tmp_path_factory.mktemp('files')}/store", timeout=60) as store:
-        yield store
-
-
-@pytest.fixture(autouse=True)
-def store(embedded: raftstate.Client) -> raftstate.Client:
-    embedded.delete("", prefix=True)
-    return embedded
-
-
 def write(store: Any, name: str, data: bytes, mode: str = "wb", **options: Any) -> None:
     with store.file(name, mode, **options) as file:
         file.write(data)

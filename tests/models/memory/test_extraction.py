@@ -11,7 +11,7 @@ from raftstate.models.memory.bm25 import WordIndex
 from raftstate.models.memory.extraction import EXAMPLE, facts_in
 from tests.models.queue import queues
 
-store, clock = queues.store, queues.clock
+clock = queues.clock
 
 FINAL, DRAFT = '[{"text": "likes tea"}]', '[{"text": "has a dog"}]'
 

@@ -6,10 +6,8 @@ import asyncio
 import json
 import math
 import threading
-from collections.abc import Iterator
 from contextlib import suppress
 from datetime import timedelta
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -24,18 +22,6 @@ from tests.models.memory.memories import Clock, embed, texts
 from tests.models.memory_store import MemoryStore, StoppedError
 
 clock = memories.clock
-
-
-@pytest.fixture(scope="module")
-def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[raftstate.Client]:
-    with raftstate.connect(f"embedded:{tmp_path_factory.mktemp('memory')}", timeout=60) as client:
-        yield client
-
-
-@pytest.fixture
-def store(client: raftstate.Client) -> raftstate.Client:
-    client.delete("", prefix=True)
-    return client
 
 
 def test_facts_and_decisions_are_found_by_another_program(store: raftstate.Client) -> None:
@@ -136,7 +122,7 @@ def test_the_functions_of_a_sync_program_run_on_its_thread_and_may_use_the_store
     assert (memory.reembed(), threads) == (1, {threading.current_thread()})
 
 
-async def test_in_asyncio_the_functions_may_be_coroutine_functions(tmp_path: Path) -> None:
+async def test_in_asyncio_the_functions_may_be_coroutine_functions(url: str) -> None:
     async def slow_embed(them):
         await asyncio.sleep(0)
         return embed(them)
@@ -144,7 +130,7 @@ async def test_in_asyncio_the_functions_may_be_coroutine_functions(tmp_path: Pat
     async def model(_prompt):
         return ["has a dog"]
 
-    async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=60) as store:
+    async with raftstate.connect_async(url, timeout=60) as store:
         memory, chat = store.memory("ann", embed=slow_embed), store.conversation("c")
         await chat.append("my dog barks")
         await asyncio.gather(memory.learn_from(chat, model), *(memory.add("likes tea") for _ in range(30)))

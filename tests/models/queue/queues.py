@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-import raftstate
 from raftstate.client.api.models.queues import QueueCalls
 from raftstate.models import AsyncJob, AsyncQueue
 from raftstate.models.base import records
@@ -32,15 +29,6 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     made = Clock()
     monkeypatch.setattr(records, "time", made)
     return made
-
-
-@pytest.fixture
-async def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[raftstate.AsyncClient]:
-    """An embedded store whose leases outlast any stall of the machine."""
-    async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=60) as store:
-        lease = store.lease
-        monkeypatch.setattr(store, "lease", lambda ttl=None, **others: lease(ttl and 600, **others))
-        yield store
 
 
 def queue_on(store: Any, name: str, **settings: Any) -> AsyncQueue:

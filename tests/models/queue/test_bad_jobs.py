@@ -6,7 +6,6 @@ import asyncio
 import signal
 import sys
 import threading
-from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -23,7 +22,7 @@ from tests.models.queue.queues import Clock, echo
 from tests.models.queue.test_queue import order_of
 from tests.models.queue.test_worker import Held
 
-store, clock = queues.store, queues.clock
+clock = queues.clock
 
 
 async def end_leases(store: raftstate.AsyncClient) -> None:
@@ -110,7 +109,6 @@ async def test_sys_exit_fails_its_job_unless_a_signal_s_handler_has_called_it(
         signal.signal(signal.SIGUSR1, before)
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("limit", [None, 2])
 async def test_jobs_run_in_order_after_their_rows_were_written_again(
     store: raftstate.AsyncClient, clock: Clock, limit: int | None
@@ -176,7 +174,7 @@ async def test_a_claim_that_a_restore_has_brought_back_is_taken_over(store: raft
         assert await (await queue.job("a")).result() == 1
 
 
-def test_threads_have_a_bound_and_hooks(tmp_path: Path) -> None:
+def test_threads_have_a_bound_and_hooks(url: str) -> None:
     release, began, told = threading.Event(), threading.Semaphore(0), []
 
     def run(job: Job) -> None:
@@ -184,7 +182,7 @@ def test_threads_have_a_bound_and_hooks(tmp_path: Path) -> None:
         began.release()
         release.wait()
 
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as client:
+    with raftstate.connect(url, timeout=60) as client:
         queue = client.queue("q")
         jobs = [queue.add(id=id) for id in "abcd"]
         hooks = {"on_start": lambda: told.append("start"), "on_stop": lambda: told.append("stop")}
@@ -201,7 +199,7 @@ def test_threads_have_a_bound_and_hooks(tmp_path: Path) -> None:
         assert (told.count("start"), "stop" in told) == (3, True)
 
 
-def test_a_thread_s_result_counts_after_its_lease_was_lost(tmp_path: Path) -> None:
+def test_a_thread_s_result_counts_after_its_lease_was_lost(url: str) -> None:
     def run(job: Job) -> int:
         if job.tries > 1:  # it has begun before the first result was recorded
             return -job.result()
@@ -210,7 +208,7 @@ def test_a_thread_s_result_counts_after_its_lease_was_lost(tmp_path: Path) -> No
             job.refresh()
         return job.tries
 
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as client:
+    with raftstate.connect(url, timeout=60) as client:
         job = client.queue("q").add()
         with client.queue("q").worker(run, ttl=600):
             assert job.result() == 1

@@ -21,7 +21,7 @@ from raftstate.models.queue.waits.claim import JobClaim
 from tests.models.queue import test_waits
 from tests.models.queue.test_waits import settle
 
-store, queue = test_waits.store, test_waits.queue
+queue = test_waits.queue
 
 
 async def found_for(job: AsyncJob) -> list[str]:
@@ -89,7 +89,6 @@ async def test_a_timeout_names_the_grandchild_whose_queue_has_no_worker(
     ]
 
 
-@pytest.mark.gate
 async def test_only_a_job_that_is_due_needs_a_worker(queue: AsyncQueue) -> None:
     later = await queue.add(delay=3_600)
     assert (await found_for(later), await found_in(queue)) == ([], [])
@@ -102,7 +101,6 @@ async def test_only_a_job_that_is_due_needs_a_worker(queue: AsyncQueue) -> None:
         assert (await found_for(job), await found_in(queue)) == ([], [])
 
 
-@pytest.mark.gate
 async def test_messages_on_another_topic_are_counted_also_after_the_end(queue: AsyncQueue) -> None:
     job = await queue.add(id="j")
     for topic in ("aproval", "aproval", "stop"):
@@ -176,15 +174,14 @@ async def two_steps_as_task(job: AsyncJob) -> None:
         await job.step(name, asyncio.to_thread, until_there, f"{job.data}/{name}")
 
 
-@pytest.mark.gate
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("function", "processes"), [(two_steps, None), (two_steps, 1), (two_steps_as_task, 1)]
 )
 def test_threads_and_processes_show_their_slow_step(
-    tmp_path: Path, function: Any, processes: int | None
+    url: str, tmp_path: Path, function: Any, processes: int | None
 ) -> None:
-    with raftstate.connect(f"embedded:{tmp_path / 'store'}", timeout=60) as store:
+    with raftstate.connect(url, timeout=60) as store:
         job = store.queue("q").add(str(tmp_path))
         with store.queue("q").worker(function, processes=processes, ttl=600):
             for name in ("first", "second"):
@@ -196,7 +193,6 @@ def test_threads_and_processes_show_their_slow_step(
         assert store._run(rows_of_running(job._async)) == 0
 
 
-@pytest.mark.gate
 async def test_a_step_is_shown_no_longer_once_it_has_ended_in_any_way(queue: AsyncQueue) -> None:
     go, seen = asyncio.Event(), []
 
@@ -223,7 +219,6 @@ async def test_a_step_is_shown_no_longer_once_it_has_ended_in_any_way(queue: Asy
     assert seen == [[], []]
 
 
-@pytest.mark.gate
 async def test_a_try_does_not_show_the_steps_of_an_earlier_one(store: raftstate.AsyncClient) -> None:
     queue, seen = store.queue("q"), []
 
@@ -241,7 +236,6 @@ async def test_a_try_does_not_show_the_steps_of_an_earlier_one(store: raftstate.
     assert (seen, await rows_of_running(job)) == ([[], 25], 0)
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("is_slow", [False, True])
 async def test_a_short_step_writes_no_row_and_a_job_never_waits_for_one(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, is_slow: bool
@@ -269,7 +263,6 @@ async def test_a_short_step_writes_no_row_and_a_job_never_waits_for_one(
 # ---- the arguments of a failed attempt
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("is_shown", [False, True])
 async def test_a_failed_attempt_has_its_arguments_only_if_the_rules_say_so(
     queue: AsyncQueue, is_shown: bool

@@ -20,10 +20,8 @@ from typing import Any
 import pytest
 
 import raftstate
-from tests.models.queue import queues
 
-store = queues.store
-pytestmark = [pytest.mark.gate, pytest.mark.processes]
+pytestmark = pytest.mark.processes
 forks = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 
 
@@ -103,16 +101,16 @@ async def test_a_child_leaves_signals_to_stop_to_its_parent(store: raftstate.Asy
 
 @forks
 @pytest.mark.parametrize("how", [{"threads": 1}, {"processes": 1}], ids=str)
-def test_a_fork_ends_when_it_leaves_the_function(tmp_path: Path, how: dict[str, Any]) -> None:
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as client:
+def test_a_fork_ends_when_it_leaves_the_function(url: str, how: dict[str, Any]) -> None:
+    with raftstate.connect(url, timeout=60) as client:
         queue = client.queue("q", retries=0)
         with queue.worker(leave_in_a_fork, ttl=600, **how):
             for way, code in (("exit", 7), ("raise", 1), ("return", 0)):
                 assert queue.add(way).result() == code
 
 
-def test_a_child_has_the_interpreter_s_options_and_its_lines_outlast_a_crash(tmp_path: Path) -> None:
-    url = f"embedded:{tmp_path}"
+@pytest.mark.gate
+def test_a_child_has_the_interpreter_s_options_and_its_lines_outlast_a_crash(url: str) -> None:
     work = ["queue", "work", f"{__name__}:print_and_crash", "--url", url, "--processes=1", "--until-empty"]
     with raftstate.connect(url, timeout=60) as client:
         client.queue("print_and_crash").add()
@@ -169,6 +167,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("program", [["-m", "shop"], ["shop"]], ids=" ".join)
 def test_the_function_may_be_in_the_main_file_of_a_package(tmp_path: Path, program: list[str]) -> None:
     (tmp_path / "shop").mkdir()

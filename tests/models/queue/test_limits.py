@@ -23,7 +23,7 @@ from tests.models.queue.queues import Clock, echo, queue_on
 from tests.models.queue.test_queue import ids, order_of
 from tests.models.queue.test_worker import Held
 
-store, clock = queues.store, queues.clock
+clock = queues.clock
 
 
 async def offered(queue: AsyncQueue) -> list[str]:
@@ -63,10 +63,11 @@ async def test_two_claims_can_t_take_the_last_slot(store: raftstate.AsyncClient)
 
 async def test_a_rate_counts_starts_in_any_period(store: raftstate.AsyncClient, clock: Clock) -> None:
     queue = store.queue("q", rate=(2, 100))
-    jobs = [await queue.add(id=id) for id in "abcd"]
-    for job, passed_s, expected in ((jobs[1], 99, []), (jobs[1], 6, ["c", "d"]), (jobs[3], 200, [])):
+    a, b, c, d = [await queue.add(id=id) for id in "abcd"]
+    for jobs, passed_s, expected in (((a, b), 99, []), ((), 6, ["c", "d"]), ((c, d), 200, [])):
         async with queue.worker(echo):
-            await job.result()
+            for job in jobs:  # both have room, so either may begin first
+                await job.result()
         clock.now_s += passed_s
         assert await offered(queue) == expected
     await store.upkeep()

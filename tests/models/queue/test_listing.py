@@ -13,10 +13,9 @@ from raftstate.models.queue.stored.rows import JobRows
 from tests.models.queue import queues
 from tests.models.queue.test_waits import DAY, ids, settle
 
-store, clock = queues.store, queues.clock
+clock = queues.clock
 
 
-@pytest.mark.gate
 async def test_pages_add_up_to_the_list(store: raftstate.AsyncClient) -> None:
     async def run(job: AsyncJob) -> None:
         if job.data % 3:

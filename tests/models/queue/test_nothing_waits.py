@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
@@ -15,8 +14,7 @@ from raftstate.models.queue.waits import tasks
 from tests.models.queue import queues, test_waits
 from tests.models.queue.test_waits import DAY, fail, settle, waits_of
 
-pytestmark = pytest.mark.gate
-store, queue, clock = test_waits.store, test_waits.queue, queues.clock
+queue, clock = test_waits.queue, queues.clock
 
 
 @pytest.mark.case(116)
@@ -103,9 +101,9 @@ async def test_a_worker_without_room_adds_the_jobs_of_a_schedule(
     assert (await queue.stats()).waiting == 3
 
 
-def test_a_thread_that_hangs_kills_its_job_and_frees_the_group(tmp_path: Path) -> None:
+def test_a_thread_that_hangs_kills_its_job_and_frees_the_group(url: str) -> None:
     calls, is_over = [], threading.Event()
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+    with raftstate.connect(url, timeout=60) as store:
         queue = store.queue("q", timeout=2, retries=1, wait=0)
         hangs, behind = queue.add(True, group="g"), queue.add(False, group="g")
         with queue.worker(lambda job: job.data and (calls.append(1), is_over.wait()), threads=2, ttl=3):

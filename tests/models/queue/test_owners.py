@@ -7,25 +7,22 @@ import os
 import threading
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
 import raftstate
 from raftstate.models import AsyncJob
-from tests.models.queue import queues
 from tests.models.queue.queues import echo
 
-store = queues.store
 MASTER = os.urandom(32)
 
 
 @pytest.fixture
-async def sealed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[raftstate.AsyncClient]:
+async def sealed(url: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[raftstate.AsyncClient]:
     monkeypatch.setattr("raftstate.encryption.keys.TRUST_S", 0.02)
     monkeypatch.setattr("raftstate.models.queue.runner._FORGOTTEN_S", 0.02)
     keys = raftstate.Keyring(lambda _: MASTER, "test")
-    async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=60, keys=keys) as store:
+    async with raftstate.connect_async(url, timeout=60, keys=keys) as store:
         yield store
 
 
@@ -85,8 +82,7 @@ async def test_a_job_is_stopped_and_can_t_bring_its_owner_back(sealed: raftstate
         await other.result()
 
 
-@pytest.mark.gate
-def test_a_thread_can_t_bring_its_job_s_owner_back(tmp_path: Path) -> None:
+def test_a_thread_can_t_bring_its_job_s_owner_back(url: str) -> None:
     def run(_: raftstate.Job) -> None:
         store.forget("ann")
         with suppress(raftstate.NeededKeyMissingError):
@@ -94,7 +90,7 @@ def test_a_thread_can_t_bring_its_job_s_owner_back(tmp_path: Path) -> None:
         tried.set()
 
     tried, keys = threading.Event(), raftstate.Keyring(lambda _: MASTER, "test")
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60, keys=keys) as store:
+    with raftstate.connect(url, timeout=60, keys=keys) as store:
         store.queue("q").add(owner="ann")
         with store.queue("q").worker(run, ttl=600):
             tried.wait()

@@ -12,14 +12,13 @@ from pathlib import Path
 import pytest
 
 import raftstate
-from tests.models.queue import bad_jobs, queues
+from tests.models.queue import bad_jobs
 
-store = queues.store
 pytestmark = [pytest.mark.gate, pytest.mark.processes]
 
 
-def test_a_crash_costs_its_job_alone_and_a_cancel_kills(tmp_path: Path) -> None:
-    with raftstate.connect(f"embedded:{tmp_path / 'store'}", timeout=60) as client:
+def test_a_crash_costs_its_job_alone_and_a_cancel_kills(url: str, tmp_path: Path) -> None:
+    with raftstate.connect(url, timeout=60) as client:
         queue = client.queue("q", retries=0)
         with queue.worker(bad_jobs.plain, processes=1, ttl=600):
             with pytest.raises(raftstate.JobFailedError, match="its process was killed by SIGKILL"):
@@ -53,8 +52,7 @@ async def test_children_are_renewed_and_one_that_can_t_start_costs_no_job(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, a child needs the GIL to end itself")
-def test_a_child_ends_with_its_killed_parent(tmp_path: Path) -> None:
-    url = f"embedded:{tmp_path}"
+def test_a_child_ends_with_its_killed_parent(url: str) -> None:
     command = [sys.executable, "-m", "raftstate", "queue", "work", f"{bad_jobs.__name__}:plain", "--url", url]
     with raftstate.connect(url, timeout=60) as client:
         job = client.queue("plain").add("keep the GIL")

@@ -14,7 +14,7 @@ from raftstate.models.queue.stored.cron import next_ms
 from tests.models.queue import queues
 from tests.models.queue.queues import Clock, echo, queue_on
 
-store, clock = queues.store, queues.clock
+clock = queues.clock
 
 
 async def order_of(queue: AsyncQueue) -> list[object]:
@@ -166,7 +166,6 @@ def test_a_daily_time_comes_once_on_days_when_the_clocks_change(after: str, expe
     assert next_ms("30 2 * * *", "Europe/Berlin", after_ms) == expected_ms
 
 
-@pytest.mark.gate
 async def test_expired_jobs_are_hidden_free_their_ids_and_are_cleared(
     store: raftstate.AsyncClient, clock: Clock
 ) -> None:

@@ -27,8 +27,7 @@ from raftstate.models.queue.waits.run import JobRun
 from tests.models.queue import test_waits
 from tests.models.queue.test_waits import DAY, fail, settle, waits_of
 
-pytestmark = pytest.mark.gate
-store, queue = test_waits.store, test_waits.queue
+queue = test_waits.queue
 
 
 class Reason(Enum):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,8 +15,7 @@ from raftstate.models.base.steps.options import Options
 from tests.models.queue import test_waits
 from tests.models.queue.test_waits import DAY, fail, settle, waits_of
 
-pytestmark = pytest.mark.gate
-store, queue = test_waits.store, test_waits.queue
+queue = test_waits.queue
 
 
 @pytest.mark.parametrize(
@@ -172,9 +170,9 @@ async def test_the_next_attempt_of_a_step_finds_its_inner_steps_done(queue: Asyn
     assert effects == ["charge", "mail", "mail"]
 
 
-def test_a_result_that_comes_after_the_step_s_timeout_is_stored(tmp_path: Path) -> None:
+def test_a_result_that_comes_after_the_step_s_timeout_is_stored(url: str) -> None:
     is_late = threading.Event()
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store, store.workflow("w").claim() as run:
+    with raftstate.connect(url, timeout=60) as store, store.workflow("w").claim() as run:
         with pytest.raises(raftstate.StepTimeoutError):
             run.with_options(timeout=0.01).step("charge", is_late.wait)
         is_late.set()
@@ -182,9 +180,9 @@ def test_a_result_that_comes_after_the_step_s_timeout_is_stored(tmp_path: Path) 
         assert run.step("charge", fail, AssertionError()) is True
 
 
-def test_a_thread_s_timeout_can_be_kept_as_its_result(tmp_path: Path) -> None:
+def test_a_thread_s_timeout_can_be_kept_as_its_result(url: str) -> None:
     is_late = threading.Event()
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store, store.workflow("w").claim() as run:
+    with raftstate.connect(url, timeout=60) as store, store.workflow("w").claim() as run:
         with pytest.raises(raftstate.StepFailedError, match="StepTimeoutError"):
             run.with_options(timeout=0.01, keep_errors=raftstate.StepTimeoutError).step(
                 "charge", is_late.wait

@@ -12,7 +12,6 @@ from contextlib import suppress
 from contextvars import Context, ContextVar
 from decimal import Decimal
 from itertools import cycle
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -25,7 +24,7 @@ from tests.models.queue import test_waits
 from tests.models.queue.test_bad_jobs import end_leases
 from tests.models.queue.test_waits import DAY, settle
 
-store, queue = test_waits.store, test_waits.queue
+queue = test_waits.queue
 
 
 def around_results(monkeypatch: pytest.MonkeyPatch, kind: type, hook: Callable[[], Any]) -> None:
@@ -122,14 +121,14 @@ async def test_a_workflow_keeps_a_result_that_has_met_an_outage(
     assert (charges, [step.name for step in await store.workflow("w").steps()]) == ([1], ["charge"])
 
 
-def test_a_thread_s_step_counts_if_it_returns_after_the_job_s_timeout(tmp_path: Path) -> None:
+def test_a_thread_s_step_counts_if_it_returns_after_the_job_s_timeout(url: str) -> None:
     charges, has_failed = [], threading.Event()
 
     def charge() -> None:
         charges.append(1)
         has_failed.wait()
 
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+    with raftstate.connect(url, timeout=60) as store:
         queue = store.queue("q", timeout=0.5, retries=100, wait=0)
         job = queue.add()
         with queue.worker(lambda job: job.step("charge", charge), ttl=600):
@@ -140,7 +139,6 @@ def test_a_thread_s_step_counts_if_it_returns_after_the_job_s_timeout(tmp_path: 
     assert charges == [1]
 
 
-@pytest.mark.gate
 async def test_a_step_has_one_idempotency_key_and_shares_it_with_no_other(
     store: raftstate.AsyncClient,
 ) -> None:
@@ -264,10 +262,9 @@ def leaves_a_step(job: Job) -> int:
     return os.getpid()
 
 
-@pytest.mark.gate
 @pytest.mark.processes
-def test_a_child_process_finishes_its_steps_or_is_replaced(tmp_path: Path) -> None:
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+def test_a_child_process_finishes_its_steps_or_is_replaced(url: str) -> None:
+    with raftstate.connect(url, timeout=60) as store:
         queue = store.queue("q", retries=0)
         jobs = [queue.add(seconds) for seconds in (60, 0, 60)]
         queue.work(leaves_a_step, processes=1, ttl=600, until_empty=True)
@@ -359,7 +356,6 @@ async def charges_twice(job: AsyncJob) -> None:
     await asyncio.gather(job.step("charge a", int), job.step("charge b", int))
 
 
-@pytest.mark.gate
 @pytest.mark.processes
 async def test_a_result_outlasts_a_child_process_that_is_killed_in_an_outage(
     store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch

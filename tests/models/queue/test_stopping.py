@@ -17,8 +17,7 @@ from raftstate.models import AsyncJob, AsyncQueue
 from tests.models.queue import queues, test_waits
 from tests.models.queue.test_waits import DAY, fail, settle
 
-pytestmark = pytest.mark.gate
-store, queue, clock = test_waits.store, test_waits.queue, queues.clock
+queue, clock = test_waits.queue, queues.clock
 
 
 async def test_a_stop_cuts_no_step_of_a_task_group_and_parks_none_behind_a_wait(queue: AsyncQueue) -> None:
@@ -143,8 +142,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.processes
-def test_sigterm_stops_all_workers_of_a_process_between_their_steps(tmp_path: Path) -> None:
-    url = f"embedded:{tmp_path / 'store'}"
+def test_sigterm_stops_all_workers_of_a_process_between_their_steps(url: str, tmp_path: Path) -> None:
     (tmp_path / "pay.py").write_text(TWO_WORKERS)
     with raftstate.connect(url, timeout=60) as client:
         jobs = [client.queue(name).add() for name in "abab"]
@@ -199,13 +197,13 @@ async def test_a_cancelled_job_is_kept_as_long_as_its_worker_says(
     assert timedelta(milliseconds=job._record.until_ms - job._record.ended_ms) == 90 * DAY
 
 
-def test_a_stop_lets_the_steps_begin_that_a_step_gives_to_a_pool(tmp_path: Path) -> None:
+def test_a_stop_lets_the_steps_begin_that_a_step_gives_to_a_pool(url: str) -> None:
     def outer(job: raftstate.Job) -> int:
         workers[0].stop()
         with ThreadPoolExecutor() as pool:
             return pool.submit(job.step, "inner", int, "7").result()
 
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+    with raftstate.connect(url, timeout=60) as store:
         job = store.queue("q").add()
         workers = [store.queue("q").worker(lambda job: job.step("outer", outer, job), ttl=600, grace=60)]
         with workers[0]:

@@ -6,7 +6,6 @@ import asyncio
 import concurrent.futures
 from dataclasses import dataclass
 from enum import Enum
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,8 +16,7 @@ from raftstate.testing import JobDriver
 from tests.models.queue import test_waits
 from tests.models.queue.test_waits import DAY, fail, settle, waits_of
 
-pytestmark = pytest.mark.gate
-store, queue = test_waits.store, test_waits.queue
+queue = test_waits.queue
 
 
 @pytest.mark.parametrize("first", [False, True])
@@ -156,14 +154,14 @@ class ProxyError(Exception):
 
 
 @pytest.mark.parametrize("is_cause", [False, True])
-def test_an_error_that_python_cant_format_fails_only_its_job(tmp_path: Path, is_cause: bool) -> None:
+def test_an_error_that_python_cant_format_fails_only_its_job(url: str, is_cause: bool) -> None:
     def run(job: Job) -> None:
         if job.data and is_cause:
             raise RuntimeError("declined") from ProxyError()
         if job.data:
             raise ProxyError("declined")
 
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+    with raftstate.connect(url, timeout=60) as store:
         queue = store.queue("q", retries=0)
         bad, good = queue.add(True), queue.add(False)
         with queue.worker(run, threads=1):
@@ -190,7 +188,7 @@ class ProblemsError(Exception):
     ],
     ids=repr,
 )
-def test_a_step_on_a_thread_raises_its_own_error(tmp_path: Path, error: Exception) -> None:
+def test_a_step_on_a_thread_raises_its_own_error(url: str, error: Exception) -> None:
     caught = []
 
     def run(job: Job) -> None:
@@ -200,7 +198,7 @@ def test_a_step_on_a_thread_raises_its_own_error(tmp_path: Path, error: Exceptio
             caught.append(got)
         job.sleep("pause", DAY)
 
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+    with raftstate.connect(url, timeout=60) as store:
         queue = store.queue("q", retries=0)
         queue.add()
         JobDriver().run({queue: run})

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,11 +15,9 @@ from raftstate.models.codec import codec
 from raftstate.models.queue.recorder import Recorder
 from raftstate.models.queue.waits import cancelling
 from raftstate.testing import JobDriver
-from tests.models.queue import orders, queues
+from tests.models.queue import orders
 from tests.models.queue.test_bad_jobs import end_leases
 
-pytestmark = pytest.mark.gate
-store = queues.store
 DAY = timedelta(days=1)
 Function = Callable[[AsyncJob], Awaitable[object]]
 
@@ -584,8 +581,8 @@ async def test_bad_calls_say_what_is_wrong(store: raftstate.AsyncClient) -> None
     ],
     ids=["threads", "processes", "asyncio in processes"],
 )
-def test_every_call_works_in_every_worker(tmp_path: Path, function: Any, how: dict[str, int]) -> None:
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+def test_every_call_works_in_every_worker(url: str, function: Any, how: dict[str, int]) -> None:
+    with raftstate.connect(url, timeout=60) as store:
         queue = store.queue("q", retries=0)
         job = queue.add(owner="ann")
         queue.work(function, ttl=60, until_empty=True, **how)

@@ -7,14 +7,11 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue, Job
-
-pytestmark = pytest.mark.gate
 
 
 async def asks(job: AsyncJob) -> None:
@@ -77,8 +74,8 @@ async def by_name(job: AsyncJob) -> None:
 
 
 @pytest.fixture
-async def queue(tmp_path: Path) -> AsyncIterator[AsyncQueue]:
-    async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=60) as store:
+async def queue(url: str) -> AsyncIterator[AsyncQueue]:
+    async with raftstate.connect_async(url, timeout=60) as store:
         yield store.queue("q", retries=0)
 
 
@@ -127,8 +124,8 @@ def asks_on_threads(job: Job) -> None:
 
 
 @pytest.mark.parametrize("processes", [None, 1])
-def test_a_thread_s_wait_lets_another_s_step_end(tmp_path: Path, processes: int | None) -> None:
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+def test_a_thread_s_wait_lets_another_s_step_end(url: str, processes: int | None) -> None:
+    with raftstate.connect(url, timeout=60) as store:
         queue = store.queue("q", retries=0, timeout=20)
         job = queue.add()
         queue.work(asks_on_threads, ttl=60, until_empty=True, processes=processes)

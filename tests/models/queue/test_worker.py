@@ -17,7 +17,7 @@ from raftstate.models import AsyncJob, Job
 from tests.models.queue import queues
 from tests.models.queue.queues import Clock, echo
 
-store, clock = queues.store, queues.clock
+clock = queues.clock
 
 
 class CardError(Exception):
@@ -214,7 +214,7 @@ async def test_several_workers_share_the_jobs_and_take_over_from_a_busy_one(
     assert sorted(ran) == list(range(40))
 
 
-def test_threads_run_jobs_and_one_that_hangs_is_left_behind(tmp_path: Path) -> None:
+def test_threads_run_jobs_and_one_that_hangs_is_left_behind(url: str) -> None:
     release, both = threading.Event(), threading.Barrier(2)
 
     def run(job: Job) -> object:
@@ -225,7 +225,7 @@ def test_threads_run_jobs_and_one_that_hangs_is_left_behind(tmp_path: Path) -> N
         both.wait(60)
         return job.step("double", lambda: job.data * 2)
 
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as client:
+    with raftstate.connect(url, timeout=60) as client:
         queue = client.queue("q", retries=0)
         with queue.worker(run, threads=2, ttl=60):
             hangs = queue.add("hangs")
@@ -247,11 +247,9 @@ WORKERS = {
 }
 
 
-@pytest.mark.gate
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", WORKERS)
-def test_sigterm_puts_the_job_back(tmp_path: Path, kind: str) -> None:
-    url = f"embedded:{tmp_path / 'store'}"
+def test_sigterm_puts_the_job_back(url: str, tmp_path: Path, kind: str) -> None:
     (tmp_path / "jobs.py").write_text(f"import asyncio, time\n{WORKERS[kind]}\n")
     with raftstate.connect(url, timeout=60) as client:
         client.queue("run").add(id="a")

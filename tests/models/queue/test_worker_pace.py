@@ -16,7 +16,7 @@ from raftstate.models.queue.stored.record import JobRecord
 from tests.models.queue import queues
 from tests.models.queue.queues import Clock
 
-store, clock = queues.store, queues.clock
+clock = queues.clock
 
 
 async def test_a_worker_prefers_its_own_share_but_not_to_urgent_jobs_or_for_long(

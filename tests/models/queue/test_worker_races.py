@@ -7,7 +7,6 @@ import signal
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
@@ -20,7 +19,7 @@ from tests.models.queue import queues
 from tests.models.queue.queues import Clock, echo
 from tests.models.queue.test_worker import Held
 
-store, clock = queues.store, queues.clock
+clock = queues.clock
 
 Send = Callable[[], Awaitable[object]]
 
@@ -171,10 +170,10 @@ async def test_any_failure_costs_a_try(
 
 
 def test_a_task_in_which_a_signal_ends_the_program_loses_its_try_and_one_worker_logs_that(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(run: Callable[[AsyncJob], object], workers: int) -> AsyncJob:
-        async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=60) as store:
+        async with raftstate.connect_async(url, timeout=60) as store:
             queue = store.queue("q", retries=0)
             for lease in await store.leases():  # an ending program may not get to revoke its own
                 await store.lease(id=lease.id).revoke()
@@ -232,9 +231,9 @@ async def test_a_long_log_is_deleted_in_portions(
     assert (after.kvs, after.revision - before) == ((), 4)
 
 
-async def test_a_worker_that_is_refused_leaves_sigterm_alone(tmp_path: Path) -> None:
+async def test_a_worker_that_is_refused_leaves_sigterm_alone(url: str) -> None:
     before = signal.getsignal(signal.SIGTERM)
-    async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=60) as store:
+    async with raftstate.connect_async(url, timeout=60) as store:
         with pytest.raises(raftstate.InvalidArgumentError, match="ttl"):
             await store.queue("q").work(echo, ttl=0)
     assert signal.getsignal(signal.SIGTERM) is before

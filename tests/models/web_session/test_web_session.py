@@ -6,9 +6,8 @@ import asyncio
 import copy
 import json
 import pickle
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -41,14 +40,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 @pytest.fixture
-def store() -> Store:
+def in_memory() -> Store:
     return Store(page_max=3)
-
-
-@pytest.fixture
-async def client(tmp_path: Path) -> AsyncIterator[raftstate.AsyncClient]:
-    async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=60) as client:
-        yield client
 
 
 async def stored(store: Any, values: dict[str, Any], owner: str = "", **options: Any) -> str:
@@ -67,101 +60,101 @@ async def opened(store: Any, id: str | None, **options: Any) -> AsyncWebSession:
 
 
 @pytest.mark.parametrize("id", [None, "", "a" * 40, "a" * 14, "ü" * 40, "\ud800", "a" * 10_000])
-async def test_a_visitor_can_t_choose_an_id_and_stores_nothing_by_looking(store: Store, id: str) -> None:
-    async with store.session(id) as session:
+async def test_a_visitor_can_t_choose_an_id_and_stores_nothing_by_looking(in_memory: Store, id: str) -> None:
+    async with in_memory.session(id) as session:
         assert session.get("cart", []) == []
-    assert (session.stored, session.owner, session.expires_at, store.rows) == (False, None, None, {})
+    assert (session.stored, session.owner, session.expires_at, in_memory.rows) == (False, None, None, {})
     assert (len(session.id), session.id != id) == (40, True)
 
 
-async def test_nothing_that_is_stored_or_listed_opens_a_session(store: Store) -> None:
-    id = await stored(store, {"a": 1}, "ann")
-    [listed] = [each async for each in store.sessions()]
+async def test_nothing_that_is_stored_or_listed_opens_a_session(in_memory: Store) -> None:
+    id = await stored(in_memory, {"a": 1}, "ann")
+    [listed] = [each async for each in in_memory.sessions()]
     assert (listed, listed.id, listed.owner) == ({"a": 1}, "", "ann")
     secret = id.removeprefix(listed.handle).encode()
     assert len(secret) == 26
-    assert not any(secret in row.key + row.value for row in store.rows.values())
+    assert not any(secret in row.key + row.value for row in in_memory.rows.values())
     for guess in (listed.handle, listed.handle + "a" * 26):
-        assert not (await opened(store, guess)).stored
-        assert not await store.session(guess).end()
-    assert await opened(store, id) == {"a": 1}
+        assert not (await opened(in_memory, guess)).stored
+        assert not await in_memory.session(guess).end()
+    assert await opened(in_memory, id) == {"a": 1}
 
 
-async def test_a_login_keeps_the_values_and_kills_the_old_id(store: Store) -> None:
-    old = await stored(store, {"cart": ["book"]})
-    late = await opened(store, old)
-    async with store.session(old) as session:
+async def test_a_login_keeps_the_values_and_kills_the_old_id(in_memory: Store) -> None:
+    old = await stored(in_memory, {"cart": ["book"]})
+    late = await opened(in_memory, old)
+    async with in_memory.session(old) as session:
         session.log_in("ann")
     late["planted"] = True
     assert not await late.save()
-    assert not (await opened(store, old)).stored
-    again = await opened(store, session.id)
+    assert not (await opened(in_memory, old)).stored
+    again = await opened(in_memory, session.id)
     assert (again, again.owner) == ({"cart": ["book"]}, "ann")
 
 
-async def test_a_login_form_that_is_sent_twice_logs_in_twice(store: Store) -> None:
-    old = await stored(store, {"cart": ["book"]})
-    both = [await opened(store, old) for _ in range(2)]
+async def test_a_login_form_that_is_sent_twice_logs_in_twice(in_memory: Store) -> None:
+    old = await stored(in_memory, {"cart": ["book"]})
+    both = [await opened(in_memory, old) for _ in range(2)]
     for session in both:
         session.log_in("ann")
         assert await session.save()
-    assert [await opened(store, session.id) for session in both] == [{"cart": ["book"]}] * 2
+    assert [await opened(in_memory, session.id) for session in both] == [{"cart": ["book"]}] * 2
 
 
-async def test_another_owner_inherits_nothing(store: Store) -> None:
-    async with store.session(await stored(store, {"card": "1234"}, "ann")) as session:
+async def test_another_owner_inherits_nothing(in_memory: Store) -> None:
+    async with in_memory.session(await stored(in_memory, {"card": "1234"}, "ann")) as session:
         session.log_in("bob")
-    assert [(each.owner, each) async for each in store.sessions()] == [("bob", {})]
+    assert [(each.owner, each) async for each in in_memory.sessions()] == [("bob", {})]
 
 
-async def test_no_late_request_undoes_a_logout_everywhere(store: Store) -> None:
-    ids = [await stored(store, {"a": 1}, "ann") for _ in range(5)]
-    writer, renewer = await opened(store, ids[0]), await opened(store, ids[1])
-    assert [await each.end() async for each in store.sessions(owner="ann")] == [True] * 5
+async def test_no_late_request_undoes_a_logout_everywhere(in_memory: Store) -> None:
+    ids = [await stored(in_memory, {"a": 1}, "ann") for _ in range(5)]
+    writer, renewer = await opened(in_memory, ids[0]), await opened(in_memory, ids[1])
+    assert [await each.end() async for each in in_memory.sessions(owner="ann")] == [True] * 5
     writer["a"] += 1
     renewer.log_in("ann")
-    assert (await writer.save(), await renewer.save(), store.rows) == (False, False, {})
+    assert (await writer.save(), await renewer.save(), in_memory.rows) == (False, False, {})
 
 
-async def test_a_visitor_without_a_login_can_t_log_everybody_out(store: Store) -> None:
-    await stored(store, {}, "ann")
-    visitor = await opened(store, None)
+async def test_a_visitor_without_a_login_can_t_log_everybody_out(in_memory: Store) -> None:
+    await stored(in_memory, {}, "ann")
+    visitor = await opened(in_memory, None)
     with pytest.raises(InvalidArgumentError, match="owner must be a str that is not empty, got None"):
-        await anext(store.sessions(owner=visitor.owner))
+        await anext(in_memory.sessions(owner=visitor.owner))
 
 
-async def test_after_its_end_a_session_is_a_new_one(store: Store) -> None:
-    old = await stored(store, {"a": 1}, "ann")
-    async with store.session(old) as session:
+async def test_after_its_end_a_session_is_a_new_one(in_memory: Store) -> None:
+    old = await stored(in_memory, {"a": 1}, "ann")
+    async with in_memory.session(old) as session:
         await session.end()
         session["notice"] = "goodbye"
     assert session.id != old
-    assert [(each.owner, each) async for each in store.sessions()] == [(None, {"notice": "goodbye"})]
+    assert [(each.owner, each) async for each in in_memory.sessions()] == [(None, {"notice": "goodbye"})]
 
 
-async def test_a_block_that_raises_saves_nothing(store: Store) -> None:
-    id = await stored(store, {"a": 1})
+async def test_a_block_that_raises_saves_nothing(in_memory: Store) -> None:
+    id = await stored(in_memory, {"a": 1})
 
     async def request() -> None:
-        async with store.session(id) as session:
+        async with in_memory.session(id) as session:
             session.log_in("ann")
             session["a"] = 2
             raise KeyError
 
     with pytest.raises(KeyError):
         await request()
-    assert await opened(store, id) == {"a": 1}
+    assert await opened(in_memory, id) == {"a": 1}
 
 
-async def test_a_new_session_whose_answer_was_lost_is_not_saved_twice(store: Store) -> None:
-    session = await opened(store, None)
+async def test_a_new_session_whose_answer_was_lost_is_not_saved_twice(in_memory: Store) -> None:
+    session = await opened(in_memory, None)
     session["a"] = 1
-    store.lose_answer = True
+    in_memory.lose_answer = True
     with pytest.raises(IndefiniteError):
         await session.save()
     with pytest.raises(FailedPreconditionError, match="open the session again"):
         await session.save()
-    assert await opened(store, session.id) == {"a": 1}
+    assert await opened(in_memory, session.id) == {"a": 1}
 
 
 # ---- merges
@@ -201,46 +194,46 @@ async def test_a_new_session_whose_answer_was_lost_is_not_saved_twice(store: Sto
     ],
 )
 async def test_changes_are_merged_and_replacements_overwrite(
-    store: Store, before: dict[str, Any], first: str, second: str, after: dict[str, Any]
+    in_memory: Store, before: dict[str, Any], first: str, second: str, after: dict[str, Any]
 ) -> None:
     """Two requests read the same session. Without `second`, both do the same."""
-    id = await stored(store, before, "ann")
-    both = [await opened(store, id) for _ in range(2)]
+    id = await stored(in_memory, before, "ann")
+    both = [await opened(in_memory, id) for _ in range(2)]
     for session, code in zip(both, (first, second or first), strict=True):
         exec(code, {"s": session})
         assert await session.save()
-    assert await opened(store, id) == after
+    assert await opened(in_memory, id) == after
 
 
-async def test_a_second_save_adds_only_what_is_new(store: Store) -> None:
-    id = await stored(store, {"n": 0, "cart": []})
-    one, other = await opened(store, id), await opened(store, id)
+async def test_a_second_save_adds_only_what_is_new(in_memory: Store) -> None:
+    id = await stored(in_memory, {"n": 0, "cart": []})
+    one, other = await opened(in_memory, id), await opened(in_memory, id)
     cart = one["cart"]
     for number, session in enumerate((one, other, one, other, one)):
         session["n"] += 1
         (cart if session is one else session["cart"]).append(number)
         await session.save()
         await session.save()
-    assert await opened(store, id) == {"n": 5, "cart": [0, 1, 2, 3, 4]}
+    assert await opened(in_memory, id) == {"n": 5, "cart": [0, 1, 2, 3, 4]}
 
 
 @pytest.mark.gate
-async def test_50_requests_at_once_give_50_books(client: raftstate.AsyncClient) -> None:
-    id, all_have_read = await stored(client, {}, "ann"), asyncio.Barrier(50)
+async def test_50_requests_at_once_give_50_books(store: raftstate.AsyncClient) -> None:
+    id, all_have_read = await stored(store, {}, "ann"), asyncio.Barrier(50)
 
     async def request() -> None:
-        async with client.session(id) as session:
+        async with store.session(id) as session:
             await all_have_read.wait()
             session.setdefault("cart", []).append("book")
             session["n"] = session.get("n", 0) + 1
             session["user_id"] = 7
 
     await asyncio.gather(*(request() for _ in range(50)))
-    assert await opened(client, id) == {"cart": ["book"] * 50, "n": 50, "user_id": 7}
+    assert await opened(store, id) == {"cart": ["book"] * 50, "n": 50, "user_id": 7}
 
 
-async def test_numbers_and_sessions_pass_for_plain_ones(store: Store) -> None:
-    session = await opened(store, await stored(store, {"n": 7, "x": 0.5, "yes": True}))
+async def test_numbers_and_sessions_pass_for_plain_ones(in_memory: Store) -> None:
+    session = await opened(in_memory, await stored(in_memory, {"n": 7, "x": 0.5, "yes": True}))
     n, x = session["n"], session["x"]
     assert (session["yes"] is True, f"{n} {x!r}", json.dumps([n, x])) == (True, "7 0.5", "[7, 0.5]")
     assert codec.encode({n: [n, x]}) == codec.encode({7: [7, 0.5]})
@@ -248,68 +241,70 @@ async def test_numbers_and_sessions_pass_for_plain_ones(store: Store) -> None:
     assert copy.deepcopy(session) == json.loads(json.dumps(session)) == {"n": 7, "x": 0.5, "yes": True}
 
 
-async def test_a_request_writes_only_the_keys_that_it_has_changed(store: Store) -> None:
-    async with store.session(await stored(store, {"large": "x" * 1_000, "n": 1})) as session:
+async def test_a_request_writes_only_the_keys_that_it_has_changed(in_memory: Store) -> None:
+    async with in_memory.session(await stored(in_memory, {"large": "x" * 1_000, "n": 1})) as session:
         session["n"] += len(session["large"])
-    assert [row.value for row in store.rows.values() if row.version > 1] == [codec.encode(1_001)]
+    assert [row.value for row in in_memory.rows.values() if row.version > 1] == [codec.encode(1_001)]
 
 
 # ---- deadlines
 
 
-async def test_a_session_lives_for_keep_after_its_last_use(store: Store, clock: Clock) -> None:
-    id, revision = await stored(store, {"a": 1}), store.revision
+async def test_a_session_lives_for_keep_after_its_last_use(in_memory: Store, clock: Clock) -> None:
+    id, revision = await stored(in_memory, {"a": 1}), in_memory.revision
     for step_ms, writes in ((3_600_000, 0), (1, 1), (14 * DAY_MS, 2), (14 * DAY_MS, 3)):
         clock.ms += step_ms
-        async with store.session(id) as session:
+        async with in_memory.session(id) as session:
             assert session == {"a": 1}
-        assert store.revision - revision == writes
+        assert in_memory.revision - revision == writes
     clock.ms += 14 * DAY_MS
-    assert [await each.save() async for each in store.sessions()] == [True]  # that is no use
+    assert [await each.save() async for each in in_memory.sessions()] == [True]  # that is no use
     clock.ms += 3_600_000
-    assert not (await opened(store, id)).stored
-    assert [each async for each in store.sessions()] == []
+    assert not (await opened(in_memory, id)).stored
+    assert [each async for each in in_memory.sessions()] == []
 
 
 @pytest.mark.parametrize("late", ["pass", "s['a'] = 2", "s.log_in('ann')"])
 async def test_a_late_request_does_not_bring_back_a_session_that_has_expired(
-    store: Store, clock: Clock, late: str
+    in_memory: Store, clock: Clock, late: str
 ) -> None:
-    id = await stored(store, {"a": 1}, "ann", keep=60)
-    session = await opened(store, id, keep=60)
+    id = await stored(in_memory, {"a": 1}, "ann", keep=60)
+    session = await opened(in_memory, id, keep=60)
     clock.ms += DAY_MS
-    assert [await each.end() async for each in store.sessions(owner="ann")] == []
+    assert [await each.end() async for each in in_memory.sessions(owner="ann")] == []
     exec(late, {"s": session})
     assert not await session.save()
-    assert [each async for each in store.sessions()] == []
+    assert [each async for each in in_memory.sessions()] == []
 
 
-async def test_a_long_request_saves_if_others_have_kept_the_session_alive(store: Store, clock: Clock) -> None:
-    id = await stored(store, {"a": 1}, "ann", keep=60)
-    session = await opened(store, id, keep=60)
+async def test_a_long_request_saves_if_others_have_kept_the_session_alive(
+    in_memory: Store, clock: Clock
+) -> None:
+    id = await stored(in_memory, {"a": 1}, "ann", keep=60)
+    session = await opened(in_memory, id, keep=60)
     for _ in range(2):
         clock.ms += 50_000
-        await (await opened(store, id, keep=60)).save()
+        await (await opened(in_memory, id, keep=60)).save()
     session["a"] = 2
     assert await session.save()
-    assert await opened(store, id) == {"a": 2}
+    assert await opened(in_memory, id) == {"a": 2}
 
 
-async def test_a_shorter_keep_counts_from_the_next_use(store: Store, clock: Clock) -> None:
-    async with store.session(await stored(store, {"a": 1}), keep=timedelta(seconds=100)) as session:
+async def test_a_shorter_keep_counts_from_the_next_use(in_memory: Store, clock: Clock) -> None:
+    async with in_memory.session(await stored(in_memory, {"a": 1}), keep=timedelta(seconds=100)) as session:
         pass
     assert session.expires_at - session.used_at == timedelta(seconds=101)
 
 
-async def test_new_sessions_and_upkeep_clear_expired_ones(store: Store, clock: Clock) -> None:
+async def test_new_sessions_and_upkeep_clear_expired_ones(in_memory: Store, clock: Clock) -> None:
     for _ in range(10):
-        await stored(store, {"a": 1}, "ann", keep=60)
+        await stored(in_memory, {"a": 1}, "ann", keep=60)
     clock.ms += DAY_MS
-    assert [each async for each in store.sessions(owner="ann")] == []
-    id = await stored(store, {"b": 2})
-    assert await clear_sessions(store, None) == 8
-    assert await store.session(id).end()
-    assert store.rows == {}
+    assert [each async for each in in_memory.sessions(owner="ann")] == []
+    id = await stored(in_memory, {"b": 2})
+    assert await clear_sessions(in_memory, None) == 8
+    assert await in_memory.session(id).end()
+    assert in_memory.rows == {}
 
 
 # ---- migrations
@@ -320,29 +315,29 @@ def rename(values: dict[str, Any]) -> dict[str, Any]:
     return values
 
 
-async def test_a_session_is_migrated_once_however_many_requests_meet(store: Store) -> None:
-    id = await stored(store, {"basket": ["pen"]})
-    old = await opened(store, id)
-    new = [await opened(store, id, migrations=[rename]) for _ in range(3)]
+async def test_a_session_is_migrated_once_however_many_requests_meet(in_memory: Store) -> None:
+    id = await stored(in_memory, {"basket": ["pen"]})
+    old = await opened(in_memory, id)
+    new = [await opened(in_memory, id, migrations=[rename]) for _ in range(3)]
     assert await new[0].save()
     old["basket"].append("ink")
     assert await old.save()  # a request that only reads has left the old form
     for session in new:
         session["cart"].append("book")
     assert await asyncio.gather(*(session.save() for session in new)) == [True] * 3
-    assert await opened(store, id) == {"cart": ["pen", "ink", "book", "book", "book"]}
+    assert await opened(in_memory, id) == {"cart": ["pen", "ink", "book", "book", "book"]}
     old["basket"].append("late")
     with pytest.raises(FailedPreconditionError, match="through 1 migrations, and here there are 0"):
         await old.save()
     with pytest.raises(FailedPreconditionError, match="later version"):
-        await opened(store, id, migrations=[])
+        await opened(in_memory, id, migrations=[])
 
 
-async def test_a_new_session_needs_no_migration(store: Store) -> None:
-    id = await stored(store, {"cart": []}, migrations=[rename])
-    assert await opened(store, id, migrations=[rename]) == {"cart": []}
+async def test_a_new_session_needs_no_migration(in_memory: Store) -> None:
+    id = await stored(in_memory, {"cart": []}, migrations=[rename])
+    assert await opened(in_memory, id, migrations=[rename]) == {"cart": []}
     with pytest.raises(InvalidArgumentError, match="must return a dict, got None"):
-        await opened(store, id, migrations=[rename, lambda _: None])
+        await opened(in_memory, id, migrations=[rename, lambda _: None])
 
 
 # ---- wrong use, and other kinds of clients
@@ -351,29 +346,29 @@ async def test_a_new_session_needs_no_migration(store: Store) -> None:
 @pytest.mark.parametrize(
     ("use", "said"),
     [
-        (lambda store, _: store.session(b"id"), "text of its cookie"),
-        (lambda store, _: store.session(keep=0), "keep must be"),
-        (lambda store, _: store.session(keep=float("inf")), "keep must be"),
-        (lambda store, _: store.session(migrations=rename), "list of functions"),
+        (lambda in_memory, _: in_memory.session(b"id"), "text of its cookie"),
+        (lambda in_memory, _: in_memory.session(keep=0), "keep must be"),
+        (lambda in_memory, _: in_memory.session(keep=float("inf")), "keep must be"),
+        (lambda in_memory, _: in_memory.session(migrations=rename), "list of functions"),
         (lambda _, session: session.log_in(7), "owner must be a str"),
         (lambda _, session: session.update({b"a": 1}), "key of a session must be a number, or a str"),
         (lambda _, session: session.setdefault("k" * 201), "up to 200 bytes"),
         (lambda _, session: session.setdefault("tags", {1}), r"session\['tags'\]"),
     ],
 )
-async def test_wrong_arguments_are_explained(store: Store, use: Callable[..., Any], said: str) -> None:
-    session = await opened(store, None)
+async def test_wrong_arguments_are_explained(in_memory: Store, use: Callable[..., Any], said: str) -> None:
+    session = await opened(in_memory, None)
     with pytest.raises(InvalidArgumentError, match=said):
-        use(store, session)
+        use(in_memory, session)
 
 
-async def test_a_session_that_was_not_read_does_not_pass_for_an_empty_one(store: Store) -> None:
+async def test_a_session_that_was_not_read_does_not_pass_for_an_empty_one(in_memory: Store) -> None:
     with pytest.raises(FailedPreconditionError, match="not read yet"):
-        store.session("id").get("cart")
+        in_memory.session("id").get("cart")
 
 
-def test_threads_use_sessions_alone_and_together_with_other_models(tmp_path: Path, clock: Clock) -> None:
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+def test_threads_use_sessions_alone_and_together_with_other_models(url: str, clock: Clock) -> None:
+    with raftstate.connect(url, timeout=60) as store:
         with store.session(None) as session:
             session["n"] = 0
             session.log_in("ann")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 import raftstate
@@ -61,8 +59,8 @@ async def test_a_failed_save_is_retried_and_a_failed_last_save_is_reported() -> 
     assert caught.value.__notes__ == ["the last state was not saved: the answer was lost"]
 
 
-def test_autosave_works_while_a_run_executes_steps(tmp_path: Path) -> None:
-    with raftstate.connect(f"embedded:{tmp_path / 's'}") as store, store.workflow("w").claim() as run:
+def test_autosave_works_while_a_run_executes_steps(url: str) -> None:
+    with raftstate.connect(url) as store, store.workflow("w").claim() as run:
         with run.autosave(every=0.01) as autosave:
             for step in range(5):
                 autosave.set(run.step(f"{step}", lambda: [step]))  # noqa: B023

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -141,8 +140,8 @@ async def test_verify_lists_the_checkpoints_that_can_not_be_restored() -> None:
     )
 
 
-def test_a_fork_repeats_the_steps_after_its_checkpoint(tmp_path: Path) -> None:
-    with raftstate.connect(f"embedded:{tmp_path / 's'}") as store:
+def test_a_fork_repeats_the_steps_after_its_checkpoint(url: str) -> None:
+    with raftstate.connect(url) as store:
         with store.workflow("w").claim() as run:
             run.step("a", lambda: 1)
             run.checkpoint("a", tag="half")

@@ -6,7 +6,6 @@ import contextlib
 import copy
 import itertools
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 
@@ -93,8 +92,8 @@ async def test_keys_are_deleted_a_thousand_at_a_time() -> None:
     assert ([*store.rows], store.revision - before) == ([b"x"], 3)
 
 
-def test_the_next_claim_finishes_an_interrupted_delete(tmp_path: Path) -> None:
-    with raftstate.connect(f"embedded:{tmp_path / 'store'}") as store:
+def test_the_next_claim_finishes_an_interrupted_delete(url: str) -> None:
+    with raftstate.connect(url) as store:
         with store.workflow("w").claim() as run:
             run.step("a", int)
         store.put(pack(("workflow", "w", "ended")), b"")

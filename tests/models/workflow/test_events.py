@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 
@@ -92,8 +91,8 @@ async def test_a_workflow_stays_listed_until_an_interrupted_delete_is_finished()
     assert requests > 5
 
 
-def test_a_run_can_not_append_events_after_it_lost_its_claim(tmp_path: Path) -> None:
-    with raftstate.connect(f"embedded:{tmp_path / 's'}") as store:
+def test_a_run_can_not_append_events_after_it_lost_its_claim(url: str) -> None:
+    with raftstate.connect(url) as store:
         with store.workflow("w").claim() as run:
             run.events.append("begun", 1)
             [lease] = store.leases()
@@ -107,8 +106,8 @@ def test_a_run_can_not_append_events_after_it_lost_its_claim(tmp_path: Path) -> 
         assert store.workflow("w").events.list() == []
 
 
-def test_appending_an_event_fails_if_the_workflow_was_deleted(tmp_path: Path) -> None:
-    with raftstate.connect(f"embedded:{tmp_path / 's'}") as store, store.workflow("w").claim() as run:
+def test_appending_an_event_fails_if_the_workflow_was_deleted(url: str) -> None:
+    with raftstate.connect(url) as store, store.workflow("w").claim() as run:
         store.workflow("w").delete()
         with pytest.raises(raftstate.ConflictError, match="the claim of this worker has ended"):
             run.events.append("late")

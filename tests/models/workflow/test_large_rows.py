@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,16 +18,14 @@ LARGE = random.Random(1).randbytes(3_500)
 OTHER = random.Random(2).randbytes(3_500)
 
 
-@pytest.fixture
-def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[raftstate.Client]:
+@pytest.fixture(autouse=True)
+def _small_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (checkpoints, steps):
         monkeypatch.setattr(module, "ROW_BYTES_MAX", 2_000)
     for module in (chunks, large_rows):
         monkeypatch.setattr(module, "CHUNK_BYTES", 1_000)
     for module in (large_rows, steps):
         monkeypatch.setattr(module, "SMALL_BYTES_MAX", 500)
-    with raftstate.connect(f"embedded:{tmp_path / 'store'}", timeout=60) as store:
-        yield store
 
 
 def piece_keys(store: raftstate.Client) -> list[bytes]:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,12 +12,6 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.tuples import pack
 from raftstate.models.workflow import recording
 from tests.models.older import Clock
-
-
-@pytest.fixture
-async def store(tmp_path: Path) -> AsyncIterator[raftstate.AsyncClient]:
-    async with raftstate.connect_async(f"embedded:{tmp_path / 'store'}", timeout=60) as client:
-        yield client
 
 
 def send_mail() -> None:
@@ -111,8 +103,8 @@ async def test_only_the_last_runs_are_kept(store: Any, monkeypatch: pytest.Monke
         store.workflows(outcome="dead")
 
 
-def test_threads_store_outcomes_too(tmp_path: Path) -> None:
-    with raftstate.connect(f"embedded:{tmp_path / 'store'}") as store:
+def test_threads_store_outcomes_too(url: str) -> None:
+    with raftstate.connect(url) as store:
         with pytest.raises(ConnectionError), store.workflow("w").claim() as run:
             run.step("send", send_mail)
         assert [(each.name, each.outcome) for each in store.recent_workflows()] == [("w", "failed")]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import threading
-from pathlib import Path
 from queue import SimpleQueue
 
 import pytest
@@ -46,9 +45,9 @@ async def test_each_save_and_restore_is_reported_with_its_outcome() -> None:
     assert all(each.duration_s > 0 for each in heard)
 
 
-def test_a_save_after_the_end_of_the_claim_is_reported_as_a_conflict(tmp_path: Path) -> None:
+def test_a_save_after_the_end_of_the_claim_is_reported_as_a_conflict(url: str) -> None:
     heard: SimpleQueue[tuple[Report, threading.Thread]] = SimpleQueue()
-    with raftstate.connect(f"embedded:{tmp_path / 's'}") as store:
+    with raftstate.connect(url) as store:
         workflow = store.workflow(
             "w", on_checkpoint=lambda report: heard.put((report, threading.current_thread()))
         )

@@ -11,8 +11,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Coroutine, Iterator
-from pathlib import Path
+from collections.abc import Coroutine
 from typing import Any
 from unittest.mock import Mock
 
@@ -22,17 +21,6 @@ import raftstate
 from raftstate.models.base.claim import Claim
 from raftstate.models.base.tuples import pack
 from raftstate.models.workflow.run import AsyncWorkflowRun
-
-
-@pytest.fixture
-def url(tmp_path: Path) -> str:
-    return f"embedded:{tmp_path / 'store'}"
-
-
-@pytest.fixture
-def store(url: str) -> Iterator[raftstate.Client]:
-    with raftstate.connect(url) as store:
-        yield store
 
 
 def test_finished_steps_are_not_repeated_after_a_failure(store: raftstate.Client) -> None:

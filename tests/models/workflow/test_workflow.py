@@ -6,7 +6,6 @@ import threading
 from collections.abc import Coroutine
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -375,7 +374,7 @@ def test_the_synchronous_workflow_wraps_the_asynchronous_one() -> None:
         )
 
 
-def test_a_sync_client_encodes_a_state_on_the_thread_of_its_caller(tmp_path: Path) -> None:
+def test_a_sync_client_encodes_a_state_on_the_thread_of_its_caller(url: str) -> None:
     threads = set()
 
     @dataclass
@@ -386,7 +385,7 @@ def test_a_sync_client_encodes_a_state_on_the_thread_of_its_caller(tmp_path: Pat
             threads.add(threading.current_thread())
             return super().__getattribute__(name)
 
-    with raftstate.connect(f"embedded:{tmp_path / 'store'}") as store:
+    with raftstate.connect(url) as store:
         workflow = store.workflow("w")
         workflow.checkpoint(Watched(1))
         assert (threads, workflow.restore().state) == ({threading.current_thread()}, {"number": 1})

@@ -25,7 +25,7 @@ from tests.proofs.prove import test_workers
 from tests.proofs.prove.test_workers import SCALE, python_of_release
 
 pytestmark = [pytest.mark.prove, pytest.mark.timeout(900)]
-url, store = test_workers.url, test_workers.store
+url = test_workers.url
 DAY = timedelta(days=1)
 
 

@@ -13,7 +13,7 @@ import sys
 import time
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -34,12 +34,6 @@ RELEASE = "05b4839f"
 def url(tmp_path: Path) -> Iterator[str]:
     with LocalCluster(tmp_path / "nodes", nodes=1, port=0) as cluster:
         yield cluster.url
-
-
-@pytest.fixture
-async def store(url: str) -> AsyncIterator[raftstate.AsyncClient]:
-    async with raftstate.connect_async(url, timeout=60) as store:
-        yield store
 
 
 async def fill(queue: AsyncQueue, data: list[object], **named: object) -> None:

@@ -19,7 +19,14 @@ def sender(tmp_path: Path) -> Iterator[StateStore]:
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[StateStore]:
+def state(tmp_path: Path) -> Iterator[StateStore]:
+    state = StateStore.create(tmp_path, map_bytes=1 << 28)
+    yield state
+    state.close(clean=False)
+
+
+@pytest.fixture
+def lagging(tmp_path: Path) -> Iterator[StateStore]:
     """A state that lags behind the sender's."""
     store = new_state(tmp_path / "node", PROGRAM[:3])
     yield store

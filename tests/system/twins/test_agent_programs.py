@@ -17,7 +17,7 @@ from raftstate.errors import ConflictError, InvalidArgumentError, OutOfRangeErro
 from tests.models import engines
 from tests.models.queue import queues
 
-clock, url = queues.clock, engines.url
+clock, shared_url = queues.clock, engines.shared_url
 
 STATES = {
     "idle": {"work": "busy", "take over": "busy"},
@@ -201,8 +201,8 @@ class Program:
 
 @pytest.mark.gate
 @engines.with_seeds
-async def test_agents_do_what_their_twin_does(url, seeds, clock):
-    async with raftstate.connect_async(url, timeout=60) as store:
+async def test_agents_do_what_their_twin_does(shared_url, seeds, clock):
+    async with raftstate.connect_async(shared_url, timeout=60) as store:
         for seed in seeds:
             program = Program(store, clock, seed)
             await program.chat.append("hello")

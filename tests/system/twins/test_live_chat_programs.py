@@ -18,7 +18,7 @@ from raftstate import ConflictError
 from raftstate.models.conversation import answers
 from tests.models import engines
 
-url = engines.url
+shared_url = engines.shared_url
 
 
 @dataclass
@@ -139,9 +139,9 @@ class Writer:
 
 @pytest.mark.gate
 @engines.with_seeds
-async def test_browsers_see_what_the_twin_has(url, seeds, monkeypatch):
+async def test_browsers_see_what_the_twin_has(shared_url, seeds, monkeypatch):
     monkeypatch.setattr(answers, "PAUSE_S", 0.001)
-    async with raftstate.connect_async(url, timeout=60) as store:
+    async with raftstate.connect_async(shared_url, timeout=60) as store:
         for seed in seeds:
             async with AsyncExitStack() as writing:
                 program = Program(store, seed, writing)

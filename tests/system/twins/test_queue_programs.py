@@ -18,7 +18,7 @@ from tests.models.queue import queues
 from tests.models.queue.queues import Clock
 
 clock = queues.clock
-url = engines.url
+shared_url = engines.shared_url
 
 RULES = {"retries": 1, "wait": 10, "keep": 150, "keep_dead": 350}
 TICK_S = 100
@@ -234,8 +234,8 @@ async def leftovers(store: raftstate.AsyncClient, queue: AsyncQueue, clock: Cloc
 
 @pytest.mark.gate
 @engines.with_seeds
-async def test_a_queue_does_what_its_twin_does(url: str, seeds: range, clock: Clock) -> None:
-    async with raftstate.connect_async(url, timeout=60) as store:
+async def test_a_queue_does_what_its_twin_does(shared_url: str, seeds: range, clock: Clock) -> None:
+    async with raftstate.connect_async(shared_url, timeout=60) as store:
         for seed in seeds:
             clock.now_s -= clock.now_s % CRON_S
             program = Program(store, f"seed {seed}", clock, seed)

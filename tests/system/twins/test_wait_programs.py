@@ -25,7 +25,7 @@ from raftstate.models.queue.waits.cancelling import finish_cancels
 from tests.models import engines
 from tests.models.queue.queues import queue_on
 
-url = engines.url
+shared_url = engines.shared_url
 DAY_S, FAULTS = 86_400, 0.02
 Program = list[list[Any]]
 
@@ -299,11 +299,11 @@ class Play:
 @pytest.mark.gate
 @engines.with_seeds
 async def test_jobs_that_wait_do_what_their_twins_do(
-    url: str, seeds: range, monkeypatch: pytest.MonkeyPatch
+    shared_url: str, seeds: range, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftstate.models.base.outages.AGAIN_S", 0.005)
     faults: Counter[str] = Counter()
-    async with raftstate.connect_async(url, timeout=60) as store:
+    async with raftstate.connect_async(shared_url, timeout=60) as store:
         for seed in seeds:
             play = Play(store, seed, faults)
             workers = [asyncio.create_task(play.work()) for _ in range(2)]

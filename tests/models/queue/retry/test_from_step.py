@@ -17,11 +17,10 @@ from raftstate.models.queue.stored.wait_keys import below
 from raftstate.models.queue.waits import claim
 from raftstate.models.queue.waits.order import CallOrder
 from raftstate.protocol.operations import Delete
-from tests.models.queue import queues, test_owners
+from tests.models.queue import test_owners
 from tests.models.queue.test_waits import DAY, fail, settle, waits_of
 
-gate = pytest.mark.gate
-store, sealed = queues.store, test_owners.sealed
+sealed = test_owners.sealed
 
 
 @pytest.fixture
@@ -88,7 +87,6 @@ async def test_later_steps_run_again_with_new_keys_and_old_results_stay_visible(
     assert [len(set(keys)) for keys in effects.keys.values()] == [1, 2, 3]
 
 
-@gate
 @pytest.mark.usefixtures("order")
 @pytest.mark.parametrize(
     ("name", "again"),
@@ -121,7 +119,6 @@ async def test_siblings_stay(queue: AsyncQueue, name: str, again: str) -> None:
     assert effects.counts == {it: 3 if it in again else 1 for it in ("quick", "next", "slow", "last")}
 
 
-@gate
 async def test_a_sibling_stays_whose_first_attempt_left_no_entry(queue: AsyncQueue) -> None:
     effects, seconds = Effects(), [0, 60]
 
@@ -140,7 +137,6 @@ async def test_a_sibling_stays_whose_first_attempt_left_no_entry(queue: AsyncQue
     assert (await job.retry_plan("quick")).kept == ("slow",)
 
 
-@gate
 async def test_a_sibling_that_has_run_again_is_still_a_sibling(queue: AsyncQueue) -> None:
     effects = Effects()
 
@@ -156,7 +152,6 @@ async def test_a_sibling_that_has_run_again_is_still_a_sibling(queue: AsyncQueue
     assert effects.counts == {"a": 3, "b": 2, "last": 4}
 
 
-@gate
 async def test_steps_of_a_release_without_a_timeline(queue: AsyncQueue) -> None:
     effects, names = Effects(), ["z", "m", "a" * 200]
 
@@ -174,7 +169,6 @@ async def test_steps_of_a_release_without_a_timeline(queue: AsyncQueue) -> None:
     assert ("step", "m", 1, True) in await events(job)
 
 
-@gate
 async def test_old_results_belong_to_the_owner(sealed: raftstate.AsyncClient) -> None:
     async def run(job: AsyncJob) -> None:
         await job.step("draft", str, "secret")
@@ -191,7 +185,6 @@ async def test_old_results_belong_to_the_owner(sealed: raftstate.AsyncClient) ->
     assert [key for key in left if key[0] == "of"] == []
 
 
-@gate
 async def test_nested_steps(queue: AsyncQueue) -> None:
     effects = Effects()
 
@@ -212,7 +205,6 @@ async def test_nested_steps(queue: AsyncQueue) -> None:
     assert effects.counts == {"a": 3, "b": 4, "x": 1, "y": 1, "z": 1, "last": 4}
 
 
-@gate
 @pytest.mark.parametrize("options", [{}, {"keep_errors": ValueError}, {"retries": 1, "suspend_after": 0}])
 async def test_a_step_that_has_only_failed_loses_its_error_and_its_handler(
     queue: AsyncQueue, options: dict[str, Any]
@@ -240,7 +232,6 @@ async def test_a_step_that_has_only_failed_loses_its_error_and_its_handler(
     assert (await job.result(0), effects.counts) == ([], {"reserve": 1, "release": 1})
 
 
-@gate
 async def test_a_dropped_receive_waits_for_a_new_answer(queue: AsyncQueue) -> None:
     async def run(job: AsyncJob) -> object:
         first = await job.receive("first", topic="ok")
@@ -261,7 +252,6 @@ async def test_a_dropped_receive_waits_for_a_new_answer(queue: AsyncQueue) -> No
     assert {("message", "ok", True, True), ("message", "note", True, False)} < set(await events(job))
 
 
-@gate
 async def test_dropped_children_are_cancelled_and_started_anew(queue: AsyncQueue) -> None:
     runs = Counter[str]()
 
@@ -286,7 +276,7 @@ async def test_dropped_children_are_cancelled_and_started_anew(queue: AsyncQueue
     assert ("child", "a", 1, True) in await events(job)
 
 
-@gate
+@pytest.mark.gate
 @pytest.mark.parametrize("next_step", [None, "s10", "s5", "s100"])
 @pytest.mark.parametrize("commits", [1, 3, 6])
 async def test_the_next_retry_finishes_a_drop_whose_caller_died(
@@ -315,7 +305,7 @@ async def test_the_next_retry_finishes_a_drop_whose_caller_died(
     assert await job.result(0) == [1] * first + [2] * (110 - first)
 
 
-@gate
+@pytest.mark.gate
 async def test_two_retries_at_once_run_each_step_once_more(queue: AsyncQueue) -> None:
     runs = Counter[int]()
 
@@ -335,7 +325,6 @@ async def test_two_retries_at_once_run_each_step_once_more(queue: AsyncQueue) ->
     assert set(runs.values()) == {2}
 
 
-@gate
 async def test_a_late_result_does_not_come_back_into_a_drop(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -362,7 +351,6 @@ async def test_a_late_result_does_not_come_back_into_a_drop(
     assert await job.result(0) == "new"
 
 
-@gate
 async def test_jobs_are_retried_by_error_and_by_failed_step(queue: AsyncQueue) -> None:
     async def run(job: AsyncJob) -> None:
         if job.id != "bare":

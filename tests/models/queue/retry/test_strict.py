@@ -5,18 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from time import sleep
 
 import pytest
 
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue, Job
-from tests.models.queue import queues
 from tests.models.queue.test_waits import DAY, fail, settle
-
-pytestmark = pytest.mark.gate
-store = queues.store
 
 
 @pytest.fixture
@@ -104,7 +99,7 @@ async def test_the_handler_of_an_earlier_try_may_be_left_out(queue: AsyncQueue, 
         assert await job.result(0) is None
 
 
-def test_threads_may_replay_in_any_order(tmp_path: Path) -> None:
+def test_threads_may_replay_in_any_order(url: str) -> None:
     def run(job: Job) -> None:
         def branch(name: str) -> None:
             sleep(0.2 * (name == "a" and job.tries > 1))
@@ -119,7 +114,7 @@ def test_threads_may_replay_in_any_order(tmp_path: Path) -> None:
         if job.tries == 1:
             raise ValueError
 
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+    with raftstate.connect(url, timeout=60) as store:
         queue = store.queue("q", retries=1, wait=0, strict=True)
         threaded, renamed = queue.add(True), queue.add(False)
         queue.work(run, until_empty=True)

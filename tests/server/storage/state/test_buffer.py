@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import sys
 import threading
-from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from random import Random
@@ -23,13 +22,6 @@ from raftstate.server.storage.state.state import StateStore
 from tests.server.storage.state_model import Model, copy_model, empty_model, rows_in
 
 KEYS = [b"%02d" % number for number in range(30)]
-
-
-@pytest.fixture
-def store(tmp_path: Path) -> Iterator[StateStore]:
-    store = StateStore.create(tmp_path, map_bytes=1 << 28)
-    yield store
-    store.close(clean=False)
 
 
 def write_both(store: StateStore, value: bytes) -> None:
@@ -80,14 +72,14 @@ def compare(tables: ReadTransaction | WriteTransaction, model: Model, random: Ra
 @pytest.mark.case(101)
 @pytest.mark.parametrize("rows_max", [10, ROWS_MAX])
 def test_old_and_new_readers_see_their_commit_through_aborts_and_flushes(
-    store: StateStore, rows_max: int
+    state: StateStore, rows_max: int
 ) -> None:
     random, model = Random(rows_max), empty_model()
     readers: list[tuple[ReadTransaction, Model]] = []
     with ExitStack() as stack:
         for index in range(1, 150):
             changed = copy_model(model)
-            with suppress(InterruptedError), store.write() as tables:
+            with suppress(InterruptedError), state.write() as tables:
                 tables._rows_max = rows_max
                 for _ in range(random.randint(1, 4)):
                     change(tables, changed, random)
@@ -96,8 +88,8 @@ def test_old_and_new_readers_see_their_commit_through_aborts_and_flushes(
                     raise InterruptedError
                 model = changed
             if index % 25 == 0:
-                store.checkpoint(index)
-            readers.append((stack.enter_context(store.read()), model))
+                state.checkpoint(index)
+            readers.append((stack.enter_context(state.read()), model))
             for reader, expected in (readers[-1], random.choice(readers)):
                 compare(reader, expected, random)
 
@@ -117,24 +109,24 @@ def test_a_checkpoint_has_the_buffered_rows_and_none_that_came_later(tmp_path: P
     again.close(clean=False)
 
 
-def test_buffered_rows_alone_call_for_a_checkpoint(store: StateStore) -> None:
-    with store.write() as tables:
+def test_buffered_rows_alone_call_for_a_checkpoint(state: StateStore) -> None:
+    with state.write() as tables:
         tables.put(Table.INDEX, b"k", b"1")
-    assert store.dirtied_bytes > 0
-    store.checkpoint(1)
-    assert (store.dirtied_bytes, stored_index_rows(store)) == (0, 1)
+    assert state.dirtied_bytes > 0
+    state.checkpoint(1)
+    assert (state.dirtied_bytes, stored_index_rows(state)) == (0, 1)
 
 
 @pytest.mark.case(102)
 def test_a_reader_that_begins_in_the_middle_of_a_commit_sees_one_state(
-    store: StateStore, monkeypatch: pytest.MonkeyPatch
+    state: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write_both(store, b"1")
-    opened, seen = store._opened, []
+    write_both(state, b"1")
+    opened, seen = state._opened, []
     commit = opened._commit
 
     def look() -> None:
-        with store.read() as tables:
+        with state.read() as tables:
             seen.append(both(tables))
 
     def watched(transaction: Any, dirtied_bytes: Any) -> None:
@@ -143,38 +135,38 @@ def test_a_reader_that_begins_in_the_middle_of_a_commit_sees_one_state(
         look()
 
     monkeypatch.setattr(opened, "_commit", watched)
-    write_both(store, b"2")
+    write_both(state, b"2")
     assert seen == [(b"1", b"1"), (b"2", b"2")]
 
 
 @pytest.mark.parametrize("commits_first", [True, False])
 def test_a_reader_that_is_overtaken_while_it_begins_sees_one_state(
-    store: StateStore, monkeypatch: pytest.MonkeyPatch, *, commits_first: bool
+    state: StateStore, monkeypatch: pytest.MonkeyPatch, *, commits_first: bool
 ) -> None:
-    write_both(store, b"1")
-    environment = store._opened.environment
+    write_both(state, b"1")
+    environment = state._opened.environment
 
     class Overtaken:
         def begin(self) -> Any:
             monkeypatch.undo()
             early = None if commits_first else environment.begin()
-            write_both(store, b"2")
-            store.checkpoint(1)
-            write_both(store, b"3")
+            write_both(state, b"2")
+            state.checkpoint(1)
+            write_both(state, b"3")
             return early or environment.begin()
 
-    monkeypatch.setattr(store._opened, "environment", Overtaken())
-    with store.read() as tables:
+    monkeypatch.setattr(state._opened, "environment", Overtaken())
+    with state.read() as tables:
         assert both(tables) == ((b"3", b"3") if commits_first else (b"1", b"1"))
 
 
-def test_readers_on_other_threads_see_one_state(store: StateStore) -> None:
+def test_readers_on_other_threads_see_one_state(state: StateStore) -> None:
     seen: set[tuple[bytes | None, bytes | None]] = set()
     done = threading.Event()
 
     def read() -> None:
         while not done.is_set():
-            with store.read() as tables:
+            with state.read() as tables:
                 seen.add(both(tables))
 
     interval_s = sys.getswitchinterval()
@@ -185,12 +177,12 @@ def test_readers_on_other_threads_see_one_state(store: StateStore) -> None:
         number = 0
         while len(seen) < 100 and thread.is_alive():
             number += 1
-            write_both(store, b"%d" % number)
+            write_both(state, b"%d" % number)
             if number % 7 == 0:
-                with store.write() as tables:
+                with state.write() as tables:
                     tables.flush()
             if number % 200 == 0:
-                store.checkpoint(number)
+                state.checkpoint(number)
     finally:
         done.set()
         thread.join()
@@ -200,21 +192,21 @@ def test_readers_on_other_threads_see_one_state(store: StateStore) -> None:
 
 
 def test_a_commit_or_a_flush_that_meets_a_full_disk_changes_nothing(
-    store: StateStore, monkeypatch: pytest.MonkeyPatch
+    state: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:
         raise StorageError("the disk is full", detail={"errno": errno.ENOSPC})
 
-    write_both(store, b"1")
-    before = rows_in(store), store.dirtied_bytes
+    write_both(state, b"1")
+    before = rows_in(state), state.dirtied_bytes
     with monkeypatch.context() as patched:
-        patched.setattr(store._opened, "_commit", full)
-        for attempt in (lambda: write_both(store, b"2"), lambda: store.checkpoint(1)):
+        patched.setattr(state._opened, "_commit", full)
+        for attempt in (lambda: write_both(state, b"2"), lambda: state.checkpoint(1)):
             with pytest.raises(StorageError, match="full"):
                 attempt()
-            assert (rows_in(store), store.dirtied_bytes) == before
-    store.checkpoint(1)
-    assert (rows_in(store), stored_index_rows(store)) == (before[0], 1)
+            assert (rows_in(state), state.dirtied_bytes) == before
+    state.checkpoint(1)
+    assert (rows_in(state), stored_index_rows(state)) == (before[0], 1)
 
 
 @pytest.mark.case(103)
@@ -236,37 +228,37 @@ def test_a_full_map_still_allows_the_checkpoint_that_frees_its_pages(tmp_path: P
 
 
 def test_nothing_is_buffered_while_the_disk_is_almost_full(
-    store: StateStore, monkeypatch: pytest.MonkeyPatch
+    state: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(open_generation, "file_system", lambda _path: FileSystem(1 << 40, 1 << 20))
-    store.checkpoint(1)
-    write_both(store, b"1")
-    assert stored_index_rows(store) == 1
+    state.checkpoint(1)
+    write_both(state, b"1")
+    assert stored_index_rows(state) == 1
 
 
 def test_a_buffer_is_flushed_at_its_limit_of_rows_or_pages(
-    store: StateStore, monkeypatch: pytest.MonkeyPatch
+    state: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def put(numbers: range) -> int:
-        with store.write() as tables:
+        with state.write() as tables:
             tables.put_many(Table.INDEX, [(b"%05d" % number, bytes(50)) for number in numbers])
-        return stored_index_rows(store)
+        return stored_index_rows(state)
 
     assert (put(range(ROWS_MAX)), put(range(ROWS_MAX, ROWS_MAX + 1))) == (0, ROWS_MAX + 1)
-    monkeypatch.setattr(open_generation, "FLUSH_BYTES_MAX", 20 * store._opened.page_bytes)
+    monkeypatch.setattr(open_generation, "FLUSH_BYTES_MAX", 20 * state._opened.page_bytes)
     assert (put(range(5_000, 5_005)), put(range(5_005, 5_030))) == (ROWS_MAX + 1, ROWS_MAX + 31)
 
 
-def test_a_page_of_the_index_is_written_once_for_a_checkpoint(store: StateStore) -> None:
+def test_a_page_of_the_index_is_written_once_for_a_checkpoint(state: StateStore) -> None:
     random, keys = Random(1), [b"%05d" % number for number in range(3_000)]
-    with store.write() as tables:
+    with state.write() as tables:
         tables.put_many(Table.INDEX, [(key, bytes(50)) for key in keys])
-    store.checkpoint(1)
-    before = store.size_bytes()
+    state.checkpoint(1)
+    before = state.size_bytes()
     for _ in range(100):
-        with store.write() as tables:
+        with state.write() as tables:
             tables.put_many(
                 Table.INDEX, [(key, random.randbytes(50)) for key in sorted(random.sample(keys, 30))]
             )
-    store.checkpoint(2)
-    assert store.size_bytes() <= 2 * before
+    state.checkpoint(2)
+    assert state.size_bytes() <= 2 * before

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
@@ -18,13 +17,6 @@ from tests.server.storage.page_walk import pages_seen
 from tests.server.storage.state_model import Workload, rows_in
 
 
-@pytest.fixture
-def store(tmp_path: Path) -> Iterator[StateStore]:
-    store = StateStore.create(tmp_path, map_bytes=1 << 28)
-    yield store
-    store.close(clean=False)
-
-
 def put(store: StateStore, value: bytes) -> None:
     with store.write() as tables:
         tables.put(Table.HOT, b"meta", value)
@@ -35,24 +27,24 @@ def published(store: StateStore) -> CheckpointRecord:
 
 
 def test_a_checkpoint_counts_once_it_is_finished_and_covers_only_earlier_commits(
-    store: StateStore,
+    state: StateStore,
 ) -> None:
-    put(store, b"1")
-    before, dirtied = published(store), store.dirtied_bytes
-    checkpoint = store.begin_checkpoint(1)
-    put(store, b"2")
-    assert (published(store), store.durable_applied_index) == (before, 0)
+    put(state, b"1")
+    before, dirtied = published(state), state.dirtied_bytes
+    checkpoint = state.begin_checkpoint(1)
+    put(state, b"2")
+    assert (published(state), state.durable_applied_index) == (before, 0)
     checkpoint.sync()
-    assert published(store) == CheckpointRecord(1, checkpoint.pin.meta)
-    assert store.durable_applied_index == 0
+    assert published(state) == CheckpointRecord(1, checkpoint.pin.meta)
+    assert state.durable_applied_index == 0
     checkpoint.finish()
-    assert (store.durable_applied_index, store.dirtied_bytes) == (1, dirtied)
+    assert (state.durable_applied_index, state.dirtied_bytes) == (1, dirtied)
 
 
 def test_a_checkpoint_syncs_checks_its_reader_slot_is_published_and_ends_the_previous_one(
-    store: StateStore, monkeypatch: pytest.MonkeyPatch
+    state: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    checkpoint = store.begin_checkpoint(1)
+    checkpoint = state.begin_checkpoint(1)
     steps: list[str] = []
 
     def is_registered(pin: Pin) -> bool:
@@ -72,10 +64,10 @@ def test_a_checkpoint_syncs_checks_its_reader_slot_is_published_and_ends_the_pre
 
 @pytest.mark.case(60)
 def test_a_checkpoint_of_another_format_is_refused(
-    store: StateStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    state: StateStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store.checkpoint(1)
-    record = published(store)
+    state.checkpoint(1)
+    record = published(state)
     with monkeypatch.context() as newer:
         newer.setattr(checkpoint_module, "_FORMAT", 2)
         (tmp_path / "newer").write_bytes(record.to_bytes())
@@ -96,12 +88,12 @@ def test_the_sync_of_a_checkpoint_is_forced() -> None:
     assert forced == [True]
 
 
-def test_checkpoints_are_one_at_a_time_and_between_transactions(store: StateStore) -> None:
-    with store.write(), pytest.raises(InvariantError, match="within a transaction"):
-        store.begin_checkpoint(1)
-    checkpoint = store.begin_checkpoint(1)
+def test_checkpoints_are_one_at_a_time_and_between_transactions(state: StateStore) -> None:
+    with state.write(), pytest.raises(InvariantError, match="within a transaction"):
+        state.begin_checkpoint(1)
+    checkpoint = state.begin_checkpoint(1)
     with pytest.raises(InvariantError, match="another checkpoint is in progress"):
-        store.begin_checkpoint(1)
+        state.begin_checkpoint(1)
     with pytest.raises(InvariantError, match="finished before it is published"):
         checkpoint.finish()
     checkpoint.sync()
@@ -111,11 +103,11 @@ def test_checkpoints_are_one_at_a_time_and_between_transactions(store: StateStor
 
 
 @pytest.mark.case(64)
-def test_durable_index_never_goes_back(store: StateStore) -> None:
-    store.checkpoint(5)
+def test_durable_index_never_goes_back(state: StateStore) -> None:
+    state.checkpoint(5)
     with pytest.raises(InvariantError, match="at index 4, behind the last one's 5"):
-        store.begin_checkpoint(4)
-    assert store.durable_applied_index == 5
+        state.begin_checkpoint(4)
+    assert state.durable_applied_index == 5
 
 
 def test_no_transaction_before_the_checkpoint_of_the_start(
@@ -177,41 +169,41 @@ def test_no_page_of_a_checkpoint_is_written_to_before_the_next_one_is_durable(
 
 
 def test_a_full_disk_keeps_the_old_checkpoint_file_and_the_checkpoint_can_be_tried_again(
-    store: StateStore, monkeypatch: pytest.MonkeyPatch
+    state: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(path: Path, content: bytes) -> None:
         raise StorageError("the disk is full", detail={"errno": errno.ENOSPC})
 
-    put(store, b"1")
-    checkpoint = store.begin_checkpoint(1)
+    put(state, b"1")
+    checkpoint = state.begin_checkpoint(1)
     monkeypatch.setattr(checkpoint_module, "durable_write", full)
     with pytest.raises(StorageError, match="the disk is full"):
         checkpoint.sync()
-    assert (published(store).applied_index, store.failure) == (0, None)
-    put(store, b"2")
+    assert (published(state).applied_index, state.failure) == (0, None)
+    put(state, b"2")
     monkeypatch.undo()
     checkpoint.sync()
     checkpoint.finish()
-    assert (store.durable_applied_index, published(store).applied_index) == (1, 1)
+    assert (state.durable_applied_index, published(state).applied_index) == (1, 1)
 
 
 @pytest.mark.case(53)
 def test_checkpoint_file_that_fails_to_sync_stops_the_state(
-    store: StateStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    state: StateStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def failing(path: Path, content: bytes) -> None:
         raise StorageError(f"can't sync {path.name}", detail={"errno": errno.EIO})
 
-    put(store, b"1")
-    checkpoint = store.begin_checkpoint(1)
+    put(state, b"1")
+    checkpoint = state.begin_checkpoint(1)
     monkeypatch.setattr(checkpoint_module, "durable_write", failing)
     with pytest.raises(StorageError, match="can't sync checkpoint") as raised:
         checkpoint.sync()
     assert raised.value.__notes__ == ["nor could this be noted for the next start: can't sync eio"]
     with pytest.raises(StorageError, match="takes no writes until the node is started again"):
-        store.write()
+        state.write()
     monkeypatch.undo()
-    store.close(clean=False)
+    state.close(clean=False)
     again = StateStore.open(tmp_path)
     assert rows_in(again)[Table.HOT] == {}
     again.close(clean=False)

@@ -79,76 +79,76 @@ def test_a_node_that_adopts_a_snapshot_holds_the_rows_of_its_sender(
     joiner.close(clean=True)
 
 
-def test_the_store_continues_in_the_adopted_generation(sender: StateStore, store: StateStore) -> None:
-    replace(store, prepare(store, snapshot_of(sender)))
-    assert store.path.name == "state-2"
-    assert names(store) == {"CURRENT", "state-2"}
-    assert store.size_bytes() == (store.path / "data.mdb").stat().st_size
-    apply_all(store, [entry(INDEX + 1, batch(put(1, b"later")), term=3)])
-    assert (store.durable_applied_index, store.dirtied_bytes) == (INDEX + 1, 0)
-    expected = rows_in(store)
-    with store.write() as tables:
+def test_the_store_continues_in_the_adopted_generation(sender: StateStore, lagging: StateStore) -> None:
+    replace(lagging, prepare(lagging, snapshot_of(sender)))
+    assert lagging.path.name == "state-2"
+    assert names(lagging) == {"CURRENT", "state-2"}
+    assert lagging.size_bytes() == (lagging.path / "data.mdb").stat().st_size
+    apply_all(lagging, [entry(INDEX + 1, batch(put(1, b"later")), term=3)])
+    assert (lagging.durable_applied_index, lagging.dirtied_bytes) == (INDEX + 1, 0)
+    expected = rows_in(lagging)
+    with lagging.write() as tables:
         tables.put(Table.HOT, b"lost", b"with the next crash")
-    assert store.dirtied_bytes > 0
-    again = reopen(store)
+    assert lagging.dirtied_bytes > 0
+    again = reopen(lagging)
     assert (rows_in(again), again.durable_applied_index) == (expected, INDEX + 1)
     again.close(clean=False)
 
 
 def test_a_generation_that_was_built_on_a_thread_that_has_ended_takes_writes(
-    sender: StateStore, store: StateStore
+    sender: StateStore, lagging: StateStore
 ) -> None:
     prepared: list[PreparedGeneration] = []
     snapshot = snapshot_of(sender)
-    thread = threading.Thread(target=lambda: prepared.append(prepare(store, snapshot)))
+    thread = threading.Thread(target=lambda: prepared.append(prepare(lagging, snapshot)))
     thread.start()
     thread.join()
-    replace(store, prepared[0])
-    apply_all(store, [entry(INDEX + 1, batch(put(1, b"later")), term=3)])
-    assert store.failure is None
-    assert store.durable_applied_index == INDEX + 1
+    replace(lagging, prepared[0])
+    apply_all(lagging, [entry(INDEX + 1, batch(put(1, b"later")), term=3)])
+    assert lagging.failure is None
+    assert lagging.durable_applied_index == INDEX + 1
 
 
-def test_generations_can_be_replaced_again_and_again(sender: StateStore, store: StateStore) -> None:
+def test_generations_can_be_replaced_again_and_again(sender: StateStore, lagging: StateStore) -> None:
     for number in range(2, 6):
-        replace(store, prepare(store, snapshot_of(sender)))
-        assert (store.path.name, names(store)) == (f"state-{number}", {"CURRENT", f"state-{number}"})
-    assert rows_in(store) == rows_in(sender)
+        replace(lagging, prepare(lagging, snapshot_of(sender)))
+        assert (lagging.path.name, names(lagging)) == (f"state-{number}", {"CURRENT", f"state-{number}"})
+    assert rows_in(lagging) == rows_in(sender)
 
 
 def test_a_prepared_generation_can_be_brought_up_to_date_before_it_is_adopted(
-    sender: StateStore, store: StateStore
+    sender: StateStore, lagging: StateStore
 ) -> None:
-    prepared = prepare(store, snapshot_of(sender))
+    prepared = prepare(lagging, snapshot_of(sender))
     with prepared.opened.read() as committed:
         machine = Machine(committed)
     with prepared.opened.write() as tables:
         machine.apply(tables, [entry(INDEX + 1, batch(put(1, b"later")), term=3)])
     prepared.opened.checkpoint(INDEX + 1)
-    replace(store, prepared)
-    assert store.durable_applied_index == INDEX + 1
-    with store.read() as tables:
+    replace(lagging, prepared)
+    assert lagging.durable_applied_index == INDEX + 1
+    with lagging.read() as tables:
         assert check_state(tables).applied_index == INDEX + 1
 
 
 @pytest.mark.case(77)
 def test_no_page_of_the_adopted_checkpoint_is_written_to_before_the_next_one(
-    sender: StateStore, store: StateStore
+    sender: StateStore, lagging: StateStore
 ) -> None:
-    replace(store, prepare(store, snapshot_of(sender)))
-    data_file = store.path / "data.mdb"
+    replace(lagging, prepare(lagging, snapshot_of(sender)))
+    data_file = lagging.path / "data.mdb"
 
     def pages() -> dict[int, bytes]:
         data = data_file.read_bytes()
         return {page: data[page * 4096 : (page + 1) * 4096] for page in protected}
 
-    record = CheckpointRecord.read(store.path / "checkpoint")
+    record = CheckpointRecord.read(lagging.path / "checkpoint")
     protected = pages_seen(data_file.read_bytes(), record.meta)
     before = pages()
     workload = Workload(Random(3))
     workload.revision = 1 << 40
     for _ in range(60):
-        with store.write() as tables:
+        with lagging.write() as tables:
             workload.transaction(tables)
     assert pages() == before
 
@@ -166,12 +166,12 @@ def test_a_new_generation_keeps_the_present_size_of_the_map(sender: StateStore, 
 
 
 def test_a_reader_of_the_old_generation_can_finish_and_then_its_directory_is_removed(
-    sender: StateStore, store: StateStore
+    sender: StateStore, lagging: StateStore
 ) -> None:
-    expected, old = rows_in(store), store.path
-    readers = [store.read(), store.read()]
-    replace(store, prepare(store, snapshot_of(sender)))
-    assert rows_in(store) == rows_in(sender)
+    expected, old = rows_in(lagging), lagging.path
+    readers = [lagging.read(), lagging.read()]
+    replace(lagging, prepare(lagging, snapshot_of(sender)))
+    assert rows_in(lagging) == rows_in(sender)
     for tables in readers:
         assert old.exists()
         with tables:
@@ -180,13 +180,13 @@ def test_a_reader_of_the_old_generation_can_finish_and_then_its_directory_is_rem
 
 
 def test_the_last_reader_passes_the_removal_of_the_old_generation_to_the_executor(
-    sender: StateStore, store: StateStore
+    sender: StateStore, lagging: StateStore
 ) -> None:
-    old, jobs = store.path, list[Callable[[], None]]()
-    prepared = prepare(store, snapshot_of(sender))
-    store.make_current(prepared)
-    reader = store.read()
-    store.adopt(prepared, jobs.append)
+    old, jobs = lagging.path, list[Callable[[], None]]()
+    prepared = prepare(lagging, snapshot_of(sender))
+    lagging.make_current(prepared)
+    reader = lagging.read()
+    lagging.adopt(prepared, jobs.append)
     assert jobs == []
     with reader:
         pass
@@ -199,24 +199,24 @@ def test_the_last_reader_passes_the_removal_of_the_old_generation_to_the_executo
 
 
 def test_a_close_removes_the_old_generation_if_the_executor_has_shut_down(
-    sender: StateStore, store: StateStore
+    sender: StateStore, lagging: StateStore
 ) -> None:
     def shut_down(job: Callable[[], None]) -> None:
         raise RuntimeError("cannot schedule new futures after shutdown")
 
-    old = store.path
-    prepared = prepare(store, snapshot_of(sender))
-    store.make_current(prepared)
-    with store.read():
-        store.adopt(prepared, shut_down)
+    old = lagging.path
+    prepared = prepare(lagging, snapshot_of(sender))
+    lagging.make_current(prepared)
+    with lagging.read():
+        lagging.adopt(prepared, shut_down)
     assert old.exists()
-    store.close(clean=True)
+    lagging.close(clean=True)
     assert not old.exists()
-    StateStore.open(store.path.parent).close(clean=True)
+    StateStore.open(lagging.path.parent).close(clean=True)
 
 
 @pytest.mark.gate
-def test_readers_on_threads_never_meet_a_closed_environment(sender: StateStore, store: StateStore) -> None:
+def test_readers_on_threads_never_meet_a_closed_environment(sender: StateStore, lagging: StateStore) -> None:
     """Readers begin and end while generations are replaced, and each of them sees exactly one generation."""
     stop, found, errors = threading.Event(), set[int](), list[BaseException]()
     seen = threading.Barrier(5)
@@ -225,7 +225,7 @@ def test_readers_on_threads_never_meet_a_closed_environment(sender: StateStore, 
         try:
             seen.wait()
             while not stop.is_set():
-                with store.read() as tables:
+                with lagging.read() as tables:
                     first = read_meta(tables).applied_index
                     found.add(first)
                     assert sum(1 for _ in tables.scan(Table.INDEX)) == tables.count(Table.INDEX)
@@ -238,98 +238,98 @@ def test_readers_on_threads_never_meet_a_closed_environment(sender: StateStore, 
     for thread in threads:
         thread.start()
     seen.wait()
-    snapshots = [snapshot_of(sender), snapshot_of(store)]
+    snapshots = [snapshot_of(sender), snapshot_of(lagging)]
     try:
         for number in range(12):
-            replace(store, prepare(store, snapshots[number % 2]))
+            replace(lagging, prepare(lagging, snapshots[number % 2]))
     finally:
         stop.set()
         for thread in threads:
             thread.join()
     assert errors == []
     assert found == {3, INDEX}
-    assert names(store) == {"CURRENT", "state-13"}
+    assert names(lagging) == {"CURRENT", "state-13"}
 
 
 # -- the order of the steps
 
 
 def test_an_adoption_does_not_wait_and_is_refused_during_a_transaction_or_a_checkpoint(
-    sender: StateStore, store: StateStore
+    sender: StateStore, lagging: StateStore
 ) -> None:
-    prepared = prepare(store, snapshot_of(sender))
+    prepared = prepare(lagging, snapshot_of(sender))
     with pytest.raises(InvariantError, match="is adopted, and was not made current"):
-        store.adopt(prepared)
-    store.make_current(prepared)
-    with store.write() as tables:
+        lagging.adopt(prepared)
+    lagging.make_current(prepared)
+    with lagging.write() as tables:
         tables.put(Table.HOT, b"a", b"1")
         with pytest.raises(InvariantError, match="within a transaction or a checkpoint"):
-            store.adopt(prepared)
-    checkpoint = store.begin_checkpoint(3)
+            lagging.adopt(prepared)
+    checkpoint = lagging.begin_checkpoint(3)
     with pytest.raises(InvariantError, match="within a transaction or a checkpoint"):
-        store.adopt(prepared)
+        lagging.adopt(prepared)
     checkpoint.sync()
     checkpoint.finish()
-    store.adopt(prepared)
+    lagging.adopt(prepared)
     with pytest.raises(InvariantError, match="finished twice"):
         checkpoint.finish()
-    assert store.durable_applied_index == INDEX
+    assert lagging.durable_applied_index == INDEX
     with pytest.raises(InvariantError, match="is adopted, and was not made current"):
-        store.adopt(prepared)
+        lagging.adopt(prepared)
 
 
 def test_a_generation_becomes_current_only_once_and_one_generation_at_a_time(
-    sender: StateStore, store: StateStore
+    sender: StateStore, lagging: StateStore
 ) -> None:
     snapshot = snapshot_of(sender)
-    first, second = prepare(store, snapshot), prepare(store, snapshot)
-    store.make_current(first)
+    first, second = prepare(lagging, snapshot), prepare(lagging, snapshot)
+    lagging.make_current(first)
     for prepared in (first, second):
         with pytest.raises(InvariantError, match="can't become the current generation"):
-            store.make_current(prepared)
+            lagging.make_current(prepared)
     with pytest.raises(InvariantError, match="is discarded, but CURRENT may name it"):
         first.discard()
-    store.adopt(first)
+    lagging.adopt(first)
     second.discard()
     second.discard()
     with pytest.raises(InvariantError, match="can't become the current generation"):
-        store.make_current(second)
-    assert names(store) == {"CURRENT", "state-2"}
+        lagging.make_current(second)
+    assert names(lagging) == {"CURRENT", "state-2"}
 
 
 @pytest.mark.case(64)
 def test_a_generation_can_wait_until_the_previous_one_is_adopted(
-    sender: StateStore, store: StateStore
+    sender: StateStore, lagging: StateStore
 ) -> None:
-    first, second = (prepare(store, snapshot_of(sender)) for _ in range(2))
-    store.make_current(first)
+    first, second = (prepare(lagging, snapshot_of(sender)) for _ in range(2))
+    lagging.make_current(first)
     with ThreadPoolExecutor(1) as thread:
-        waiting = thread.submit(store.make_current, second, wait_s=30.0)
+        waiting = thread.submit(lagging.make_current, second, wait_s=30.0)
         assert not waiting.done()
-        store.adopt(first)
+        lagging.adopt(first)
         waiting.result(30)
-    store.adopt(second)
-    assert store.path == second.path
+    lagging.adopt(second)
+    assert lagging.path == second.path
 
 
 def test_a_generation_that_was_made_to_replace_another_state_is_refused(
-    sender: StateStore, store: StateStore
+    sender: StateStore, lagging: StateStore
 ) -> None:
-    before = store.path
-    replace(store, prepare(store, snapshot_of(sender)))
-    late = prepare(store, snapshot_of(sender))
+    before = lagging.path
+    replace(lagging, prepare(lagging, snapshot_of(sender)))
+    late = prepare(lagging, snapshot_of(sender))
     with pytest.raises(FailedPreconditionError, match="was made in place of"):
-        store.make_current(late, instead_of=before)
+        lagging.make_current(late, instead_of=before)
     assert not late.is_offered
     late.discard()
 
 
 def test_the_note_that_a_state_is_not_trusted_is_removed_with_the_state(
-    sender: StateStore, store: StateStore
+    sender: StateStore, lagging: StateStore
 ) -> None:
-    assert store.distrusted() == ""
-    store.distrust("a row is damaged")
-    again = reopen(store)
+    assert lagging.distrusted() == ""
+    lagging.distrust("a row is damaged")
+    again = reopen(lagging)
     assert again.distrusted() == "a row is damaged"
     replace(again, prepare(again, snapshot_of(sender)))
     assert again.distrusted() == ""
@@ -339,61 +339,61 @@ def test_the_note_that_a_state_is_not_trusted_is_removed_with_the_state(
 
 
 def test_while_two_generations_are_valid_only_what_both_hold_counts_as_durable(
-    sender: StateStore, store: StateStore
+    sender: StateStore, lagging: StateStore
 ) -> None:
     """A start would open the other generation, so the log must not be cut further than that one has
     applied."""
-    behind = prepare(store, snapshot_of(store))
-    apply_all(store, PROGRAM[3:8])
-    assert store.durable_applied_index == 8
-    store.make_current(behind)
-    assert store.durable_applied_index == 3
-    apply_all(store, PROGRAM[8:9])
-    assert store.durable_applied_index == 3
-    store.adopt(behind)
-    assert store.durable_applied_index == 3
-    ahead = prepare(store, snapshot_of(sender))
-    store.make_current(ahead)
-    assert store.durable_applied_index == 3
-    store.adopt(ahead)
-    assert store.durable_applied_index == INDEX
+    behind = prepare(lagging, snapshot_of(lagging))
+    apply_all(lagging, PROGRAM[3:8])
+    assert lagging.durable_applied_index == 8
+    lagging.make_current(behind)
+    assert lagging.durable_applied_index == 3
+    apply_all(lagging, PROGRAM[8:9])
+    assert lagging.durable_applied_index == 3
+    lagging.adopt(behind)
+    assert lagging.durable_applied_index == 3
+    ahead = prepare(lagging, snapshot_of(sender))
+    lagging.make_current(ahead)
+    assert lagging.durable_applied_index == 3
+    lagging.adopt(ahead)
+    assert lagging.durable_applied_index == INDEX
 
 
 def test_a_failed_checkpoint_still_counts_as_in_progress(
-    sender: StateStore, store: StateStore, monkeypatch: pytest.MonkeyPatch
+    sender: StateStore, lagging: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def failing(environment: lmdb.Environment) -> None:
         raise lmdb.DiskError("mdb_env_sync: Input/output error")
 
-    prepared = prepare(store, snapshot_of(sender))
-    store.make_current(prepared)
+    prepared = prepare(lagging, snapshot_of(sender))
+    lagging.make_current(prepared)
     monkeypatch.setattr(checkpoint_module, "sync_data", failing)
-    checkpoint = store.begin_checkpoint(3)
+    checkpoint = lagging.begin_checkpoint(3)
     with pytest.raises(StorageError):
         checkpoint.sync()
-    assert store.failure is not None
+    assert lagging.failure is not None
     with pytest.raises(InvariantError, match="within a transaction or a checkpoint"):
-        store.adopt(prepared)
+        lagging.adopt(prepared)
 
 
 def test_a_clean_stop_between_make_current_and_adopt_is_refused(
-    sender: StateStore, store: StateStore
+    sender: StateStore, lagging: StateStore
 ) -> None:
-    prepared = prepare(store, snapshot_of(sender))
-    store.make_current(prepared)
+    prepared = prepare(lagging, snapshot_of(sender))
+    lagging.make_current(prepared)
     with pytest.raises(InvariantError, match="a clean stop needs"):
-        store.close(clean=True)
-    again = reopen(store)
+        lagging.close(clean=True)
+    again = reopen(lagging)
     assert (rows_in(again), again.path.name) == (rows_in(sender), "state-2")
     again.close(clean=False)
 
 
 def test_a_store_that_is_closed_after_a_replacement_refuses_all_calls(
-    sender: StateStore, store: StateStore
+    sender: StateStore, lagging: StateStore
 ) -> None:
-    replace(store, prepare(store, snapshot_of(sender)))
-    store.close(clean=True)
-    for use in (store.read, store.write, store.clear_dead_readers, lambda: store.begin_checkpoint(1)):
+    replace(lagging, prepare(lagging, snapshot_of(sender)))
+    lagging.close(clean=True)
+    for use in (lagging.read, lagging.write, lagging.clear_dead_readers, lambda: lagging.begin_checkpoint(1)):
         with pytest.raises(ClosedError, match="is closed"):
             use()
 
@@ -401,20 +401,20 @@ def test_a_store_that_is_closed_after_a_replacement_refuses_all_calls(
 # -- directories
 
 
-def test_a_new_generation_gets_a_number_above_all_existing_directories(store: StateStore) -> None:
-    data_directory = store.path.parent
+def test_a_new_generation_gets_a_number_above_all_existing_directories(lagging: StateStore) -> None:
+    data_directory = lagging.path.parent
     (data_directory / "state-7").mkdir()
     assert new_generation(data_directory) == Generation(data_directory, 8)
-    builder = store.build()
+    builder = lagging.build()
     assert builder.path.name == "state-9"
     builder.discard()
-    assert names(store) == {"CURRENT", "state-1", "state-7", "state-8"}
+    assert names(lagging) == {"CURRENT", "state-1", "state-7", "state-8"}
 
 
 def test_two_generations_that_are_made_at_once_get_different_numbers(
-    store: StateStore, monkeypatch: pytest.MonkeyPatch
+    lagging: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    data_directory, make = store.path.parent, Generation.make_directory
+    data_directory, make = lagging.path.parent, Generation.make_directory
 
     def too_late(generation: Generation) -> None:
         if generation.number == 2:
@@ -425,16 +425,18 @@ def test_two_generations_that_are_made_at_once_get_different_numbers(
     assert new_generation(data_directory).number == 3
 
 
-def test_a_start_removes_unfinished_generations_and_snapshots(sender: StateStore, store: StateStore) -> None:
+def test_a_start_removes_unfinished_generations_and_snapshots(
+    sender: StateStore, lagging: StateStore
+) -> None:
     snapshot = snapshot_of(sender)
-    builder = store.build()
+    builder = lagging.build()
     builder.feed(snapshot[: len(snapshot) // 2])
-    prepare(store, snapshot)
-    data_directory = store.path.parent
+    prepare(lagging, snapshot)
+    data_directory = lagging.path.parent
     (data_directory / "state-9").mkdir()
     (data_directory / "snapshot-17").write_bytes(b"half of one")
     (data_directory / "snapshots").mkdir()
-    again = reopen(store, clean=True)
+    again = reopen(lagging, clean=True)
     assert names(again) == {"CURRENT", "state-1", "snapshots"}
     again.close(clean=True)
     builder.discard()

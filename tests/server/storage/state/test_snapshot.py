@@ -46,20 +46,20 @@ INDEX = len(PROGRAM)
 
 
 def test_a_snapshot_has_the_state_of_its_transaction_despite_later_writes(
-    store: StateStore, tmp_path: Path
+    lagging: StateStore, tmp_path: Path
 ) -> None:
-    expected = rows_in(store)
-    meta = meta_of(store)
+    expected = rows_in(lagging)
+    meta = meta_of(lagging)
     writes = iter(PROGRAM[3:])
 
     def write() -> None:
         for later in writes:
-            apply_all(store, [later])
+            apply_all(lagging, [later])
 
-    with store.read() as tables:
+    with lagging.read() as tables:
         write_snapshot(tables, meta, tmp_path / "snapshot", write)
-    assert rows_in(store) != expected
-    prepared = prepare(store, (tmp_path / "snapshot").read_bytes())
+    assert rows_in(lagging) != expected
+    prepared = prepare(lagging, (tmp_path / "snapshot").read_bytes())
     with prepared.opened.read() as tables:
         assert {table: dict(tables.scan(table)) for table in Table} == expected
     prepared.discard()
@@ -76,7 +76,9 @@ def test_writing_a_snapshot_pauses_after_each_block(tmp_path: Path) -> None:
     large.close(clean=False)
 
 
-def test_a_table_with_fewer_rows_than_its_count_makes_no_snapshot(store: StateStore, tmp_path: Path) -> None:
+def test_a_table_with_fewer_rows_than_its_count_makes_no_snapshot(
+    lagging: StateStore, tmp_path: Path
+) -> None:
     class Damaged:
         def __init__(self, tables: ReadTables) -> None:
             self.get, self.scan = tables.get, tables.scan
@@ -85,24 +87,24 @@ def test_a_table_with_fewer_rows_than_its_count_makes_no_snapshot(store: StateSt
         def count(self, table: Table) -> int:
             return self._tables.count(table) + (table is Table.INDEX)
 
-    meta = meta_of(store)
-    with store.read() as tables, pytest.raises(DataLossError, match="a page of its tree is damaged"):
+    meta = meta_of(lagging)
+    with lagging.read() as tables, pytest.raises(DataLossError, match="a page of its tree is damaged"):
         write_snapshot(Damaged(tables), meta, tmp_path / "snapshot", no_pause)
     assert not (tmp_path / "snapshot").exists()
 
 
-def test_the_size_of_the_content_is_known_before_it_is_read(store: StateStore) -> None:
-    with store.read() as tables:
+def test_the_size_of_the_content_is_known_before_it_is_read(lagging: StateStore) -> None:
+    with lagging.read() as tables:
         rows, stored_bytes = content_of(tables)
-        assert rows == sum(len(of_table) for of_table in rows_in(store).values())
+        assert rows == sum(len(of_table) for of_table in rows_in(lagging).values())
         raw_bytes = sum(len(key) + len(row) for table in Table for key, row in tables.scan(table))
     assert raw_bytes <= stored_bytes <= 4 * raw_bytes + 5 * 4096
 
 
-def test_the_meta_of_a_snapshot_is_read_unchanged(store: StateStore) -> None:
-    builder = store.build()
-    builder.feed(snapshot_of(store))
-    assert builder.meta == meta_of(store)
+def test_the_meta_of_a_snapshot_is_read_unchanged(lagging: StateStore) -> None:
+    builder = lagging.build()
+    builder.feed(snapshot_of(lagging))
+    assert builder.meta == meta_of(lagging)
     assert isinstance(builder.meta, SnapshotMeta)
     builder.discard()
 
@@ -123,7 +125,7 @@ def refused(store: StateStore, snapshot: bytes) -> None:
 @pytest.mark.case(82)
 @pytest.mark.parametrize("table", [Table.INDEX, Table.CHANGES, Table.MILESTONES])
 def test_a_snapshot_of_a_state_that_has_lost_a_row_is_refused(
-    sender: StateStore, store: StateStore, table: Table
+    sender: StateStore, lagging: StateStore, table: Table
 ) -> None:
     with sender.read() as tables:
         key = [key for key, _ in tables.scan(table)][-2 if table is Table.CHANGES else 0]
@@ -135,72 +137,74 @@ def test_a_snapshot_of_a_state_that_has_lost_a_row_is_refused(
         Table.MILESTONES: "has lost its milestone",
     }
     with pytest.raises(DataLossError, match=expected[table]):
-        refused(store, snapshot_of(sender))
-    assert rows_in(store)[Table.HOT] != {}
+        refused(lagging, snapshot_of(sender))
+    assert rows_in(lagging)[Table.HOT] != {}
 
 
 @pytest.mark.case(42)
 @pytest.mark.case(56)
-def test_a_snapshot_with_a_damaged_row_is_refused(sender: StateStore, store: StateStore) -> None:
+def test_a_snapshot_with_a_damaged_row_is_refused(sender: StateStore, lagging: StateStore) -> None:
     with sender.write() as tables:
         key, row = next(iter(tables.scan(Table.CHANGES)))
         tables.put(Table.CHANGES, key, row[:-1] + bytes((row[-1] ^ 1,)))
     with pytest.raises(DataLossError, match=rf"row {key.hex()} of table CHANGES is damaged"):
-        refused(store, snapshot_of(sender))
+        refused(lagging, snapshot_of(sender))
 
 
 @pytest.mark.case(42)
 @pytest.mark.parametrize("at", range(0, 100, 7))
 def test_a_damaged_or_truncated_file_is_refused_and_leaves_nothing(
-    sender: StateStore, store: StateStore, at: int
+    sender: StateStore, lagging: StateStore, at: int
 ) -> None:
-    snapshot, expected = snapshot_of(sender), rows_in(store)
+    snapshot, expected = snapshot_of(sender), rows_in(lagging)
     place = len(snapshot) * at // 100
     with pytest.raises(DataLossError):
-        refused(store, snapshot[:place] + bytes((snapshot[place] ^ 16,)) + snapshot[place + 1 :])
+        refused(lagging, snapshot[:place] + bytes((snapshot[place] ^ 16,)) + snapshot[place + 1 :])
     with pytest.raises(DataLossError):
-        refused(store, snapshot[:place])
-    assert rows_in(store) == expected
+        refused(lagging, snapshot[:place])
+    assert rows_in(lagging) == expected
 
 
 @pytest.mark.case(59)
-def test_a_snapshot_of_another_cluster_is_refused_at_its_head(sender: StateStore, store: StateStore) -> None:
-    builder = store.build(CLUSTER + 1)
+def test_a_snapshot_of_another_cluster_is_refused_at_its_head(
+    sender: StateStore, lagging: StateStore
+) -> None:
+    builder = lagging.build(CLUSTER + 1)
     with pytest.raises(WrongClusterError, match=r"is of cluster 0+c1, and this node is of cluster 0+c2"):
         builder.feed(snapshot_of(sender)[:200])
     builder.discard()
-    assert names(store) == {"CURRENT", "state-1"}
+    assert names(lagging) == {"CURRENT", "state-1"}
 
 
 @pytest.mark.case(60)
-def test_a_newer_format_is_refused(store: StateStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_newer_format_is_refused(lagging: StateStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_format, "FORMAT", 2)
-    newer = snapshot_of(store)
+    newer = snapshot_of(lagging)
     monkeypatch.undo()
     with pytest.raises(FailedPreconditionError, match="format 2"):
-        refused(store, newer)
+        refused(lagging, newer)
 
 
 @pytest.mark.parametrize(
     "wrong", [{"index": INDEX + 1}, {"term": 2}, {"machine_version": 1}, {"cluster_id": 5}]
 )
 def test_a_snapshot_whose_rows_contradict_its_head_is_refused(
-    sender: StateStore, store: StateStore, tmp_path: Path, wrong: dict[str, int]
+    sender: StateStore, lagging: StateStore, tmp_path: Path, wrong: dict[str, int]
 ) -> None:
     meta = msgspec.structs.replace(meta_of(sender), **wrong)
     path = tmp_path / "snapshot"
     with sender.read() as tables:
         write_snapshot(tables, meta, path, no_pause)
-    builder = store.build()
+    builder = lagging.build()
     builder.feed(path.read_bytes())
     with pytest.raises(DataLossError, match=r"should be \(.*\), and its rows say \("):
         builder.finish(check_state)
     builder.discard()
 
 
-def test_a_builder_can_t_be_used_after_a_failure_or_its_end(sender: StateStore, store: StateStore) -> None:
+def test_a_builder_can_t_be_used_after_a_failure_or_its_end(sender: StateStore, lagging: StateStore) -> None:
     snapshot = snapshot_of(sender)
-    failed, finished, discarded = store.build(), store.build(), store.build()
+    failed, finished, discarded = lagging.build(), lagging.build(), lagging.build()
     with pytest.raises(DataLossError):
         failed.feed(b"no snapshot" * 10)
     finished.feed(snapshot)
@@ -215,18 +219,18 @@ def test_a_builder_can_t_be_used_after_a_failure_or_its_end(sender: StateStore, 
             builder.finish(check_state)
         builder.discard()
         builder.discard()
-    assert names(store) == {"CURRENT", "state-1", prepared.path.name}
+    assert names(lagging) == {"CURRENT", "state-1", prepared.path.name}
     prepared.discard()
-    assert names(store) == {"CURRENT", "state-1"}
+    assert names(lagging) == {"CURRENT", "state-1"}
 
 
 def test_an_error_of_the_check_is_raised_and_no_checkpoint_is_written(
-    sender: StateStore, store: StateStore
+    sender: StateStore, lagging: StateStore
 ) -> None:
     def give_up(tables: ReadTables) -> Meta:
         raise ZeroDivisionError
 
-    builder = store.build()
+    builder = lagging.build()
     builder.feed(snapshot_of(sender))
     with pytest.raises(ZeroDivisionError):
         builder.finish(give_up)
@@ -253,7 +257,7 @@ def test_a_map_that_is_too_small_fails_the_build_and_not_the_state(tmp_path: Pat
 
 @pytest.mark.case(53)
 def test_a_failed_sync_fails_the_build_and_not_the_state(
-    sender: StateStore, store: StateStore, monkeypatch: pytest.MonkeyPatch
+    sender: StateStore, lagging: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def failing(environment: lmdb.Environment) -> None:
         error = lmdb.DiskError("mdb_env_sync: Input/output error")
@@ -264,13 +268,13 @@ def test_a_failed_sync_fails_the_build_and_not_the_state(
     for module in (snapshot_module, checkpoint_module):
         monkeypatch.setattr(module, "sync_data", failing)
         with pytest.raises(StorageError, match="Input/output error"):
-            refused(store, snapshot)
+            refused(lagging, snapshot)
         monkeypatch.undo()
-    assert store.failure is None
-    replace(store, prepare(store, snapshot))
+    assert lagging.failure is None
+    replace(lagging, prepare(lagging, snapshot))
 
 
-def test_a_snapshot_that_can_t_be_written_leaves_no_file(store: StateStore, tmp_path: Path) -> None:
+def test_a_snapshot_that_can_t_be_written_leaves_no_file(lagging: StateStore, tmp_path: Path) -> None:
     def give_up() -> None:
         raise ZeroDivisionError
 
@@ -278,7 +282,7 @@ def test_a_snapshot_that_can_t_be_written_leaves_no_file(store: StateStore, tmp_
         (tmp_path / "absent" / "snapshot-3", no_pause, StorageError),
         (tmp_path / "snapshot-3", give_up, ZeroDivisionError),
     ):
-        meta = meta_of(store)
-        with pytest.raises(error), store.read() as tables:
+        meta = meta_of(lagging)
+        with pytest.raises(error), lagging.read() as tables:
             write_snapshot(tables, meta, path, pause)
         assert not path.exists()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
@@ -24,38 +23,31 @@ from tests.server.storage.state_model import Workload, empty_model, lmdb_error, 
 LETTERS = [(letter, letter.upper()) for letter in (b"a", b"b", b"c", b"d")]
 
 
-@pytest.fixture
-def store(tmp_path: Path) -> Iterator[StateStore]:
-    store = StateStore.create(tmp_path, map_bytes=1 << 28)
-    yield store
-    store.close(clean=False)
-
-
-def test_transaction_reads_what_it_wrote_and_others_read_it_after_its_commit(store: StateStore) -> None:
-    with store.write() as tables:
+def test_transaction_reads_what_it_wrote_and_others_read_it_after_its_commit(state: StateStore) -> None:
+    with state.write() as tables:
         tables.put_many(Table.INDEX, LETTERS)
         tables.put(Table.HOT, b"a", b"1")
         assert (tables.get(Table.INDEX, b"a"), tables.get(Table.HOT, b"a")) == (b"A", b"1")
         assert (tables.count(Table.INDEX), tables.get(Table.CHANGES, b"a")) == (4, None)
-        assert rows_in(store) == empty_model()
-    assert rows_in(store) == empty_model() | {Table.INDEX: dict(LETTERS), Table.HOT: {b"a": b"1"}}
+        assert rows_in(state) == empty_model()
+    assert rows_in(state) == empty_model() | {Table.INDEX: dict(LETTERS), Table.HOT: {b"a": b"1"}}
 
 
-def test_a_transaction_whose_body_raises_changes_nothing(store: StateStore) -> None:
+def test_a_transaction_whose_body_raises_changes_nothing(state: StateStore) -> None:
     def fail() -> None:
-        with store.write() as tables:
+        with state.write() as tables:
             tables.put_many(Table.INDEX, LETTERS)
             raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
         fail()
-    assert rows_in(store) == empty_model()
-    assert store.dirtied_bytes == 0
+    assert rows_in(state) == empty_model()
+    assert state.dirtied_bytes == 0
 
 
-def test_a_read_keeps_the_state_of_the_commit_that_it_began_with(store: StateStore) -> None:
-    with store.read() as tables:
-        with store.write() as later:
+def test_a_read_keeps_the_state_of_the_commit_that_it_began_with(state: StateStore) -> None:
+    with state.read() as tables:
+        with state.write() as later:
             later.put(Table.HOT, b"a", b"1")
         assert (tables.get(Table.HOT, b"a"), list(tables.scan(Table.HOT)), tables.count(Table.HOT)) == (
             None,
@@ -79,66 +71,66 @@ def test_a_read_keeps_the_state_of_the_commit_that_it_began_with(store: StateSto
     ],
 )
 def test_scan_yields_the_half_open_range_in_order(
-    store: StateStore, start: bytes, end: bytes | None, found: bytes
+    state: StateStore, start: bytes, end: bytes | None, found: bytes
 ) -> None:
-    with store.write() as tables:
+    with state.write() as tables:
         tables.put_many(Table.INDEX, LETTERS)
         tables.put(Table.HOT, b"b", b"another table's")
         expected = [(bytes([letter]), bytes([letter]).upper()) for letter in found]
         assert list(tables.scan(Table.INDEX, start, end)) == expected
 
 
-def test_scan_of_an_empty_table_yields_nothing(store: StateStore) -> None:
-    with store.read() as tables:
+def test_scan_of_an_empty_table_yields_nothing(state: StateStore) -> None:
+    with state.read() as tables:
         assert list(tables.scan(Table.CHANGES)) == []
 
 
-def test_transaction_that_changes_nothing_dirties_nothing(store: StateStore) -> None:
-    with store.write() as tables:
+def test_transaction_that_changes_nothing_dirties_nothing(state: StateStore) -> None:
+    with state.write() as tables:
         tables.put_many(Table.CHANGES, [], append=True)
         tables.put_many(Table.INDEX, [])
         tables.delete(Table.INDEX, b"a")
-    assert store.dirtied_bytes == 0
-    store.close(clean=True)
+    assert state.dirtied_bytes == 0
+    state.close(clean=True)
 
 
-def test_delete_says_whether_the_row_was_there(store: StateStore) -> None:
-    with store.write() as tables:
+def test_delete_says_whether_the_row_was_there(state: StateStore) -> None:
+    with state.write() as tables:
         tables.put(Table.INDEX, b"a", b"1")
         assert (tables.delete(Table.INDEX, b"a"), tables.delete(Table.INDEX, b"a")) == (True, False)
 
 
-def test_put_many_replaces_and_append_refuses_to(store: StateStore) -> None:
-    with store.write() as tables:
+def test_put_many_replaces_and_append_refuses_to(state: StateStore) -> None:
+    with state.write() as tables:
         tables.put_many(Table.CHANGES, LETTERS[:2], append=True)
         tables.put_many(Table.CHANGES, LETTERS[2:], append=True)
         tables.put_many(Table.CHANGES, [(b"a", b"new"), (b"e", b"E")])
-    with pytest.raises(InvariantError, match="1 of 2 rows appended to CHANGES"), store.write() as tables:
+    with pytest.raises(InvariantError, match="1 of 2 rows appended to CHANGES"), state.write() as tables:
         tables.put_many(Table.CHANGES, [(b"d", b"again"), (b"f", b"F")], append=True)
-    assert rows_in(store)[Table.CHANGES] == dict(LETTERS) | {b"a": b"new", b"e": b"E"}
+    assert rows_in(state)[Table.CHANGES] == dict(LETTERS) | {b"a": b"new", b"e": b"E"}
 
 
-def test_random_transactions_leave_the_same_rows_as_in_a_dict(store: StateStore) -> None:
+def test_random_transactions_leave_the_same_rows_as_in_a_dict(state: StateStore) -> None:
     workload = Workload(Random(1))
     for index in range(1, 80):
-        with store.write() as tables:
+        with state.write() as tables:
             workload.transaction(tables)
         if index % 7 == 0:
-            store.checkpoint(index)
-    assert rows_in(store) == workload.model
+            state.checkpoint(index)
+    assert rows_in(state) == workload.model
 
 
 @pytest.mark.gate
-def test_estimate_of_dirtied_bytes_is_never_below_what_a_commit_writes(store: StateStore) -> None:
-    workload, data_file = Workload(Random(2)), store.path / "data.mdb"
+def test_estimate_of_dirtied_bytes_is_never_below_what_a_commit_writes(state: StateStore) -> None:
+    workload, data_file = Workload(Random(2)), state.path / "data.mdb"
     estimated = written = 0
     before = data_file.read_bytes()
     for _ in range(150):
-        estimate_before = store.dirtied_bytes
-        with store.write() as tables:
+        estimate_before = state.dirtied_bytes
+        with state.write() as tables:
             workload.transaction(tables)
         after = data_file.read_bytes()
-        estimate = store.dirtied_bytes - estimate_before
+        estimate = state.dirtied_bytes - estimate_before
         pages = range(0, len(after), 4096)
         changed = sum(4096 for page in pages if before[page : page + 4096] != after[page : page + 4096])
         assert estimate >= changed
@@ -147,16 +139,16 @@ def test_estimate_of_dirtied_bytes_is_never_below_what_a_commit_writes(store: St
 
 
 @pytest.mark.case(58)
-def test_running_out_of_reader_slots_fails_that_read_alone(store: StateStore) -> None:
-    readers = [store.read() for _ in range(MAX_READERS - 1)]  # one slot is the checkpoint's
+def test_running_out_of_reader_slots_fails_that_read_alone(state: StateStore) -> None:
+    readers = [state.read() for _ in range(MAX_READERS - 1)]  # one slot is the checkpoint's
     with pytest.raises(ResourceExhaustedError, match="no reader slot is free"):
-        store.read()
-    assert store.failure is None
-    with store.write() as tables:
+        state.read()
+    assert state.failure is None
+    with state.write() as tables:
         tables.put(Table.HOT, b"a", b"1")
     with readers.pop():
         pass
-    assert rows_in(store)[Table.HOT] == {b"a": b"1"}
+    assert rows_in(state)[Table.HOT] == {b"a": b"1"}
     for reader in readers:
         with reader:
             pass
@@ -170,35 +162,35 @@ def test_the_same_pid_in_another_pid_namespace_is_named_as_the_cause(tmp_path: P
 
 
 @pytest.mark.case(57)
-def test_overwriting_with_checkpoints_keeps_the_file_bounded(store: StateStore) -> None:
+def test_overwriting_with_checkpoints_keeps_the_file_bounded(state: StateStore) -> None:
     for index in range(1, 200):
-        with store.write() as tables:
+        with state.write() as tables:
             tables.put(Table.HOT, b"row", bytes(50_000))
-        store.checkpoint(index)
-    assert store.size_bytes() < 40 * 50_000
+        state.checkpoint(index)
+    assert state.size_bytes() < 40 * 50_000
 
 
-def test_only_one_writing_transaction_at_a_time(store: StateStore) -> None:
-    with store.write(), pytest.raises(InvariantError, match="while another one is open"):
-        store.write()
-    with store.write() as tables:
+def test_only_one_writing_transaction_at_a_time(state: StateStore) -> None:
+    with state.write(), pytest.raises(InvariantError, match="while another one is open"):
+        state.write()
+    with state.write() as tables:
         tables.put(Table.HOT, b"a", b"1")
 
 
-def test_a_closed_store_refuses_all_calls(store: StateStore) -> None:
-    store.close(clean=True)
-    for use in (store.read, store.write, store.clear_dead_readers, lambda: store.begin_checkpoint(1)):
+def test_a_closed_store_refuses_all_calls(state: StateStore) -> None:
+    state.close(clean=True)
+    for use in (state.read, state.write, state.clear_dead_readers, lambda: state.begin_checkpoint(1)):
         with pytest.raises(ClosedError, match="is closed"):
             use()
 
 
-def test_clean_stop_without_a_last_checkpoint_is_refused(store: StateStore) -> None:
-    with store.write() as tables:
+def test_clean_stop_without_a_last_checkpoint_is_refused(state: StateStore) -> None:
+    with state.write() as tables:
         tables.put(Table.HOT, b"a", b"1")
     with pytest.raises(InvariantError, match="a clean stop needs a last checkpoint"):
-        store.close(clean=True)
-    store.checkpoint(1)
-    store.close(clean=True)
+        state.close(clean=True)
+    state.checkpoint(1)
+    state.close(clean=True)
 
 
 class FailingTransaction:
@@ -222,12 +214,12 @@ class FailingTransaction:
         lmdb_error(lmdb.PanicError, "mdb_txn_commit: MDB_PANIC: Update of meta page failed", -30795),
     ],
 )
-def test_failed_commit_stops_the_state_with_a_clear_message(store: StateStore, error: lmdb.Error) -> None:
+def test_failed_commit_stops_the_state_with_a_clear_message(state: StateStore, error: lmdb.Error) -> None:
     with pytest.raises(StorageError, match=f"committing.*{error}; "):
-        store._opened._commit(FailingTransaction(error), 4096)  # type: ignore[arg-type]
+        state._opened._commit(FailingTransaction(error), 4096)  # type: ignore[arg-type]
     with pytest.raises(StorageError, match=f"takes no writes until the node is started again.*{error}"):
-        store.write()
-    assert rows_in(store) == empty_model(), "reads must go on"
+        state.write()
+    assert rows_in(state) == empty_model(), "reads must go on"
 
 
 @pytest.mark.case(52)
@@ -239,13 +231,13 @@ def test_failed_commit_stops_the_state_with_a_clear_message(store: StateStore, e
     ],
 )
 def test_full_disk_fails_the_commit_and_not_the_state(
-    store: StateStore, error: lmdb.Error, free_bytes: int, monkeypatch: pytest.MonkeyPatch
+    state: StateStore, error: lmdb.Error, free_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(open_generation, "file_system", lambda _path: FileSystem(1 << 40, free_bytes))
     with pytest.raises(StorageError, match="the disk is full: free or add space"):
-        store._opened._commit(FailingTransaction(error), 4096)  # type: ignore[arg-type]
-    assert (store.failure, store.dirtied_bytes) == (None, 0)
-    with store.write() as tables:
+        state._opened._commit(FailingTransaction(error), 4096)  # type: ignore[arg-type]
+    assert (state.failure, state.dirtied_bytes) == (None, 0)
+    with state.write() as tables:
         tables.put(Table.HOT, b"a", b"1")
 
 
@@ -259,20 +251,20 @@ def wipe_reader_table(store: StateStore) -> None:
 
 @pytest.mark.case(77)
 def test_a_wiped_reader_table_stops_the_state_before_the_checkpoint_is_overwritten(
-    store: StateStore, tmp_path: Path
+    state: StateStore, tmp_path: Path
 ) -> None:
-    with store.write() as tables:
+    with state.write() as tables:
         tables.put(Table.HOT, b"a", b"1")
-    store.checkpoint(1)
-    with store.write() as tables:
+    state.checkpoint(1)
+    with state.write() as tables:
         tables.put(Table.HOT, b"a", b"2")
-    checkpoint = store.begin_checkpoint(2)
-    wipe_reader_table(store)
+    checkpoint = state.begin_checkpoint(2)
+    wipe_reader_table(state)
     with pytest.raises(StorageError, match=r"another program opened lock\.mdb"):
         checkpoint.sync()
     with pytest.raises(StorageError, match=r"another program opened lock\.mdb"):
-        store.write()
-    store.close(clean=False)
+        state.write()
+    state.close(clean=False)
     again = StateStore.open(tmp_path)
     assert (rows_in(again)[Table.HOT], again.durable_applied_index) == ({b"a": b"1"}, 1)
     again.close(clean=False)

@@ -19,7 +19,7 @@ from raftstate.server.storage.state.write_back import PIECE_BYTES, PIECES_MAX
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[StateStore]:
+def state(tmp_path: Path) -> Iterator[StateStore]:
     """A store with enough dirty pages for several pieces."""
     store = StateStore.create(tmp_path, map_bytes=1 << 28)
     with store.write() as tables:
@@ -43,13 +43,13 @@ def record(monkeypatch: pytest.MonkeyPatch, error: int = 0) -> list[tuple[int, i
 
 
 def test_pieces_come_before_the_sync_unless_little_was_written(
-    store: StateStore, monkeypatch: pytest.MonkeyPatch
+    state: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps = record(monkeypatch)
-    store.checkpoint(1)
-    with store.write() as tables:
+    state.checkpoint(1)
+    with state.write() as tables:
         tables.put(Table.HOT, b"small", b"1")
-    store.checkpoint(2)
+    state.checkpoint(2)
     assert steps == [*((number * PIECE_BYTES, PIECE_BYTES) for number in range(4)), "sync", "sync"]
 
 
@@ -64,21 +64,21 @@ def test_a_large_file_is_covered_by_a_limited_number_of_pieces(
 
 
 @pytest.mark.case(104)
-def test_a_failed_piece_counts_as_a_failed_sync(store: StateStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_piece_counts_as_a_failed_sync(state: StateStore, monkeypatch: pytest.MonkeyPatch) -> None:
     steps = record(monkeypatch, errno.EIO)
     with suppress(StorageError):
-        store.checkpoint(1)
-    assert (steps, store.durable_applied_index) == ([(0, PIECE_BYTES)], 0)
-    assert store.failure is not None
-    assert store._opened.generation.eio_marker.exists()
+        state.checkpoint(1)
+    assert (steps, state.durable_applied_index) == ([(0, PIECE_BYTES)], 0)
+    assert state.failure is not None
+    assert state._opened.generation.eio_marker.exists()
 
 
 def test_a_system_that_refuses_the_call_only_syncs(
-    store: StateStore, monkeypatch: pytest.MonkeyPatch
+    state: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps = record(monkeypatch, errno.ENOSYS)
-    store.checkpoint(1)
-    assert (steps, store.durable_applied_index) == ([(0, PIECE_BYTES), "sync"], 1)
+    state.checkpoint(1)
+    assert (steps, state.durable_applied_index) == ([(0, PIECE_BYTES), "sync"], 1)
 
 
 def test_linux_takes_the_call(tmp_path: Path) -> None:

@@ -7,12 +7,9 @@ import pytest
 
 import raftstate
 from raftstate import AsyncJobContext
-from tests.client.jobs import running, shop
-from tests.client.jobs.running import DAY, run, told
-from tests.client.jobs.test_events import ORDER_TOLD, finished_order
-
-pytestmark = pytest.mark.gate
-store = running.store
+from tests.models.queue.typed import shop
+from tests.models.queue.typed.running import DAY, run, told
+from tests.models.queue.typed.test_events import ORDER_TOLD, finished_order
 
 
 @pytest.mark.parametrize(("name", "first"), [("note", 0), ("pack[0]", 1), ("thanks", 3), ("approval", 5)])

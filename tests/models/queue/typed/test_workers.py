@@ -11,20 +11,17 @@ import pytest
 import raftstate
 from raftstate import AsyncJobContext, JobContext
 from raftstate.testing import JobDriver
-from tests.client.jobs import running, shop
-from tests.client.jobs.running import told
-from tests.client.jobs.shop import APPROVAL, Order
-from tests.client.jobs.test_events import ORDER_TOLD
-
-pytestmark = pytest.mark.gate
-store = running.store
+from tests.models.queue.typed import shop
+from tests.models.queue.typed.running import told
+from tests.models.queue.typed.shop import APPROVAL, Order
+from tests.models.queue.typed.test_events import ORDER_TOLD
 
 
 @pytest.mark.case(122)
-def test_queues_take_turns_on_one_thread(tmp_path):
+def test_queues_take_turns_on_one_thread(url):
     done = []
     definitions = [raftstate.job(name=name)(lambda job: done.append(job.queue)) for name in "abc"]
-    with raftstate.connect(f"embedded:{tmp_path}") as store:
+    with raftstate.connect(url) as store:
         for definition, count in zip(definitions, (30, 5, 5), strict=True):
             for _ in range(count):
                 store.queue(definition).add()
@@ -87,11 +84,11 @@ async def test_a_worker_stores_a_schedule_and_removes_it_with_the_code(store):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("has_keys", [False, True])
-async def test_all_of_it_works_in_child_processes(tmp_path, has_keys):
+async def test_all_of_it_works_in_child_processes(url, tmp_path, has_keys):
     (tmp_path / "keys").write_text(raftstate.Keyring.text_of("k", bytes(32)))
     (tmp_path / "keys").chmod(0o600)
     keys = raftstate.Keyring.from_file(tmp_path / "keys") if has_keys else None
-    async with raftstate.connect_async(f"embedded:{tmp_path / 'state'}", keys=keys) as store:
+    async with raftstate.connect_async(url, keys=keys) as store:
         job = await store.queue(shop.order).add(Order(("book",)), owner="ann")
         await job.send(APPROVAL, True)
         await store.work(shop.order, shop.pack, processes=1, until_empty=True)
@@ -101,9 +98,9 @@ async def test_all_of_it_works_in_child_processes(tmp_path, has_keys):
         assert [(await store.get(key)).value for key in ("packed/book", "price")] == [b"yes", b"9.90"]
 
 
+@pytest.mark.gate
 @pytest.mark.processes
-def test_the_command_serves_all_that_a_module_has(tmp_path):
-    url = f"embedded:{tmp_path}"
+def test_the_command_serves_all_that_a_module_has(url):
 
     def work(*arguments):
         command = [
@@ -132,8 +129,8 @@ def test_the_command_serves_all_that_a_module_has(tmp_path):
     assert "has no definition" in work("json").stderr
 
 
-def test_the_fixture_runs_coroutine_functions_for_a_plain_test(tmp_path):
-    with raftstate.connect(f"embedded:{tmp_path}") as store:
+def test_the_fixture_runs_coroutine_functions_for_a_plain_test(url):
+    with raftstate.connect(url) as store:
         job = store.together(lambda t: t.queue(shop.order).add(Order(("book",))))
         job.send(APPROVAL, True)
         JobDriver().run(store, shop.order, shop.pack)

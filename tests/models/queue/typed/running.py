@@ -11,9 +11,7 @@ import pytest
 
 import raftstate
 from raftstate.testing import JobDriver
-from tests.models.queue import queues
 
-store = queues.store
 DAY = timedelta(days=1)
 
 

@@ -40,7 +40,7 @@ def pass_through_a_job(store: raftstate.Client, name: str, hint: Any, value: obj
     "count", [pytest.param(20, marks=pytest.mark.gate), pytest.param(1_000, marks=pytest.mark.prove)]
 )
 @pytest.mark.timeout(900)
-def test_values_come_back_equal_as_data_step_results_messages_and_results(tmp_path, count):
+def test_values_come_back_equal_as_data_step_results_messages_and_results(url, count):
     numbers = itertools.count()
 
     @settings(
@@ -58,5 +58,5 @@ def test_values_come_back_equal_as_data_step_results_messages_and_results(tmp_pa
         assert seen == dict.fromkeys(roles, value)
         assert [classes_of(each) for each in seen.values()] == [classes_of(value)] * len(roles)
 
-    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+    with raftstate.connect(url, timeout=60) as store:
         check()

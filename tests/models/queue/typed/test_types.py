@@ -10,11 +10,9 @@ import pytest
 
 import raftstate
 from raftstate import AsyncJobContext, InvalidArgumentError, JobContext
-from tests.client.jobs import running, shop
-from tests.client.jobs.running import DAY, failure_of, run
-from tests.client.jobs.shop import APPROVAL, Box, Order, box_for
-
-store = running.store
+from tests.models.queue.typed import shop
+from tests.models.queue.typed.running import DAY, failure_of, run
+from tests.models.queue.typed.shop import APPROVAL, Box, Order, box_for
 
 
 class Request(pydantic.BaseModel):
@@ -58,7 +56,6 @@ async def test_wrong_data_and_messages_are_refused_before_they_are_stored(store)
     assert (await queue.stats()).waiting == 1
 
 
-@pytest.mark.gate
 async def test_a_class_gains_a_field_while_a_job_waits_and_an_older_worker_leaves_the_job_to_a_newer(store):
     @dataclass
     class Old:
@@ -86,7 +83,6 @@ async def test_a_class_gains_a_field_while_a_job_waits_and_an_older_worker_leave
     assert [await first.result(0), await second.result(0)] == [["a", False], ["b", True]]
 
 
-@pytest.mark.gate
 async def test_no_handler_takes_a_result_that_does_not_fit_for_a_failed_step(store):
     effects = []
 
@@ -110,7 +106,6 @@ async def test_no_handler_takes_a_result_that_does_not_fit_for_a_failed_step(sto
     assert effects == ["charge"]
 
 
-@pytest.mark.gate
 async def test_an_annotation_that_cannot_come_back_is_refused_before_the_function_runs(store):
     calls = []
 
@@ -132,7 +127,6 @@ async def test_an_annotation_that_cannot_come_back_is_refused_before_the_functio
     assert calls == []
 
 
-@pytest.mark.gate
 async def test_a_step_without_an_annotation_must_return_plain_data(store):
     async def boxed(job):
         await job.step("box", lambda: box_for("book"))
@@ -194,7 +188,6 @@ async def own_kind(job):
     await job.emit("end")
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize(
     ("function", "text"),
     [
@@ -255,7 +248,6 @@ async def test_mistakes_in_definitions_and_workers_say_what_to_do(store):
             mistake()
 
 
-@pytest.mark.gate
 async def test_a_plain_decorator_may_stand_between_a_definition_and_its_coroutine_function(store):
     async def box(job: AsyncJobContext, item: str) -> Box:
         return await job.step("box", box_for, item)
@@ -266,7 +258,6 @@ async def test_a_plain_decorator_may_stand_between_a_definition_and_its_coroutin
     assert await job.result(0) == box_for("book")
 
 
-@pytest.mark.gate
 async def test_a_message_that_does_not_fit_tells_the_way_back(store):
     @raftstate.job(retries=0)
     async def ask(job: AsyncJobContext) -> bool:

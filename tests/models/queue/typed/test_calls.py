@@ -9,11 +9,7 @@ import pytest
 
 import raftstate
 from raftstate import AsyncJobContext, JobContext
-from tests.client.jobs import running
-from tests.client.jobs.running import DAY, failure_of, run
-
-pytestmark = pytest.mark.gate
-store = running.store
+from tests.models.queue.typed.running import DAY, failure_of, run
 
 
 class Flaky:

@@ -14,12 +14,9 @@ from typing_extensions import ReadOnly, TypedDict
 import raftstate
 from raftstate import InvalidArgumentError
 from raftstate.models.codec.shapes import result_shape, shape_of
-from tests.client.jobs import running
-from tests.client.jobs.running import failure_of, run
-from tests.client.jobs.shop import Box
+from tests.models.queue.typed.running import failure_of, run
+from tests.models.queue.typed.shop import Box
 
-pytestmark = pytest.mark.gate
-store = running.store
 T = TypeVar("T")
 
 

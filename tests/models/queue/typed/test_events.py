@@ -13,11 +13,9 @@ import raftstate
 from raftstate import AsyncJobContext
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stream import tokens
-from tests.client.jobs import running, shop
-from tests.client.jobs.running import DAY, run, told
-from tests.client.jobs.shop import APPROVAL, Order
-
-store = running.store
+from tests.models.queue.typed import shop
+from tests.models.queue.typed.running import DAY, run, told
+from tests.models.queue.typed.shop import APPROVAL, Order
 
 ORDER_TOLD = [
     ("packing", "", {"items": ["book"], "price": "9.90"}),
@@ -50,7 +48,6 @@ async def test_one_stream_has_each_event_of_a_job_and_its_children_once(store):
     ]
 
 
-@pytest.mark.gate
 async def test_a_browser_goes_on_from_any_event(store):
     job = await finished_order(store)
     sent = [text async for text in job.events().sse() if not text.startswith(":")]
@@ -67,7 +64,6 @@ async def test_a_browser_goes_on_from_any_event(store):
         job.events(after="nonsense")
 
 
-@pytest.mark.gate
 @pytest.mark.case(119)
 async def test_events_come_once_whatever_their_order_their_data_and_the_retries(store):
     names, failures = ["a", "b"], [ValueError()]
@@ -91,7 +87,6 @@ async def test_events_come_once_whatever_their_order_their_data_and_the_retries(
     assert await job.last_progress() == 0.5
 
 
-@pytest.mark.gate
 async def test_readers_drop_the_text_of_a_failed_attempt_and_see_the_next_one_grow(store):
     seen, attempts = asyncio.Event(), []
 
@@ -117,7 +112,6 @@ async def test_readers_drop_the_text_of_a_failed_attempt_and_see_the_next_one_gr
     assert (found, await job.result(0)) == (["reset", "try 1", "reset", "try 2", "!", "end"], "try 2!")
 
 
-@pytest.mark.gate
 async def test_tokens_share_commits(store):
     async def model() -> AsyncIterator[str]:
         for number in range(200):
@@ -136,9 +130,8 @@ async def test_tokens_share_commits(store):
     assert len(events) <= pauses + 2
 
 
-@pytest.mark.gate
 @pytest.mark.case(120)
-async def test_writers_in_several_processes_lose_no_event_and_repeat_none(store, tmp_path, monkeypatch):
+async def test_writers_in_several_processes_lose_no_event_and_repeat_none(store, url, monkeypatch):
     commit, lost = JobRows.commit, []
 
     async def sent_twice(rows, change, timeout=None):
@@ -157,14 +150,13 @@ async def test_writers_in_several_processes_lose_no_event_and_repeat_none(store,
 
     monkeypatch.setattr(JobRows, "commit", sent_twice)
     job = await store.queue(parent).add()
-    other = raftstate.connect_async(f"embedded:{tmp_path}")
+    other = raftstate.connect_async(url)
     async with other, store.worker(parent, child, tasks=3), other.worker(child, tasks=3):
         ticks = [event.data async for event in job.events() if event.kind == "tick"]
     assert sorted(ticks, key=lambda tick: tick[0]) == [[n, each] for n in range(12) for each in range(5)]
     assert any(lost)
 
 
-@pytest.mark.gate
 async def test_a_child_whose_parent_is_deleted_leaves_no_rows_there(store):
     began, is_deleted = asyncio.Event(), asyncio.Event()
 
@@ -191,10 +183,9 @@ async def test_a_child_whose_parent_is_deleted_leaves_no_rows_there(store):
     assert not (await store.range(*job._rows.span("of"))).kvs
 
 
-@pytest.mark.gate
-async def test_forget_reaches_events(tmp_path):
+async def test_forget_reaches_events(url):
     keys = raftstate.Keyring({"k": bytes(32)}.get, "k")
-    async with raftstate.connect_async(f"embedded:{tmp_path}", keys=keys) as store:
+    async with raftstate.connect_async(url, keys=keys) as store:
         job = await finished_order(store, owner="ann")
         span = job._rows.key_in(job.id, "stream"), job._rows.key_in(job.id, "stream") + b"\xff"
         assert {row.owner for row in (await store.range(*span)).kvs} == {"ann"}
@@ -203,14 +194,12 @@ async def test_forget_reaches_events(tmp_path):
         assert await told(job) == [("deleted", "", None)]
 
 
-@pytest.mark.gate
 async def test_a_plain_forget_reaches_events(store):
     job = await finished_order(store, owner="ann")
     await store.forget("ann", plain=True)
     assert not (await store.range(*job._rows.span("of"))).kvs
 
 
-@pytest.mark.gate
 async def test_a_stream_that_has_timed_out_adds_nothing_to_the_next_attempt(store):
     has_begun, has_begun_again, has_ended = threading.Event(), threading.Event(), threading.Event()
 
