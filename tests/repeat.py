@@ -1,0 +1,138 @@
+"""Runs new and changed tests many times on a busy machine, to find those that fail by chance."""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import os
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+WORKERS = 4
+
+# It watches its parent, because a parent that gets SIGKILL can't end it.
+_SPIN = """
+import os, signal, sys
+signal.signal(signal.SIGINT, signal.SIG_DFL)
+while os.getppid() == int(sys.argv[1]):
+    sum(range(100_000))
+"""
+
+
+def _git(*arguments: str) -> str:
+    return subprocess.run(["git", *arguments], stdout=subprocess.PIPE, encoding="utf-8", check=True).stdout
+
+
+def _upstream() -> str:
+    """Return the upstream of the current branch, or `HEAD` if it has none."""
+    found = subprocess.run(["git", "rev-parse", "--verify", "@{upstream}"], capture_output=True, check=False)
+    return "HEAD" if found.returncode else "@{upstream}"
+
+
+def _split(source: str) -> tuple[dict[str, str], list[str]]:
+    """Return a file's test functions by name, and its other statements. Comments and layout don't count."""
+    tests, others = {}, []
+    for node in ast.parse(source).body:
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test"):
+            tests[node.name] = ast.dump(node)
+        else:
+            others.append(ast.dump(node))
+    return tests, others
+
+
+def changed_tests(base: str | None) -> list[str]:
+    """Return the tests that differ from the merge base with `base`, as pytest names them."""
+    commit = _git("merge-base", "HEAD", base or _upstream()).strip()
+    files = ["--", ":(glob)tests/**/test_*.py", ":!tests/windows"]
+
+    def differing(kind: str) -> list[str]:
+        return _git("diff", "--name-only", "--no-renames", f"--diff-filter={kind}", commit, *files).split()
+
+    chosen = differing("A") + _git("ls-files", "--others", "--exclude-standard", *files).split()
+    for path in differing("M"):
+        old_tests, old_others = _split(_git("show", f"{commit}:{path}"))
+        tests, others = _split(Path(path).read_text(encoding="utf-8"))
+        if others != old_others:
+            chosen.append(path)
+        else:
+            chosen += [f"{path}::{name}" for name, code in tests.items() if code != old_tests.get(name)]
+    return sorted(chosen)
+
+
+@contextmanager
+def busy_cores() -> Iterator[None]:
+    """Keep each core busy with a process."""
+    command = [sys.executable, "-c", _SPIN, str(os.getpid())]
+    with ExitStack() as stack:
+        for _ in range(os.cpu_count() or 1):
+            process = stack.enter_context(subprocess.Popen(command))
+            stack.callback(process.kill)
+        yield
+
+
+class Tally:
+    """A plugin for pytest that counts the runs of each test, and the failed ones."""
+
+    def __init__(self) -> None:
+        self._runs: dict[str, set[object]] = defaultdict(set)
+        self._failed: dict[str, set[object]] = defaultdict(set)
+        self._current: dict[object, object] = {}
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        # A run has a report for each of its phases. If it kills its worker, the last report says so.
+        worker = report.node
+        run = self._current.setdefault(worker, object())
+        self._runs[report.nodeid].add(run)
+        if report.failed:
+            self._failed[report.nodeid].add(run)
+        if report.when == "teardown":
+            del self._current[worker]
+
+    def table(self) -> list[str]:
+        """Return a line for each test that failed."""
+        return [
+            f"failed {len(failed)} of {len(self._runs[test])}  {test}"
+            for test, failed in sorted(self._failed.items())
+        ]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.repeat", description=__doc__)
+    parser.add_argument("tests", nargs="*", help="path or path::name; default: the new and changed tests")
+    parser.add_argument("--base", help="compare with this commit; default: the upstream branch, or HEAD")
+    parser.add_argument("--times", type=int, default=20, help="how often each test runs; default: 20")
+    options = parser.parse_args()
+    if options.times < 1:
+        parser.error(f"--times must be at least 1, not {options.times}")
+    try:
+        tests = options.tests or changed_tests(options.base)
+    except subprocess.CalledProcessError:
+        parser.error("git can't tell what has changed; give another base, or name the tests")
+    if not tests:
+        print("Nothing to repeat: no test is new or changed.")
+        return 0
+
+    print(f"Running {options.times} times on busy cores:", *tests, sep="\n  ", flush=True)
+    arguments = ["-q", "-n", str(WORKERS), "--keep-duplicates"]
+    if not options.tests:
+        arguments += ["-m", "not prove"]  # each of them takes minutes
+    arguments += [test for test in tests for _ in range(options.times)]
+    tally = Tally()
+    with busy_cores():
+        code = pytest.main(arguments, plugins=[tally])
+    if code == pytest.ExitCode.NO_TESTS_COLLECTED and not options.tests:
+        print("Nothing to repeat: these have no tests, or only tests with the mark `prove`.")
+        return 0
+    for line in tally.table():
+        print(line)
+    return 0 if code == pytest.ExitCode.OK else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
