@@ -5,7 +5,7 @@ earlier release refuses the data.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -20,6 +20,7 @@ from raftstate.errors import FailedPreconditionError, InvalidArgumentError, Unim
 from raftstate.server.machine.types import MACHINE_VERSION
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
 from tests.encryption.conftest import keyring
+from tests.support.waiting import until
 
 
 def versions(client: Client) -> set[int]:
@@ -48,12 +49,12 @@ def test_new_features_work_only_after_the_last_node_is_upgraded(
     cluster = LocalCluster(tmp_path / "cluster", command=released, port=0)
     with cluster, raftstate.connect(cluster.url, timeout=30) as client:
         client.put("k", b"old")
-        wait_until(lambda: versions(client) == {version})  # a new cluster begins with an older one
+        until(lambda: versions(client) == {version})  # a new cluster begins with an older one
         for name in ("n1", "n2"):
             cluster.kill(name)
             cluster.restart(name, command=upgraded)
             client.put("k", name.encode())
-        wait_until(lambda: versions(client) == {version})  # a restarted node may still replay its log
+        until(lambda: versions(client) == {version})  # a restarted node may still replay its log
         if version == 3:
             with pytest.raises(UnimplementedError):
                 client.revision_at(time.time())
@@ -109,23 +110,16 @@ def test_nodes_of_two_releases_found_a_cluster_and_add_members_of_the_older_one(
             assert versions(client) == {4}
             cluster.kill("n2")
             cluster.restart("n2")
-            wait_until(lambda: versions(client) == {MACHINE_VERSION})
+            until(lambda: versions(client) == {MACHINE_VERSION})
             # It gets no data that it would misread, and takes part once it is upgraded.
             cluster.add_node("n4", start=False)
             cluster.restart("n4", command=released)
             time.sleep(5)
             cluster.kill("n4")
             cluster.restart("n4")
-            wait_until(lambda: all(not member.learner for member in client.members().members))
+            until(lambda: all(not member.learner for member in client.members().members))
             cluster.kill("n1")
             client.put("k", b"new")
             assert [node.alarms for node in client.status() if node.name == "n4"] == [()]
     finally:
         cluster.stop()
-
-
-def wait_until(done: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 60
-    while not done():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)

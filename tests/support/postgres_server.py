@@ -8,7 +8,6 @@ import shutil
 import signal
 import subprocess
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import reduce
@@ -20,8 +19,8 @@ import pytest
 
 from raftstate._util.permissions import is_root
 from raftstate.supervisor import free_ports
+from tests.support.waiting import until
 
-START_TIMEOUT_S = 60.0
 _USER = "postgres" if is_root() else None
 _PGBOUNCER = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
 
@@ -51,14 +50,6 @@ needs_pgbouncer = pytest.mark.skipif(
 def marked(marks: list[pytest.MarkDecorator]) -> Callable[[Any], Any]:
     """Return a decorator that gives one test all these marks."""
     return lambda test: reduce(lambda its, mark: mark(its), marks, test)
-
-
-def until(condition: Callable[[], object], what: str) -> None:
-    """Wait for something that a server does not announce."""
-    deadline = time.monotonic() + START_TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, f"waited in vain until {what}"
-        time.sleep(0.02)
 
 
 class PostgresServer:

@@ -5,18 +5,17 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 from selenium import webdriver
-from selenium.common import StaleElementReferenceException
+from selenium.common import NoSuchElementException, StaleElementReferenceException
 from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
-from selenium.webdriver.support.wait import WebDriverWait
 
-from tests.ui.serving import TIMEOUT_S
+from tests.support.waiting import until
 
 MISSING = [name for name in ("chromium", "chromedriver") if shutil.which(name) is None]
 _OPTIONS = (
@@ -54,8 +53,12 @@ class Browser:
         return self.driver.execute_script(f"return {expression}", *arguments)
 
     def until(self, holds: Callable[[], Any], what: str) -> Any:
-        wait = WebDriverWait(self.driver, TIMEOUT_S, 0.1, [StaleElementReferenceException])
-        return wait.until(lambda _: holds(), what)
+        def holds_now() -> Any:
+            with suppress(NoSuchElementException, StaleElementReferenceException):  # the page is changing
+                return holds()
+            return None
+
+        return until(holds_now, what)
 
     def text(self, selector: str = "body") -> str:
         return self.js("document.querySelector(arguments[0])?.innerText ?? ''", selector)

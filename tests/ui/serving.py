@@ -8,7 +8,6 @@ import ssl
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPMessage, HTTPResponse, HTTPSConnection
@@ -17,6 +16,7 @@ from urllib.parse import urlencode, urlsplit
 
 import raftstate
 from raftstate.supervisor import LocalCluster
+from tests.support.waiting import until
 
 TIMEOUT_S = 60
 
@@ -64,11 +64,12 @@ class Server(NamedTuple):
 
     def home(self) -> Any:
         """Return Home once it has all its figures. It does not wait for a store that is slow."""
-        deadline = time.monotonic() + TIMEOUT_S
-        while (home := self.get("home"))["contents"]["queues"] is None:
-            assert time.monotonic() < deadline, home
-            time.sleep(0.1)
-        return home
+
+        def complete_home() -> Any:
+            home = self.get("home")
+            return home["contents"]["queues"] is not None and home
+
+        return until(complete_home, lambda: self.get("home"))
 
     def post(self, name: str, /, **arguments: Any) -> Answer:
         with_token = self.having(X_Page_Token=self.get("me")["page_token"])

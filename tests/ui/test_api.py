@@ -254,7 +254,7 @@ def test_the_other_models_can_be_followed(server, store):
 
 @pytest.mark.gate
 def test_an_open_chat_shows_each_part_of_an_answer_once_and_an_edit(server, store):
-    def until(text):
+    def event_with(text):
         return next(each["data"] for each in events if f"<p>{text}</p>" in each["data"])
 
     chat = store.conversation("parts")
@@ -262,9 +262,9 @@ def test_an_open_chat_shows_each_part_of_an_answer_once_and_an_edit(server, stor
     with chat.answer("q") as answer, server.events("/live/conversation", name="parts") as events:
         for part in ("a", "é😀", "b"):
             answer.write(part)
-            until(answer.text)
+            event_with(answer.text)
         chat.edit("q", "edited")
-        assert "<p>aé😀b</p>" in until("edited")
+        assert "<p>aé😀b</p>" in event_with("edited")
 
 
 def test_an_open_page_hears_that_its_thing_is_gone(server, store):

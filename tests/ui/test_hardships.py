@@ -6,7 +6,6 @@ import html
 import os
 import re
 import signal
-import time
 from contextlib import ExitStack, closing
 from datetime import datetime
 from http.client import HTTPConnection
@@ -20,6 +19,7 @@ from raftstate.models.base.tuples import pack
 from raftstate.supervisor import LocalCluster
 from raftstate.ui.routes import VIEWS
 from tests.support import threads
+from tests.support.waiting import until
 from tests.ui import shop
 from tests.ui.serving import TIMEOUT_S, serving
 
@@ -172,20 +172,17 @@ def test_a_stream_outlasts_an_outage_and_the_server_ends_tidily_in_one(tmp_path)
 
 
 def test_readers_who_leave_leave_no_watch_behind(server, store):
-    def until(holds):
-        deadline = time.monotonic() + TIMEOUT_S
-        while not holds(count := store.status()[0].watches):
-            assert time.monotonic() < deadline, count
-            time.sleep(0.05)
+    def watches():
+        return store.status()[0].watches
 
     with ExitStack() as stack:
         for path in STREAMS:
             stack.enter_context(server.opened(path))
-        until(lambda count: count >= len(STREAMS))
+        until(lambda: watches() >= len(STREAMS), watches)
     for path in STREAMS * 5:
         with server.opened(path):
             pass
-    until(lambda count: count == 0)
+    until(lambda: watches() == 0, watches)
 
 
 def test_an_interrupt_ends_the_server_while_pages_are_open(cluster):

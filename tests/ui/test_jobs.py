@@ -14,7 +14,7 @@ from raftstate.admin import answers
 from raftstate.supervisor import LocalCluster
 from raftstate.testing import JobDriver
 from raftstate.ui import schema_forms
-from tests.support.postgres_server import until
+from tests.support.waiting import until
 from tests.ui.browser import MISSING, chromium
 from tests.ui.research import Approval, Request, research, search
 

@@ -34,6 +34,7 @@ from raftstate.protocol.backup_note import PREFIX
 from raftstate.server.node.clock import LoopClock
 from tests.admin.backup.conftest import everywhere, pairs, restored, take
 from tests.support.seeds import seeds
+from tests.support.waiting import until_async
 
 START_MS = 1_700_000_000_000
 
@@ -196,8 +197,7 @@ async def test_changes_are_stored_while_they_are_followed(client: AsyncClient, f
         chain = await backup.take()
         following = asyncio.create_task(backup.follow(chain, for_s=60, store_s=0.1))
         revision = (await client.put("a", b"1")).revision
-        while Catalog(files).chains()[-1].last < revision:  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.05)
+        await until_async(lambda: Catalog(files).chains()[-1].last >= revision)
         following.cancel()
         await asyncio.wait([following])
     assert select(Catalog(files), revision).revision == revision

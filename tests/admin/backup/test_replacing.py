@@ -24,6 +24,7 @@ from raftstate.client import AsyncClient
 from raftstate.errors import OutOfRangeError, StorageError
 from tests.admin.backup.conftest import everywhere, pairs, restored, take
 from tests.support.seeds import seeds
+from tests.support.waiting import until_async
 
 
 class HaltedWrites:
@@ -67,8 +68,7 @@ async def copying(
 
 
 async def until_stored(files: Files, revision: int) -> None:
-    while select(Catalog(files)).revision < revision:  # noqa: ASYNC110 - there is no event to wait for
-        await asyncio.sleep(0.05)
+    await until_async(lambda: select(Catalog(files)).revision >= revision)
 
 
 @pytest.mark.gate
@@ -147,8 +147,7 @@ async def test_a_new_copy_continues_if_the_old_chain_is_damaged(
         (old,) = Catalog(files).chains()
         files.write(old.path(old.changes[-1]), b"damaged")
         revision = (await client.put("a", b"x" * 5_000)).revision  # large enough to be merged with that part
-        while not told:  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.05)
+        await until_async(lambda: told)
     assert "later changes can't be restored until everything is copied" in told[0]
     assert task.result().last >= revision
     assert restored(files, tmp_path / "restored") == await pairs(client, task.result().last)

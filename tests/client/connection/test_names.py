@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 from raftstate.client.connection import names
 from raftstate.client.connection.names import Names
+from tests.support.waiting import until_async
 
 
 @pytest.mark.parametrize(
@@ -24,8 +23,7 @@ async def test_a_name_has_moved_when_it_has_lost_an_address(answers, has_moved, 
     monkeypatch.setattr(names, "_resolve", lambda host: frozenset(left.pop(0) if left else answers[-1]))
     known = Names(moved.append)
     with known.waiting_for("n1.test:7001"):
-        while left or known._found.get("n1.test:7001") != answers[-1]:  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+        await until_async(lambda: not left and known._found.get("n1.test:7001") == answers[-1])
     assert moved == ["n1.test:7001"] * has_moved
 
 

@@ -29,8 +29,8 @@ from raftstate.server.rpc.meter import CallKind, Meter
 from raftstate.server.rpc.methods import StreamMethod
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.tcp_streams import StreamServer
-from tests.client.waiting import until
 from tests.server.rpc.fake_node import FakeNode
+from tests.support.waiting import until_async
 
 ECHO = Method("KV/Read", kv_pb2.GetRequest, kv_pb2.GetRequest)
 KIND = CallKind("raftstate.v1.KV", "Read", "bidi_stream")
@@ -107,7 +107,7 @@ async def connection() -> AsyncIterator[Connection]:
 
     server = await asyncio.get_running_loop().create_server(accept, "127.0.0.1", 0)
     _, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
-    await until(lambda: bool(ends))
+    await until_async(lambda: bool(ends))
     yield ends[0], writer
     writer.transport.abort()
     ends[0].abort()
@@ -124,7 +124,7 @@ async def test_messages_travel_both_ways_and_are_counted(node: Node) -> None:
     assert await stream.read() is None
     assert await stream.read() is None
     assert node.by_grpc == []
-    await until(lambda: not node.meter.under_way[KIND])
+    await until_async(lambda: not node.meter.under_way[KIND])
     assert node.meter.handled == {(KIND, "OK"): 1}
     assert node.meter.sent_bytes == sum(message.ByteSize() for message in sent)
 
@@ -150,7 +150,7 @@ async def test_the_handler_of_a_client_that_leaves_is_cancelled(node: Node) -> N
     await stream.read()
     assert node.meter.under_way[KIND] == 1
     stream.cancel()
-    await until(lambda: not node.meter.under_way[KIND])
+    await until_async(lambda: not node.meter.under_way[KIND])
     assert node.meter.handled[KIND, "CANCELLED"] == 1
 
 
@@ -167,7 +167,7 @@ async def test_a_forked_child_does_not_keep_a_closed_stream_of_its_parent_open(n
         os._exit(0)
     try:
         stream.cancel()
-        await until(lambda: not node.meter.under_way[KIND])
+        await until_async(lambda: not node.meter.under_way[KIND])
     finally:
         os.close(reading)
         os.close(writing)
@@ -217,7 +217,7 @@ async def test_a_handler_that_only_writes_ends_when_its_client_leaves() -> None:
     stream = (await node.client()).stream(ADDRESS, ECHO)
     await stream.read()
     stream.cancel()
-    await until(lambda: not node.meter.under_way[KIND])
+    await until_async(lambda: not node.meter.under_way[KIND])
     assert node.meter.handled[KIND, "CANCELLED"] == 1
     await node.server.stop(0)
 
@@ -275,6 +275,7 @@ async def test_a_port_that_does_not_answer_is_not_tried_again_for_a_while(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tcp_streams, "OPEN_S", 0.05)
+    monkeypatch.setattr(tcp_streams, "AVOID_S", 3_600)  # longer than the test waits
     with socket.create_server(("127.0.0.1", 0)) as silent:
         node.status.stream_port = silent.getsockname()[1]
         transport = await node.client()
@@ -289,7 +290,7 @@ async def test_a_port_that_does_not_answer_is_not_tried_again_for_a_while(
     monkeypatch.setattr(tcp_streams, "OPEN_S", 10)
     node.status.stream_port = node.server._servers[0].sockets[0].getsockname()[1]
     await transport.unary(ADDRESS, STATUS, cluster_pb2.StatusRequest(), 1)
-    await until(lambda: transport.stream(ADDRESS, ECHO) is not node)
+    await until_async(lambda: transport.stream(ADDRESS, ECHO) is not node)
     stream = transport.stream(ADDRESS, ECHO)
     await stream.write(kv_pb2.GetRequest(key=b"a"))
     assert await stream.read() == kv_pb2.GetRequest(key=b"a")
@@ -299,6 +300,7 @@ async def test_behind_a_firewall_a_stream_waits_only_at_the_first_node(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tcp_streams, "OPEN_S", 0.05)
+    monkeypatch.setattr(tcp_streams, "AVOID_S", 3_600)  # longer than the test waits
     port = node.status.stream_port
     with socket.create_server(("127.0.0.1", 0)) as silent:
         node.status.stream_port = silent.getsockname()[1]
@@ -310,7 +312,7 @@ async def test_behind_a_firewall_a_stream_waits_only_at_the_first_node(
     monkeypatch.setattr(tcp_streams, "OPEN_S", 10)
     node.status.stream_port, node.status.stream_token = port, node.server.token
     await transport.unary(ADDRESS, STATUS, cluster_pb2.StatusRequest(), 1)
-    await until(lambda: transport.stream(ADDRESS, ECHO) is not node)
+    await until_async(lambda: transport.stream(ADDRESS, ECHO) is not node)
     await transport.close()
 
 
@@ -335,7 +337,7 @@ async def test_no_stream_waits_while_a_port_is_tried_again(
         await assert_uses_grpc(node, transport)
         assert transport.stream(ADDRESS, ECHO) is node
     await node.server.start(["127.0.0.1"], port)
-    await until(lambda: transport.stream(ADDRESS, ECHO) is not node)
+    await until_async(lambda: transport.stream(ADDRESS, ECHO) is not node)
     await transport.close()
 
 

@@ -16,8 +16,8 @@ from raftstate.errors import (
     InvalidArgumentError,
     LockLostError,
 )
-from tests.client.waiting import until
 from tests.client.watched_cluster import WatchedCluster, advance_clock, lose
+from tests.support.waiting import until_async
 
 
 async def test_one_candidate_leads_and_the_next_follows(
@@ -36,13 +36,13 @@ async def test_one_candidate_leads_and_the_next_follows(
             return await election.campaign(b"two")
 
         other = asyncio.create_task(campaign())
-        await until(lambda: len(cluster.keys()) == 2)
+        await until_async(lambda: len(cluster.keys()) == 2)
 
         async def give_up() -> object:
             return await election.campaign(b"three", timeout=60)
 
         late = asyncio.create_task(give_up())
-        await until(lambda: len(cluster.watched_keys(0)) == 3)
+        await until_async(lambda: len(cluster.watched_keys(0)) == 3)
         advance_clock(60)
         with pytest.raises(DeadlineError, match="election 'boss' was not free within 60 s"):
             await late
@@ -87,7 +87,7 @@ async def test_a_leader_whose_key_is_deleted_gets_an_error(store: raftstate.Asyn
             await asyncio.Event().wait()
 
     task = asyncio.create_task(lead())
-    await until(task.done)
+    await until_async(task.done)
     with pytest.raises(LockLostError):
         await task
 
@@ -97,14 +97,14 @@ async def test_a_leadership_that_was_lost_before_it_is_entered_ends_at_once(
 ) -> None:
     leadership = await store.election("boss").campaign(b"one")
     await store.delete(leadership.key)
-    await until(lambda: leadership._interrupted)
+    await until_async(lambda: leadership._interrupted)
 
     async def lead() -> None:
         async with leadership:
             await asyncio.Event().wait()
 
     task = asyncio.create_task(lead())
-    await until(task.done)
+    await until_async(task.done)
     with pytest.raises(LockLostError):
         await task
 
@@ -114,7 +114,7 @@ async def test_a_leadership_that_was_lost_before_it_is_entered_cancels_no_task(
 ) -> None:
     leadership = await store.election("boss").campaign(b"one")
     await store.delete(leadership.key)
-    await until(lambda: leadership._interrupted)
+    await until_async(lambda: leadership._interrupted)
     with pytest.raises(LockLostError, match="its key was deleted"):
         async with leadership:
             raise AssertionError("the lost leadership was entered")
@@ -139,19 +139,19 @@ async def test_observers_see_each_leader_and_each_value_even_if_streams_break(
     watcher = asyncio.create_task(observe())
     await store.put("boss/other/0000000000000001", b"no candidate of this election")
     async with election.campaign(b"1") as leadership:
-        await until(lambda: seen == [b"1"])
+        await until_async(lambda: seen == [b"1"])
         await leadership.proclaim(b"1b")
-        await until(lambda: seen == [b"1", b"1b"])
+        await until_async(lambda: seen == [b"1", b"1b"])
         node = cluster.watches[0].serving
         assert node is not None
         node.stream.break_off()
         later = asyncio.ensure_future(_campaign(election, b"2"))
-        await until(lambda: len(cluster.keys()) == 3)
+        await until_async(lambda: len(cluster.keys()) == 3)
     second = await later
-    await until(lambda: seen == [b"1", b"1b", b"2"])
+    await until_async(lambda: seen == [b"1", b"1b", b"2"])
     await second.resign()
     async with election.campaign(b"3"):
-        await until(lambda: seen == [b"1", b"1b", b"2", b"3"])
+        await until_async(lambda: seen == [b"1", b"1b", b"2", b"3"])
     watcher.cancel()
 
 
@@ -170,7 +170,7 @@ async def test_an_observer_whose_position_was_compacted_continues_with_the_prese
             seen.append(leader.value)  # noqa: PERF401 - the test reads the list meanwhile
 
     watcher = asyncio.create_task(observe())
-    await until(lambda: cluster.watches and cluster.watched_keys(0))
+    await until_async(lambda: cluster.watches and cluster.watched_keys(0))
     watches = cluster.watches[0]
     for node in watches.nodes:
         node.down = True
@@ -181,7 +181,7 @@ async def test_an_observer_whose_position_was_compacted_continues_with_the_prese
         await other.compact((await other.put("x", b"")).revision)
         for node in watches.nodes:
             node.down = False
-        await until(lambda: seen == [b"1"])
+        await until_async(lambda: seen == [b"1"])
         await leadership.resign()
     watcher.cancel()
 
@@ -226,10 +226,10 @@ async def test_closing_an_observer_ends_all_waiting_steps(
 ) -> None:
     async with store.election("boss").observe() as leaders:
         waiting = [asyncio.ensure_future(anext(leaders, None)) for _ in range(3)]
-        await until(lambda: cluster.watches and cluster.watched_keys(0))
+        await until_async(lambda: cluster.watches and cluster.watched_keys(0))
     assert await asyncio.gather(*waiting) == [None] * 3
     assert [leader async for leader in leaders] == []
-    await until(lambda: cluster.watched_keys(0) == [])
+    await until_async(lambda: cluster.watched_keys(0) == [])
 
 
 @pytest.mark.parametrize(("name", "ttl"), [("", 10), (b"x" * 464, 10), ("e", 0), ("e", float("nan"))])
@@ -265,9 +265,9 @@ async def test_elections_also_work_with_a_sync_client(cluster: WatchedCluster) -
 
     with raftstate.connect(cluster.url) as store:
         watching = asyncio.create_task(asyncio.to_thread(observe, store))
-        await until(lambda: cluster.watches and cluster.watched_keys(0))
+        await until_async(lambda: cluster.watches and cluster.watched_keys(0))
         await asyncio.to_thread(lead, store)
-        await until(lambda: seen[-1:] == [b"4"])
+        await until_async(lambda: seen[-1:] == [b"4"])
         assert seen == [b"1", b"2", b"3", b"4"]
         await asyncio.to_thread(store.close)
         with pytest.raises(ClosedError):
@@ -278,7 +278,7 @@ async def test_an_observer_can_be_closed_from_another_thread(cluster: WatchedClu
     with raftstate.connect(cluster.url) as store:
         leaders = store.election("boss").observe()
         watching = asyncio.create_task(asyncio.to_thread(list, leaders))
-        await until(lambda: cluster.watches and cluster.watched_keys(0))
+        await until_async(lambda: cluster.watches and cluster.watched_keys(0))
         await asyncio.to_thread(leaders.close)
         assert await watching == []
         with leaders:

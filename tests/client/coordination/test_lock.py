@@ -25,8 +25,8 @@ from raftstate.errors import (
 )
 from raftstate.pb.v1 import common_pb2
 from tests.client.fake_watch import refused
-from tests.client.waiting import until
 from tests.client.watched_cluster import WatchedCluster, advance_clock, lose
+from tests.support.waiting import until_async
 
 
 def leases(cluster: WatchedCluster) -> int:
@@ -36,7 +36,7 @@ def leases(cluster: WatchedCluster) -> int:
 async def in_line(cluster: WatchedCluster, lock: AsyncLock, place: int) -> asyncio.Task[AsyncLock]:
     """Begin to acquire a lock, and return when its key is at `place` in the queue."""
     task = asyncio.create_task(lock.acquire())
-    await until(lambda: len(cluster.keys()) == place + 1 or task.done())
+    await until_async(lambda: len(cluster.keys()) == place + 1 or task.done())
     return task
 
 
@@ -64,7 +64,7 @@ async def test_waiting_clients_get_the_lock_in_order_one_at_a_time_with_growing_
     locks = [store.lock("l") for _ in range(5)]
     tasks = [await in_line(cluster, lock, place) for place, lock in enumerate(locks)]
     line = [pair.key for pair in await store.range(prefix="l/", sort="create")]
-    await until(lambda: len(cluster.watched_keys(0)) == 5)
+    await until_async(lambda: len(cluster.watched_keys(0)) == 5)
     # The first holder watches its own key.
     assert sorted(cluster.watched_keys(0)) == sorted([line[0], *line[:4]])
     tokens = []
@@ -89,7 +89,7 @@ async def test_a_client_that_stops_waiting_is_skipped(
     with pytest.raises(asyncio.CancelledError):
         await waiting
     assert len(cluster.keys()) == 2
-    await until(lambda: cluster.watched_keys(0) == [first.key] * 2)
+    await until_async(lambda: cluster.watched_keys(0) == [first.key] * 2)
     assert not last.done()
     await first.release()
     await last
@@ -153,7 +153,7 @@ async def test_a_timeout_leaves_nothing_behind_and_names_the_holder(
         message = f"lock 'l' was not free within 60 s: {first.key!r}, created at revision {first.token}, is"
         for wait in (store.lock("l", timeout=60).acquire, enter):
             waiting = asyncio.ensure_future(wait())
-            await until(lambda: cluster.watched_keys(0) == [first.key] * 2)
+            await until_async(lambda: cluster.watched_keys(0) == [first.key] * 2)
             advance_clock(60)
             with pytest.raises(DeadlineError, match=message):
                 await waiting
@@ -183,8 +183,8 @@ async def test_a_cancellation_at_any_moment_leaves_nothing_behind(
             waiting.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await waiting
-        await until(lambda: len(cluster.keys()) == 1)
-    await until(lambda: cluster.keys() == [])
+        await until_async(lambda: len(cluster.keys()) == 1)
+    await until_async(lambda: cluster.keys() == [])
     # A lease whose grant was cancelled on its way has no key, and ends by itself.
     cluster.advance(60_000)
     assert leases(cluster) == 0
@@ -220,13 +220,13 @@ async def test_a_place_in_line_is_lost_with_its_key(
     first, second = store.lock("l"), store.lock("l")
     await first.acquire()
     waiting = await in_line(cluster, second, 1)
-    await until(lambda: len(cluster.watched_keys(0)) == 2)
+    await until_async(lambda: len(cluster.watched_keys(0)) == 2)
     await store.delete("l/", prefix=True)
     with pytest.raises(LockLostError, match="its key was deleted"):
         await waiting
     with pytest.raises(LockLostError):
         await first.release()
-    await until(lambda: leases(cluster) == 0)
+    await until_async(lambda: leases(cluster) == 0)
 
 
 async def test_a_place_in_line_is_lost_with_its_lease(
@@ -248,7 +248,7 @@ async def test_a_place_in_line_is_lost_with_its_lease(
 async def outcome(body: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
     """Run a coroutine that must end by itself, and return its task."""
     task = asyncio.create_task(body)
-    await until(task.done)
+    await until_async(task.done)
     return task
 
 
@@ -367,7 +367,7 @@ async def test_closing_the_client_ends_waiting_and_held_locks(cluster: WatchedCl
     holder = store.lock("l")
     await holder.acquire()
     waiting = await in_line(cluster, store.lock("l"), 1)
-    await until(lambda: len(cluster.watched_keys(0)) == 2)
+    await until_async(lambda: len(cluster.watched_keys(0)) == 2)
     await store.close()
     with pytest.raises((ClosedError, LockLostError)):
         await waiting
@@ -384,7 +384,7 @@ async def test_waiting_continues_when_the_watch_breaks(
     first, second = store.lock("l"), store.lock("l")
     await first.acquire()
     waiting = await in_line(cluster, second, 1)
-    await until(lambda: len(cluster.watched_keys(0)) == 2)
+    await until_async(lambda: len(cluster.watched_keys(0)) == 2)
     node = cluster.watches[0].serving
     assert node is not None
     node.stream.break_off()
@@ -399,7 +399,7 @@ async def test_waiting_continues_when_the_awaited_deletion_was_compacted(
     first, second = store.lock("l"), store.lock("l")
     await first.acquire()
     waiting = await in_line(cluster, second, 1)
-    await until(lambda: len(cluster.watched_keys(0)) == 2)
+    await until_async(lambda: len(cluster.watched_keys(0)) == 2)
     for node in cluster.watches[0].nodes:
         node.down = True
     cluster.watches[0].serving.stream.break_off()
@@ -438,13 +438,13 @@ async def test_the_locks_of_a_client_share_a_few_watches_and_still_notice_deleti
     for lock in held:
         await lock.acquire()
     waiting = [asyncio.create_task(store.lock(f"l{number}").acquire()) for number in range(5)]
-    await until(lambda: len(cluster.keys()) == 10 and len(cluster.watched_keys(0)) == 4)
+    await until_async(lambda: len(cluster.keys()) == 10 and len(cluster.watched_keys(0)) == 4)
     for lock in held:
         await store.delete(lock.key)
     for task in waiting:
         await (await task).release()
     for lock in held:
-        await until(lambda lock=lock: is_lost(lock))
+        await until_async(lambda lock=lock: is_lost(lock))
 
 
 def is_lost(lock: AsyncLock) -> bool:

@@ -15,8 +15,8 @@ from raftstate.errors import (
 )
 from raftstate.pb.v1 import common_pb2
 from tests.client.fake_cluster import hold, lose_leader, refuse
-from tests.client.waiting import until
 from tests.client.watched_cluster import WatchedCluster
+from tests.support.waiting import until_async
 
 
 def hold_next_write(cluster: WatchedCluster) -> tuple[asyncio.Event, asyncio.Event]:
@@ -67,8 +67,8 @@ async def test_a_release_that_was_cancelled_before_it_was_sent_is_still_done(
     releasing.cancel()
     with pytest.raises(asyncio.CancelledError):
         await releasing
-    await until(lambda: cluster.keys() == [])
-    await until(lambda: lock._turn is not None and lock._turn.is_released)
+    await until_async(lambda: cluster.keys() == [])
+    await until_async(lambda: lock._turn is not None and lock._turn.is_released)
     with pytest.raises(FailedPreconditionError, match="not held"):
         lock.check()
     async with lock:
@@ -86,7 +86,7 @@ async def test_leaving_the_block_releases_the_lock_even_if_it_is_cancelled(
             await leave.wait()
 
     task = asyncio.create_task(work())
-    await until(cluster.keys)
+    await until_async(cluster.keys)
     arrived, release = hold_next_write(cluster)
     leave.set()
     await arrived.wait()
@@ -94,7 +94,7 @@ async def test_leaving_the_block_releases_the_lock_even_if_it_is_cancelled(
     with pytest.raises(asyncio.CancelledError):
         await task
     release.set()
-    await until(lambda: cluster.keys() == [])
+    await until_async(lambda: cluster.keys() == [])
 
 
 async def test_closing_the_client_waits_for_a_cancelled_release(

@@ -13,6 +13,7 @@ import raftstate
 from raftstate._util.loop_calls import Call
 from raftstate.client.runtime import loop_thread
 from tests.client.fake_cluster import FakeCluster, hold
+from tests.support.waiting import until_async
 
 HANG_S = 60
 
@@ -69,8 +70,7 @@ async def test_closing_a_client_does_not_wait_for_an_interrupted_call_of_another
             interrupted.set()
             await asyncio.sleep(3_600)
         finally:
-            while not may_end.is_set():  # noqa: ASYNC110 - another thread sets it
-                await asyncio.sleep(0.01)
+            await until_async(may_end.is_set)
 
     def use() -> None:
         with raftstate.connect(url) as busy, raftstate.connect(url) as other:

@@ -19,7 +19,7 @@ from raftstate.errors import (
 )
 from raftstate.pb.v1 import common_pb2, watch_pb2
 from tests.client.fake_watch import FakeWatches, put, refused, take, unavailable, wanted
-from tests.client.waiting import until
+from tests.support.waiting import until_async
 
 # ---- streams that end
 
@@ -66,7 +66,7 @@ async def test_a_watch_that_was_not_created_yet_begins_at_the_present_of_the_nex
     nodes.nodes[0].silent = True
     watch = nodes.watch("k")
     entering = asyncio.create_task(watch.begin(5))
-    await until(lambda: nodes.nodes[0].stream is not None and nodes.nodes[0].stream.requests)
+    await until_async(lambda: nodes.nodes[0].stream is not None and nodes.nodes[0].stream.requests)
     nodes.nodes[0].stream.break_off()
     await entering
     assert [create.start_revision for create in nodes.nodes[1].streams[0].creates()] == [0]
@@ -80,7 +80,7 @@ async def test_a_watch_waits_for_a_node_that_lags(nodes: FakeWatches) -> None:
             nodes.write((b"k", b""))
         assert await take(watch, 3) == [(2, "k"), (3, "k"), (4, "k")]
         nodes.nodes[0].stream.break_off()
-        await until(lambda: nodes.nodes[1].stream is not None and nodes.nodes[1].stream.watches)
+        await until_async(lambda: nodes.nodes[1].stream is not None and nodes.nodes[1].stream.watches)
         nodes.nodes[1].stream.progress()
         nodes.nodes[1].apply(3)
         nodes.write((b"k", b""))
@@ -102,7 +102,7 @@ async def test_events_of_a_replaced_creation_are_ignored(nodes: FakeWatches) -> 
 
     async with nodes.watch("k") as watch:
         nodes.nodes[0].stream.break_off()
-        await until(lambda: nodes.nodes[1].stream is not None and nodes.nodes[1].stream.watches)
+        await until_async(lambda: nodes.nodes[1].stream is not None and nodes.nodes[1].stream.watches)
         nodes.nodes[1].stream.say(events=[watch_pb2.WatchEvents(watch_ids=[1], events=[put(b"k", 9)])])
         nodes.write((b"k", b""))
         assert await take(watch, 1) == [(2, "k")]
@@ -157,7 +157,7 @@ async def test_a_node_that_reports_twice_that_it_has_no_leader_is_left(
     monkeypatch.setattr(watch_stream, "QUIET_S", 0.01)
     async with nodes.watch("k"):
         nodes.nodes[0].leader_id = 0
-        await until(lambda: nodes.serving is nodes.nodes[1])
+        await until_async(lambda: nodes.serving is nodes.nodes[1])
         assert nodes.nodes[0].asked >= 2
 
 
@@ -168,14 +168,14 @@ async def test_a_stream_without_even_progress_notes_is_left(
     monkeypatch.setattr(watch_stream, "QUIET_S", 0.01)
     monkeypatch.setattr(watch_stream, "SILENT_S", 0.02)
     async with nodes.watch("k"):
-        await until(lambda: nodes.serving is nodes.nodes[1])
+        await until_async(lambda: nodes.serving is nodes.nodes[1])
 
 
 async def test_a_quiet_but_healthy_node_is_kept(nodes: FakeWatches, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_stream, "FIRST_S", 0.001)
     monkeypatch.setattr(watch_stream, "QUIET_S", 0.001)
     async with nodes.watch("k"):
-        await until(lambda: nodes.nodes[0].asked >= 20)
+        await until_async(lambda: nodes.nodes[0].asked >= 20)
         assert [len(node.streams) for node in nodes.nodes] == [1, 0, 0]
 
 
@@ -186,10 +186,10 @@ async def test_a_compacted_revision_ends_the_watch_after_the_events_before_it(no
     async with nodes.watch("k") as watch:
         for _ in range(3):
             nodes.write((b"k", b""))
-        await until(lambda: len(watch._inbox.events) == 3)
+        await until_async(lambda: len(watch._inbox.events) == 3)
         nodes.compacted = 9
         nodes.nodes[0].stream.break_off()
-        await until(lambda: watch._inbox.error is not None)
+        await until_async(lambda: watch._inbox.error is not None)
         assert await take(watch, 3) == [(2, "k"), (3, "k"), (4, "k")]
         for _ in range(2):
             with pytest.raises(OutOfRangeError, match="revision 4 is compacted") as caught:
@@ -231,7 +231,7 @@ async def test_a_stream_that_is_refused_for_good_ends_new_watches_only(nodes: Fa
         failure.error = refused(common_pb2.ERROR_CODE_RESOURCE_EXHAUSTED, "too many streams")
         nodes.nodes[0].silent = True
         other = asyncio.create_task(nodes.watch("k").begin(5))
-        await until(lambda: len(nodes.nodes[0].streams[0].creates()) == 2)
+        await until_async(lambda: len(nodes.nodes[0].streams[0].creates()) == 2)
         nodes.nodes[0].stream.end(failure)
         with pytest.raises(ResourceExhaustedError, match="too many streams"):
             await other
@@ -321,7 +321,7 @@ async def test_every_watch_gets_the_true_history_over_many_breaks(
         ]
 
     truth = {number: expected(number) for number in got}
-    await until(lambda: all(len(got[number]) >= len(truth[number]) for number in got))
+    await until_async(lambda: all(len(got[number]) >= len(truth[number]) for number in got))
     for _ in range(50):
         await asyncio.sleep(0)
     for number, events in got.items():

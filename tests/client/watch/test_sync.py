@@ -16,8 +16,8 @@ from raftstate.client.watch import inbox
 from raftstate.client.watch.sync import Watch
 from raftstate.client.watch.watch import AsyncWatch
 from raftstate.errors import ClosedError, DeadlineError, InvalidArgumentError
-from tests.client.waiting import until
 from tests.client.watched_cluster import WatchedCluster
+from tests.support.waiting import until_async
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ async def test_a_closed_watch_has_the_last_revision_that_was_handed_out(cluster:
 
     arrived = threading.Event()
     using = asyncio.create_task(asyncio.to_thread(use))
-    await until(lambda: len(cluster.history) == 5)
+    await until_async(lambda: len(cluster.history) == 5)
     arrived.set()
     await using
 
@@ -116,11 +116,11 @@ async def test_closing_from_another_thread_ends_a_blocked_iteration(cluster: Wat
     store = raftstate.connect(cluster.url)
     watch = store.watch("k")
     reading = asyncio.create_task(asyncio.to_thread(list, watch))
-    await until(lambda: cluster.watches and cluster.watched_keys(0))
+    await until_async(lambda: cluster.watches and cluster.watched_keys(0))
     await asyncio.to_thread(watch.close)
     assert await reading == []
     other = asyncio.create_task(asyncio.to_thread(list, store.watch("k")))
-    await until(lambda: cluster.watched_keys(0))
+    await until_async(lambda: cluster.watched_keys(0))
     await asyncio.to_thread(store.close)
     with pytest.raises(ClosedError):
         await other
@@ -147,7 +147,7 @@ async def test_threads_can_share_a_watch_that_is_parked_now_and_then(
     with raftstate.connect(cluster.url) as store:
         watch = store.watch(prefix="k", start_revision=1)
         await asyncio.to_thread(write, store)
-        await until(lambda: watch._async._inbox.parked)
+        await until_async(lambda: watch._async._inbox.parked)
         readers = [asyncio.create_task(asyncio.to_thread(read, watch)) for _ in range(3)]
         await asyncio.to_thread(done.wait, 20)
         assert sorted(got) == list(range(2, 602))
@@ -166,5 +166,5 @@ async def test_a_watch_that_is_garbage_collected_ends_at_its_node(cluster: Watch
     with raftstate.connect(cluster.url) as store:
         await asyncio.to_thread(use, store)
         gc.collect()
-        await until(lambda: cluster.watches[0].nodes[0].streams[0].cancels() == [1])
+        await until_async(lambda: cluster.watches[0].nodes[0].streams[0].cancels() == [1])
         await asyncio.to_thread(store.close)

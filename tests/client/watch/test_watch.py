@@ -20,7 +20,7 @@ from raftstate.errors import (
 )
 from raftstate.pb.v1 import common_pb2, watch_pb2
 from tests.client.fake_watch import FakeWatches, put, refused, take
-from tests.client.waiting import until
+from tests.support.waiting import until_async
 
 # ---- events
 
@@ -29,7 +29,7 @@ async def test_another_watch_can_continue_a_closed_one_without_a_gap(nodes: Fake
     async with nodes.watch(prefix="k") as watch:
         for number in range(6):
             nodes.write((f"k{number}".encode(), b""))
-        await until(lambda: len(watch._inbox.events) == 6)
+        await until_async(lambda: len(watch._inbox.events) == 6)
         taken = await take(watch, 2)
     assert watch.revision == taken[-1][0]
     again = nodes.watch(prefix="k", start_revision=watch.revision + 1)
@@ -58,7 +58,7 @@ async def test_a_watch_of_the_past_begins_there_even_if_it_is_not_entered(nodes:
             break
     assert got == [3, 4]
     gc.collect()
-    await until(lambda: nodes.serving is not None and nodes.serving.stream.cancels() == [1])
+    await until_async(lambda: nodes.serving is not None and nodes.serving.stream.cancels() == [1])
 
 
 async def test_many_watches_share_a_stream_and_each_event_is_decoded_once(nodes: FakeWatches) -> None:
@@ -105,7 +105,7 @@ async def test_a_progress_note_counts_once_the_events_before_it_were_handed_out(
         nodes.write((b"b", b""))
         assert nodes.serving is not None
         nodes.serving.stream.progress()
-        await until(lambda: watch._inbox.revision == 5)
+        await until_async(lambda: watch._inbox.revision == 5)
         assert watch.revision == 2
         await watch.next()
         assert watch.revision == 4
@@ -157,7 +157,7 @@ async def test_entering_a_watch_at_a_silent_node_names_the_node(nodes: FakeWatch
         with pytest.raises(DeadlineError, match=r"n1:1 did not create the watch within 0\.05 s"):
             async with nodes.watch("k", timeout_s=0.05):
                 pass
-        await until(lambda: len(nodes.watcher._inboxes) == 1)
+        await until_async(lambda: len(nodes.watcher._inboxes) == 1)
 
 
 async def test_next_has_a_deadline_and_loses_no_event_by_it_or_by_a_cancellation(nodes: FakeWatches) -> None:
@@ -192,14 +192,14 @@ async def test_closing_a_watch_ends_its_iteration_and_the_watch_at_the_node(node
 
     waiting = asyncio.create_task(iterate())
     nodes.write((b"k", b""))
-    await until(lambda: got)
+    await until_async(lambda: got)
     await watch.close()
     await watch.close()
     await waiting
     assert len(got) == 1
     with pytest.raises(ClosedError, match="the watch was closed"):
         await watch.next()
-    await until(lambda: nodes.nodes[0].stream.cancels() == [1])
+    await until_async(lambda: nodes.nodes[0].stream.cancels() == [1])
 
 
 async def test_a_new_watch_does_not_wait_for_the_cancellation_of_many_closed_ones(
@@ -228,7 +228,7 @@ async def test_a_new_watch_does_not_wait_for_the_cancellation_of_many_closed_one
 async def test_closing_the_client_ends_the_iteration_with_its_error(nodes: FakeWatches) -> None:
     watch = nodes.watch("k")
     waiting = asyncio.create_task(anext(watch))
-    await until(lambda: nodes.serving is not None and nodes.serving.stream.watches)
+    await until_async(lambda: nodes.serving is not None and nodes.serving.stream.watches)
     await nodes.close()
     with pytest.raises(ClosedError, match="client was closed"):
         await waiting
@@ -276,10 +276,10 @@ async def test_an_unread_watch_is_parked_and_continues_where_it_was(
         for number in range(100):
             nodes.write((b"slow", b"1"), (b"slow", b"2"), (b"fast", b""))
             assert (await fast.next(5)).revision == number + 2
-        await until(lambda: slow._inbox.parked)
+        await until_async(lambda: slow._inbox.parked)
         assert len(slow._inbox.events) == 16
         stream = nodes.nodes[0].streams[0]
-        await until(lambda: len(stream.watches) == 1)
+        await until_async(lambda: len(stream.watches) == 1)
         got = [await slow.next(5) for _ in range(200)]
         assert [event.revision for event in got] == [2 + number // 2 for number in range(200)]
         assert {event.value for event in got[::2]} == {b"1"}
@@ -293,12 +293,14 @@ async def test_a_parked_watch_is_created_again_before_its_last_event_is_taken(
     async with nodes.watch("k") as watch:
         for number in range(20):
             nodes.write((b"k", b""))
-            await until(lambda number=number: watch._inbox.parked or len(watch._inbox.events) == number + 1)
+            await until_async(
+                lambda number=number: watch._inbox.parked or len(watch._inbox.events) == number + 1
+            )
         assert watch._inbox.parked
         await take(watch, 11)
         assert watch._inbox.parked
         await take(watch, 1)
-        await until(lambda: len(nodes.nodes[0].streams[0].creates()) == 2)
+        await until_async(lambda: len(nodes.nodes[0].streams[0].creates()) == 2)
         assert watch._inbox.events
         assert await take(watch, 8) == [(revision, "k") for revision in range(14, 22)]
 
@@ -310,7 +312,7 @@ async def test_a_parked_watch_survives_a_break_and_is_not_created_before_it_is_r
     async with nodes.watch("slow") as slow, nodes.watch("fast") as fast:
         for _ in range(10):
             nodes.write((b"slow", b""))
-        await until(lambda: slow._inbox.parked)
+        await until_async(lambda: slow._inbox.parked)
         nodes.nodes[0].stream.break_off()
         nodes.write((b"fast", b""))
         await fast.next(5)

@@ -8,7 +8,6 @@ import re
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -27,6 +26,7 @@ from raftstate.errors import (
     OutOfRangeError,
 )
 from raftstate.supervisor import LocalCluster
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -287,10 +287,7 @@ def test_an_erased_key_leaves_no_trace_in_the_directory(tmp_path: Path, store: r
         store.put(secret, secret * size)
     assert files()
     erased = store.erase(secret)
-    deadline = time.monotonic() + 30
-    while store.erase_progress(erased)[0].state != "done":
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    until(lambda: store.erase_progress(erased)[0].state == "done")
     assert files() == []
     assert store.defragment("n1") > 0
 

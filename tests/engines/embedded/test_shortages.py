@@ -13,7 +13,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -21,6 +20,7 @@ from pathlib import Path
 import pytest
 
 import raftstate
+from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.processes,
@@ -64,19 +64,14 @@ class Program:
         return outcome == "ok"
 
     def put(self) -> None:
-        end = time.monotonic() + HANG_S
-        while not self.do("put", "ResourceExhaustedError"):
-            assert time.monotonic() < end, "writes are still refused"
-            time.sleep(0.05)
+        until(lambda: self.do("put", "ResourceExhaustedError"), "writes are still refused")
 
     def put_until_checkpoint(self) -> None:
-        file, end = self.folder / "data/state-1/checkpoint", time.monotonic() + HANG_S
+        file = self.folder / "data/state-1/checkpoint"
         with suppress(FileNotFoundError):  # after a failed sync, the state goes on in a copy
             before = file.read_bytes()
             self.put()
-            while file.read_bytes() == before:
-                assert time.monotonic() < end, "no checkpoint"
-                time.sleep(0.01)
+            until(lambda: file.read_bytes() != before, "no checkpoint")
 
     @contextmanager
     def failing(self, call: str, error: str, when: str) -> Iterator[None]:

@@ -13,7 +13,8 @@ import raftstate
 from raftstate.engines.postgres import joining, statements, watches
 from tests.engines.postgres.test_engine import fill
 from tests.engines.postgres.test_settings import assuming_app
-from tests.support.postgres_server import ON_POSTGRES, PostgresServer, needs_pgbouncer, until
+from tests.support.postgres_server import ON_POSTGRES, PostgresServer, needs_pgbouncer
+from tests.support.waiting import until
 
 psycopg = pytest.importorskip("psycopg")
 pytestmark = ON_POSTGRES

@@ -13,7 +13,8 @@ from raftstate.admin.doctor import postgres as doctor
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from tests.support.commands import Run
 from tests.support.etcd_server import EtcdServer, needs_etcd
-from tests.support.postgres_server import ON_POSTGRES, PostgresServer, until
+from tests.support.postgres_server import ON_POSTGRES, PostgresServer
+from tests.support.waiting import until
 from tests.ui.serving import serving
 
 pytestmark = ON_POSTGRES

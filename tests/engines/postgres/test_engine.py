@@ -17,7 +17,8 @@ import raftstate
 from raftstate import Delete, Get, Keyring, Put, Range, where
 from raftstate.engines.postgres import watches
 from raftstate.engines.postgres.connection import Connection
-from tests.support.postgres_server import ON_POSTGRES, PostgresServer, needs_pgbouncer, until
+from tests.support.postgres_server import ON_POSTGRES, PostgresServer, needs_pgbouncer
+from tests.support.waiting import until
 
 pytestmark = ON_POSTGRES
 

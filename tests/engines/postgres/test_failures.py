@@ -22,7 +22,8 @@ from raftstate.admin.doctor.finding import Verdict
 from raftstate.client.connection.url import parse_url
 from raftstate.engines.postgres import login
 from tests.support.commands import Run
-from tests.support.postgres_server import ON_POSTGRES, PostgresServer, until
+from tests.support.postgres_server import ON_POSTGRES, PostgresServer
+from tests.support.waiting import until
 
 pytestmark = ON_POSTGRES
 _WAITING = "select pid from pg_stat_activity where wait_event = 'SyncRep'"

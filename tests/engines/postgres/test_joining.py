@@ -15,7 +15,8 @@ import pytest
 
 import raftstate
 from tests.engines.postgres.test_settings import assuming_app
-from tests.support.postgres_server import ON_POSTGRES, PostgresServer, needs_pgbouncer, until
+from tests.support.postgres_server import ON_POSTGRES, PostgresServer, needs_pgbouncer
+from tests.support.waiting import until
 
 psycopg = pytest.importorskip("psycopg")
 pytestmark = ON_POSTGRES

@@ -10,7 +10,8 @@ import pytest
 import raftstate
 from raftstate.engines.postgres import stalls
 from tests.support.line import Line
-from tests.support.postgres_server import ON_POSTGRES, PostgresServer, until
+from tests.support.postgres_server import ON_POSTGRES, PostgresServer
+from tests.support.waiting import until
 
 pytestmark = ON_POSTGRES
 

@@ -20,8 +20,8 @@ from raftstate.engines.sqlite import database, snapshot, upkeep, watches, writer
 from raftstate.engines.sqlite.commands import Machine, clock_ms
 from raftstate.protocol import wrapped_keys
 from raftstate.server.machine import limits
-from tests.support.postgres_server import until
 from tests.support.sqlite_file import bytes_of, clock_shifted, locked, put_elsewhere, sql
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.sqlite
 

@@ -27,9 +27,9 @@ from raftstate.engines.sqlite import place
 from raftstate.engines.sqlite.commands import Machine
 from raftstate.engines.sqlite.connection import Connection
 from raftstate.engines.sqlite.writes import WriteStream
-from tests.support.postgres_server import until
 from tests.support.small_disk import small_disk
 from tests.support.sqlite_file import locked, put_elsewhere, sql
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.sqlite
 

@@ -12,8 +12,8 @@ import pytest
 
 import raftstate
 from raftstate.admin.doctor.sqlite import diagnose
-from tests.support.postgres_server import until
 from tests.support.small_disk import small_disk
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.processes]
 

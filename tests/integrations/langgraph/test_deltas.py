@@ -19,6 +19,7 @@ from typing import Annotated, Any
 import pytest
 
 import raftstate
+from tests.support.waiting import until
 
 pytest.importorskip("langgraph.channels.delta", reason="this LangGraph has no DeltaChannel")
 
@@ -195,8 +196,7 @@ def test_of_two_workers_that_resume_a_step_one_is_refused_and_the_other_ones_wor
 
     def is_second(state: State) -> dict[str, list[str]]:
         have_begun.wait()
-        while not any(channel == "said" for _, channel, _ in saver.get_tuple(thread()).pending_writes):
-            sleep(0.01)
+        until(lambda: any(channel == "said" for _, channel, _ in saver.get_tuple(thread()).pending_writes))
         return says("second")
 
     with ThreadPoolExecutor() as pool:

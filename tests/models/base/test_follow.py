@@ -24,6 +24,7 @@ from raftstate.models import JobStatus, Update
 from raftstate.models.base import follow
 from raftstate.supervisor import LocalCluster
 from tests.models.queue import queues
+from tests.support.waiting import until_async
 
 store = queues.store
 WAIT_S = 60
@@ -43,9 +44,11 @@ async def is_waiting(follower):
 
 async def watches(store, count):
     """Wait until the node serves so many watches."""
-    async with asyncio.timeout(WAIT_S):
-        while (await store.status())[0].watches != count:  # noqa: ASYNC110 - nothing tells when it changes
-            await asyncio.sleep(0.01)
+
+    async def is_reached():
+        return (await store.status())[0].watches == count
+
+    await until_async(is_reached)
 
 
 async def test_a_reader_gets_old_and_new_events_and_another_goes_on_from_any_of_them(store):

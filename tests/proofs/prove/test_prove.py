@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import signal
-import time
 from pathlib import Path
 
 import pytest
@@ -12,6 +11,7 @@ import pytest
 from raftstate._util.lifeline import Lifeline
 from tests.proofs.prove import nodes
 from tests.proofs.prove.schedules import FOUNDED, GROWN, NAMES, Schedule, draw
+from tests.support.waiting import until
 
 
 def test_the_same_seed_gives_the_same_events() -> None:
@@ -53,10 +53,7 @@ def test_every_drawn_schedule_is_possible() -> None:
 
 
 def until_said(node: nodes.Node, text: str) -> None:
-    deadline = time.monotonic() + 30
-    while text not in node.said():
-        assert time.monotonic() < deadline, node.said()
-        time.sleep(0.1)
+    until(lambda: text in node.said(), node.said)
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ from raftstate.server.storage import replacement
 from raftstate.server.storage.directory import DataDirectory
 from raftstate.server.storage.files import durable_write
 from raftstate.supervisor import free_ports
+from tests.support.waiting import until_async
 
 
 def settings_in(folder: Path, members: int, *, join: bool = False, name: str = "n1") -> NodeSettings:
@@ -150,8 +151,7 @@ async def test_two_of_three_members_wait_for_the_last_one_and_answer_probes_mean
             for settings, directory in zip(nodes[:2], directories[:2], strict=True)
         ]
         async with asyncio.timeout(60):
-            while not (read_founding(directories[0].path) or begin(1, [1])).ids:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+            await until_async(lambda: (read_founding(directories[0].path) or begin(1, [1])).ids)
             assert await probe(ports[3], "/livez") == (200, "ok\n")
             status, text = await probe(ports[3], "/readyz")
             assert (status, "no place in the cluster yet" in text) == (503, True)

@@ -21,6 +21,7 @@ from raftstate.server.storage.directory import DataDirectory
 from raftstate.supervisor import free_ports
 from tests.server.app.test_first_start import opened, settings_in
 from tests.server.node.members.test_wiped_peers import HOST, Peer
+from tests.support.waiting import until_async
 
 
 class Founder(Peer):
@@ -92,9 +93,7 @@ async def test_an_empty_directory_founds_no_cluster_once_a_later_member_has_call
         asking = asyncio.create_task(get_place(settings, directory, (), asyncio.Event()))
         await added.links.start(HOST, 0)
         try:
-            async with asyncio.timeout(20):
-                while read_founding(directory.path) is not None:  # noqa: ASYNC110 - there is no event for it
-                    await asyncio.sleep(0.01)
+            await until_async(lambda: read_founding(directory.path) is None)
         finally:
             await added.links.close()
             asking.cancel()

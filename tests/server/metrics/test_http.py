@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import http
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
@@ -12,6 +12,7 @@ import pytest_asyncio
 from raftstate.errors import ConfigError
 from raftstate.server.metrics import http as ops_http
 from raftstate.server.metrics.http import HttpServer, Query, Response
+from tests.support.waiting import until_async
 
 
 async def hello(query: Query) -> Response:
@@ -37,12 +38,6 @@ async def exchange(port: int, request: bytes) -> bytes:
     writer.close()
     await writer.wait_closed()
     return answer
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(10):
-        while not condition():  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.005)
 
 
 def asked(method: str, target: str) -> bytes:
@@ -132,8 +127,8 @@ async def test_a_client_that_does_not_read_the_answer_is_disconnected(
     reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1 << 10)
     writer.write(asked("GET", "/large"))
     # The reader buffers twice its limit, and then receives nothing more until `read` is called.
-    await until(lambda: len(server._connections) == 1)
-    await until(lambda: len(server._connections) == 0)
+    await until_async(lambda: len(server._connections) == 1)
+    await until_async(lambda: len(server._connections) == 0)
     try:
         assert len(await reader.read()) < 64 << 20
     except ConnectionResetError:
@@ -173,7 +168,7 @@ async def test_at_the_limit_new_connections_are_closed_while_all_others_have_req
     server = HttpServer({"/slow": slow})
     port = await server.start("127.0.0.1", 0)
     slow_ones = [asyncio.create_task(exchange(port, asked("GET", "/slow"))) for _ in range(2)]
-    await until(lambda: len(server._connections) == 2 and not server._silent)
+    await until_async(lambda: len(server._connections) == 2 and not server._silent)
     with pytest.raises((ConnectionResetError, AssertionError)):
         assert await exchange(port, asked("GET", "/slow"))
     free.set()

@@ -20,6 +20,7 @@ from raftstate.server.metrics.metrics import METRICS
 from raftstate.server.rpc.methods import call, methods_of
 from raftstate.server.storage import replacement
 from raftstate.supervisor import free_ports
+from tests.support.waiting import until_async
 
 
 def settings_in(
@@ -89,9 +90,7 @@ async def put(node: Node, key: bytes) -> None:
 
 async def test_a_scrape_returns_every_metric(tmp_path: Path) -> None:
     async with running(settings_in(tmp_path, "127.0.0.1:0")) as node:
-        async with asyncio.timeout(10):
-            while node.driver.applied.birth is None:  # noqa: ASYNC110 - the first command, by the node itself
-                await asyncio.sleep(0.001)
+        await until_async(lambda: node.driver.applied.birth is not None)  # the node writes the first command
         for number in range(3):
             await put(node, b"k%d" % number)
         status, text = await get(node.service.metrics_address, "/metrics")

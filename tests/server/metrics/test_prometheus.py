@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
-import time
 import urllib.error
 import urllib.parse
 import urllib.request
@@ -17,6 +16,7 @@ import pytest
 
 import raftstate
 from raftstate.supervisor import LocalCluster, free_ports
+from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.processes,
@@ -29,7 +29,6 @@ pytestmark = [
 ROOT = Path(__file__).resolve().parents[3]
 RULES = ROOT / "docs" / "alerts.yml"
 DASHBOARD = json.loads((ROOT / "docker" / "grafana" / "raftstate.json").read_text())
-WAIT_S = 60.0
 
 
 def promtool(*arguments: str, told: str = "") -> None:
@@ -87,13 +86,11 @@ class Prometheus:
             return None  # Prometheus is still starting
 
     def wait_for(self, path: str, condition: Callable[[Any], bool]) -> Any:
-        deadline = time.monotonic() + WAIT_S
-        while True:
+        def answer() -> Any:
             data = self.ask(path)
-            if data is not None and condition(data):
-                return data
-            assert time.monotonic() < deadline, f"{path}: {data}"
-            time.sleep(0.2)
+            return data is not None and condition(data) and data
+
+        return until(answer, lambda: f"{path}: {self.ask(path)}")
 
     def values(self, query: str) -> dict[str, float]:
         """Return the value of a query by instance."""

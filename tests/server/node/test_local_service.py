@@ -49,6 +49,7 @@ from raftstate.server.raft.types import ConfState, Entry, HardState
 from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.log.writer import LogWriter
 from raftstate.server.storage.state.state import StateStore
+from tests.support.waiting import until_async
 
 MODES = list(ReadConsistency)
 
@@ -189,9 +190,7 @@ async def test_a_read_of_a_node_that_can_t_replay_its_log_is_refused_at_once_and
 @pytest.fixture
 async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
     rig = Rig(tmp_path)
-    async with asyncio.timeout(10):
-        while rig.driver.applied.birth is None:  # noqa: ASYNC110 - no other entry comes by itself
-            await asyncio.sleep(0.001)
+    await until_async(lambda: rig.driver.applied.birth is not None)
     yield rig
     await rig.close()
     assert rig.halts == []
@@ -417,9 +416,7 @@ async def test_while_a_thread_applies_entries_the_node_reports_the_state_before_
     delete = long.commands.add(serial=2).delete
     delete.key, delete.range_end = b"k/", b"k0"
     writing = asyncio.ensure_future(rig.write(long))
-    async with asyncio.timeout(20):
-        while not applied.is_set():  # noqa: ASYNC110 - a thread sets it
-            await asyncio.sleep(0.001)
+    await until_async(applied.is_set)
     rig.driver._tick()
     meanwhile = rig.node.status().digest, rig.node.revision, rig.node.applied_index
     ahead = rig.machine.revision

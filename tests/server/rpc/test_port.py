@@ -22,6 +22,7 @@ from raftstate.server.rpc.port.turns import STARTS_A_TURN, Turns
 from raftstate.server.rpc.server import RpcServer
 from tests.server.rpc.fake_node import FakeNode, Gate, take
 from tests.server.rpc.guarded import trailer_of
+from tests.support.waiting import until_async
 
 
 @pytest.mark.case(127)
@@ -55,8 +56,7 @@ async def test_a_burst_of_large_requests_is_spread_over_turns_and_a_small_one_pa
     monkeypatch.setattr(serving, "_request_of_user", read_together)
     monkeypatch.setattr(serving.methods, "call", note)
     large = [served.kv.Put(kv_pb2.PutRequest(key=b"k", value=bytes(600_000))) for _ in range(10)]
-    while all_are_read.n_waiting < len(large):  # noqa: ASYNC110 - a barrier has no event for it
-        await asyncio.sleep(0.01)
+    await until_async(lambda: all_are_read.n_waiting >= len(large))
     calls = asyncio.gather(*large, served.kv.Put(kv_pb2.PutRequest(key=b"k")))
     while not calls.done():
         await asyncio.sleep(0)

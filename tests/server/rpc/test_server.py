@@ -23,6 +23,7 @@ from raftstate.server.rpc.watch import WatchHandlers
 from tests.server.rpc.conftest import Served
 from tests.server.rpc.fake_node import FakeNode, Gate, take
 from tests.support.line import Line
+from tests.support.waiting import until_async
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
@@ -82,9 +83,7 @@ async def test_the_streams_of_a_disconnected_client_end(fast_server: RpcServer) 
         await stream.read()
         assert fast_server.meter.under_way[watch] == 1
         line.cut()
-        async with asyncio.timeout(30):
-            while fast_server.meter.under_way[watch]:  # noqa: ASYNC110 - there is no event for it
-                await asyncio.sleep(0.02)
+        await until_async(lambda: not fast_server.meter.under_way[watch])
 
 
 async def test_clients_may_ping_as_often_as_the_server_allows(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,6 @@ import secrets
 import shutil
 import ssl
 import subprocess
-import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -21,10 +20,10 @@ import yaml
 from raftstate.cli.cluster.make_certificates import make_authority, make_certificate
 from raftstate.supervisor import free_ports
 from tests.support.etcd_server import EtcdServer
+from tests.support.waiting import until
 
 ROOT = Path(__file__).resolve().parents[3]
 CHART = ROOT / "docker/chart"
-WAIT_S = 120
 
 Objects = dict[tuple[str, str], Any]
 """Objects of Kubernetes by their kind and name."""
@@ -72,13 +71,13 @@ def pod_of(workload: Any) -> Any:
 
 def eventually(holds: Callable[[], object], describe: Callable[[], str]) -> None:
     """Wait until something holds. A refused connection means "not yet"."""
-    deadline_s = time.monotonic() + WAIT_S
-    while True:
+
+    def answers() -> object:
         with suppress(OSError):
-            if holds():
-                return
-        assert time.monotonic() < deadline_s, describe()
-        time.sleep(0.1)
+            return holds()
+        return False
+
+    until(answers, describe)
 
 
 class ApiServer:

@@ -10,6 +10,7 @@ import pytest
 
 from raftstate import AsyncClient, NodeStatus, connect_async
 from raftstate.supervisor import LocalCluster
+from tests.support.waiting import until_async
 from tests.system.processes.load import Load, check
 
 pytestmark = pytest.mark.processes
@@ -28,11 +29,11 @@ async def fill_and_empty(store: AsyncClient, mb: int) -> None:
     revision = (await store.delete("bulk/", prefix=True)).revision
     await store.put("kept/last", b"")
     await store.compact(revision + 1)
-    async with asyncio.timeout(60):
-        while True:  # until the nodes have deleted the compacted history
-            if all(node.state_free_bytes > mb << 19 for node in await store.status()):
-                break
-            await asyncio.sleep(0.2)
+
+    async def history_is_deleted() -> bool:
+        return all(node.state_free_bytes > mb << 19 for node in await store.status())
+
+    await until_async(history_is_deleted)
 
 
 async def status_of(store: AsyncClient, endpoint: str) -> NodeStatus:
@@ -41,12 +42,11 @@ async def status_of(store: AsyncClient, endpoint: str) -> NodeStatus:
 
 
 async def rewritten(store: AsyncClient, endpoint: str) -> NodeStatus:
-    async with asyncio.timeout(120):
-        while True:
-            node = await status_of(store, endpoint)
-            if not node.rebuild:
-                return node
-            await asyncio.sleep(0.05)
+    async def status_after_it() -> NodeStatus | None:
+        node = await status_of(store, endpoint)
+        return None if node.rebuild else node
+
+    return await until_async(status_after_it)
 
 
 class Probe:

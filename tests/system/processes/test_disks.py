@@ -7,7 +7,6 @@ import os
 import re
 import shutil
 import subprocess
-import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -24,6 +23,7 @@ from raftstate import (
 )
 from raftstate.supervisor import LocalCluster
 from tests.support.small_disk import SmallDisk, small_disk
+from tests.support.waiting import until_async
 from tests.system.processes.load import Ledger, Load, check
 
 VALUE = b"x" * (64 << 10)
@@ -64,18 +64,19 @@ async def fill(client: AsyncClient, prefix: str, values_max: int = 4_000) -> tup
     raise AssertionError(f"{values_max} values of {len(VALUE)} bytes were taken")
 
 
-async def until_taken(client: AsyncClient, key: str, seconds: float = 30) -> None:
+async def until_taken(client: AsyncClient, key: str) -> None:
     """Put a value, and repeat that until the cluster accepts it."""
-    deadline = time.monotonic() + seconds
-    while True:
+    refusals = []
+
+    async def is_taken() -> bool:
         try:
             await client.put(key, VALUE, timeout=10)
-        except (ResourceExhaustedError, IndefiniteError):
-            if time.monotonic() > deadline:
-                raise
-            await asyncio.sleep(0.1)
-        else:
-            return
+        except (ResourceExhaustedError, IndefiniteError) as error:
+            refusals.append(error)
+            return False
+        return True
+
+    await until_async(is_taken, lambda: refusals[-1:])
 
 
 async def missing(client: AsyncClient, keys: list[str]) -> list[str]:
@@ -185,16 +186,12 @@ async def test_after_a_failed_sync_of_its_log_a_node_copies_the_log_and_serves_a
         async with traced(pid, "fdatasync:error=EIO:when=1"):
             before = load.total
             await load.until(before + 300)
-            async with asyncio.timeout(30):
-                while "copying the log" not in log_of(cluster, leader):  # noqa: ASYNC110 - a file gives no signal
-                    await asyncio.sleep(0.05)
+            await until_async(lambda: "copying the log" in log_of(cluster, leader))
         before = load.total
         await load.until(before + 200)
         ledger = await load.stop()
         await check(client, ledger, "load")
-        async with asyncio.timeout(30):
-            while not await serves(node.endpoint, ledger):  # noqa: ASYNC110 - a node gives no signal
-                await asyncio.sleep(0.1)
+        await until_async(lambda: serves(node.endpoint, ledger))
     assert node.pid == pid
     assert "Input/output error" in log_of(cluster, leader)
 
@@ -249,9 +246,7 @@ async def test_a_single_node_recovers_whichever_page_its_disk_failed_to_write(tm
                 before = stops_and_starts()
                 async with traced(cluster.node(name).pid, f"pwrite64:error=EIO:when={failing}"):
                     write = asyncio.create_task(client.put(f"k{failing}", b"1", timeout=60))
-                    async with asyncio.timeout(60):
-                        while stops_and_starts() == before:  # noqa: ASYNC110
-                            await asyncio.sleep(0.01)
+                    await until_async(lambda before=before: stops_and_starts() != before)
                 await write
             assert (await client.range(prefix="k")).count == 3
 
@@ -268,6 +263,4 @@ async def test_a_leader_whose_sync_hangs_is_replaced_and_comes_back(cluster: Loc
             await client.put("other", b"1", timeout=20)  # succeeds while the old leader's sync still hangs
             await hung
         async with connect_async(cluster.node(leader).endpoint) as alone:
-            async with asyncio.timeout(30):
-                while await alone.get("other", consistency="local", timeout=20) is None:  # noqa: ASYNC110
-                    await asyncio.sleep(0.1)
+            await until_async(lambda: alone.get("other", consistency="local", timeout=20))

@@ -8,7 +8,6 @@ import os
 import re
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,6 +23,7 @@ from tests.admin.backup.test_keys import holding
 from tests.encryption.conftest import MASTERS, keyring
 from tests.encryption.things import add_without_owner, fill, seen
 from tests.support.etcd_server import EtcdServer, needs_etcd
+from tests.support.waiting import until
 from tests.system.processes.test_erase import files_with
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -48,10 +48,7 @@ def memory_has(pid: int, wanted: tuple[bytes, ...]) -> set[bytes]:
 
 
 def until_erased(store, index):
-    deadline = time.monotonic() + 60
-    while any(member.state != "done" for member in store.erase_progress(index)):
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
+    until(lambda: all(member.state == "done" for member in store.erase_progress(index)))
 
 
 def wrapped_key(raw, store, name):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -14,6 +13,7 @@ from raftstate import AsyncClient, Delete, EraseResult, Put, Range, connect_asyn
 from raftstate.admin.offline.check import check as check_folder
 from raftstate.protocol.wrapped_keys import PREFIX
 from raftstate.supervisor import LocalCluster
+from tests.support.waiting import until_async
 from tests.system.processes.load import Load, check
 
 pytestmark = pytest.mark.processes
@@ -23,7 +23,6 @@ KEY = b"people/" + MARK * 3
 """The key is so long that the index of its past versions splits it into several parts."""
 VALUE = b"Vx3w-value-"
 """Marks the values alone. An erase that keeps the history of others leaves the key's name there."""
-DONE_S = 60.0
 
 
 def files_with(directory: Path, wanted: bytes = MARK) -> set[str]:
@@ -61,13 +60,15 @@ async def fill(store: AsyncClient) -> None:
 
 async def until_done(store: AsyncClient, erased: EraseResult, *, but: tuple[str, ...] = ()) -> dict[str, str]:
     """Wait until all members except `but` have erased the key; return the state of each member."""
-    deadline = time.monotonic() + DONE_S
-    while True:
+    states: dict[str, str] = {}
+
+    async def is_done() -> bool:
+        nonlocal states
         states = {each.name: each.state for each in await store.erase_progress(erased)}
-        if all(state == "done" for name, state in states.items() if name not in but):
-            return states
-        assert time.monotonic() < deadline, (states, await store.status())
-        await asyncio.sleep(0.1)
+        return all(state == "done" for name, state in states.items() if name not in but)
+
+    await until_async(is_done, lambda: states)
+    return states
 
 
 @asynccontextmanager
@@ -86,12 +87,11 @@ async def test_no_file_holds_an_erased_key_while_clients_go_on_writing(cluster: 
     async with loaded(cluster) as (store, load):
         await fill(store)
         names = [node.name for node in cluster.nodes]
-        deadline = time.monotonic() + 10
-        while not all(
-            {"log/data.mdb"} < files_with(data(cluster, name)) for name in names
-        ):  # until each node has the key in its log and in its state
-            assert time.monotonic() < deadline, {n: files_with(data(cluster, n)) for n in names}
-            await asyncio.sleep(0.1)
+        # Each node must have the key in its log and in its state.
+        await until_async(
+            lambda: all({"log/data.mdb"} < files_with(data(cluster, name)) for name in names),
+            lambda: {n: files_with(data(cluster, n)) for n in names},
+        )
         before = load.total
         async with store.watch(prefix="people/", prev_kv=True) as watch:
             erased = await store.erase(KEY)

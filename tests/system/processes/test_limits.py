@@ -8,7 +8,6 @@ import asyncio
 import json
 import subprocess
 import sys
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -31,6 +30,7 @@ from raftstate.errors import (
 from raftstate.pb.v1 import common_pb2, kv_pb2, lease_pb2, session_pb2, txn_pb2, watch_pb2
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
 from tests.server.rpc.errors import refusal
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.gate, pytest.mark.processes]
 
@@ -290,8 +290,7 @@ async def test_without_a_leader_a_write_is_refused_with_the_term_and_the_leader_
 def _deposed(endpoint: str) -> None:
     """Wait until a leader without followers has stepped down."""
     with raftstate.connect(endpoint, timeout=5) as client:
-        while any(node.role == "leader" for node in client.status()):
-            time.sleep(0.05)
+        until(lambda: not any(node.role == "leader" for node in client.status()))
 
 
 def serve(*arguments: str) -> subprocess.CompletedProcess[str]:

@@ -13,6 +13,7 @@ import pytest
 from raftstate import connect_async
 from raftstate.supervisor import LocalCluster
 from tests.server.storage.log_regions import flip, regions
+from tests.support.waiting import until_async
 from tests.system.processes.load import Load, check
 
 pytestmark = pytest.mark.processes
@@ -66,21 +67,20 @@ def damage(log: Path, what: str) -> None:
 
 async def whole_again(cluster: LocalCluster, url: str) -> None:
     """Wait until all three nodes are voters without alarms."""
-    async with connect_async(url, timeout=30) as client, asyncio.timeout(60):
-        while True:
-            statuses = await client.status()
-            if len(statuses) == 3 and not any(status.alarms for status in statuses):
-                voters = [member for member in statuses[0].members if not member.learner]
-                if len(voters) == 3:
-                    return
-            await asyncio.sleep(0.05)
+
+    async def is_whole() -> bool:
+        statuses = await client.status()
+        if len(statuses) != 3 or any(status.alarms for status in statuses):
+            return False
+        return sum(not member.learner for member in statuses[0].members) == 3
+
+    async with connect_async(url, timeout=30) as client:
+        await until_async(is_whole)
 
 
 async def replaced(cluster: LocalCluster, name: str) -> None:
     """Wait until a running node has noticed that its log is lost, and was replaced."""
-    async with asyncio.timeout(30):
-        while "starting without data" not in cluster.node(name).log.read_text():  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+    await until_async(lambda: "starting without data" in cluster.node(name).log.read_text())
 
 
 @pytest.mark.case(50)

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -21,15 +21,9 @@ import raftstate
 from raftstate.client import Client, MemberList
 from raftstate.errors import FailedPreconditionError, RaftstateError
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster, free_ports
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.processes
-
-
-def until(condition: Callable[[], object], timeout_s: float = 60) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def voters(members: MemberList) -> list[str]:

@@ -20,6 +20,7 @@ from raftstate.admin.joiner_folder import write_joiner
 from raftstate.client import MemberAdded
 from raftstate.errors import RaftstateError
 from raftstate.supervisor import LocalCluster
+from tests.support.waiting import until_async
 from tests.system.processes.load import Load, check
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -54,14 +55,13 @@ async def remove(client: AsyncClient, names: list[str]) -> None:
 
 
 async def until_voters(client: AsyncClient, names: list[str]) -> None:
-    deadline = time.monotonic() + STEP_S
-    while True:
+    async def are_the_voters() -> bool:
         with contextlib.suppress(RaftstateError):
             members = await client.members(timeout=5)
-            if sorted(member.name for member in members if not member.learner) == names:
-                return
-        assert time.monotonic() < deadline, f"the voters are not {names}"
-        await asyncio.sleep(0.1)
+            return sorted(member.name for member in members if not member.learner) == names
+        return False
+
+    await until_async(are_the_voters, f"the voters are not {names}")
 
 
 class Spared:
@@ -145,9 +145,7 @@ async def test_no_write_is_lost_while_members_are_added_replaced_and_removed(tmp
                 await remove(client, ["n1", "n2"])
                 await until_voters(client, ["n3", "n4", "n5"])
                 await load.until(load.total + 500)
-                async with asyncio.timeout(STEP_S):
-                    while len(killed) < KILLS_MIN:  # noqa: ASYNC110 - needed on a fast machine only
-                        await asyncio.sleep(0.1)
+                await until_async(lambda: len(killed) >= KILLS_MIN)  # needed on a fast machine only
             ledger = await load.stop()
             await check(client, ledger, "load")
             last = max(ledger.acknowledged.values())

@@ -12,6 +12,7 @@ import pytest
 
 from raftstate import AsyncClient, NodeStatus, connect_async
 from raftstate.supervisor import LocalCluster
+from tests.support.waiting import until_async
 from tests.system.processes.load import Load, check
 
 pytestmark = pytest.mark.processes
@@ -63,23 +64,21 @@ async def follower_behind(cluster: LocalCluster, client: AsyncClient, load: Load
 
 
 async def until_caught_up(client: AsyncClient, name: str) -> None:
-    async with asyncio.timeout(60):
-        while True:
-            nodes = {status.name: status for status in await statuses(client)}
-            if name in nodes and len(nodes) == 3:
-                ahead = max(status.commit_index for status in nodes.values())
-                if nodes[name].applied_index >= ahead - MARGIN:
-                    return
-            await asyncio.sleep(0.1)  # another process gives no signal
+    async def has_caught_up() -> bool:
+        nodes = {status.name: status for status in await statuses(client)}
+        if name not in nodes or len(nodes) != 3:
+            return False
+        return nodes[name].applied_index >= max(status.commit_index for status in nodes.values()) - MARGIN
+
+    await until_async(has_caught_up)
 
 
 async def until_equal(client: AsyncClient) -> None:
-    async with asyncio.timeout(60):
-        while True:
-            nodes = await statuses(client)
-            if len(nodes) == 3 and len({(node.applied_index, node.digest) for node in nodes}) == 1:
-                return
-            await asyncio.sleep(0.1)
+    async def are_equal() -> bool:
+        nodes = await statuses(client)
+        return len(nodes) == 3 and len({(node.applied_index, node.digest) for node in nodes}) == 1
+
+    await until_async(are_equal)
 
 
 @pytest.mark.slow

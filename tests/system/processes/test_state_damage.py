@@ -16,6 +16,7 @@ from raftstate import AsyncClient, RaftstateError, connect_async
 from raftstate.server.storage.state.generation import current_generation
 from raftstate.supervisor import LocalCluster
 from tests.server.storage.state_regions import flip, state_regions
+from tests.support.waiting import until_async
 from tests.system.processes.load import Load, check
 
 pytestmark = pytest.mark.processes
@@ -95,21 +96,19 @@ async def reading(cluster: LocalCluster, name: str, *, missing_is_wrong: bool) -
 
 async def whole_again(cluster: LocalCluster, name: str) -> None:
     """Wait until no node has an alarm, and the node `name` has almost caught up with the others."""
-    async with connect_async(cluster.url, timeout=30) as client, asyncio.timeout(60):
-        while True:
-            statuses = {status.name: status for status in await client.status()}
-            quiet = len(statuses) == 3 and not any(status.alarms for status in statuses.values())
-            if quiet and statuses[name].applied_index + 500 >= max(
-                s.applied_index for s in statuses.values()
-            ):
-                return
-            await asyncio.sleep(0.05)
+
+    async def is_whole() -> bool:
+        statuses = {status.name: status for status in await client.status()}
+        if len(statuses) != 3 or any(status.alarms for status in statuses.values()):
+            return False
+        return statuses[name].applied_index + 500 >= max(each.applied_index for each in statuses.values())
+
+    async with connect_async(cluster.url, timeout=30) as client:
+        await until_async(is_whole)
 
 
 async def until_logged(cluster: LocalCluster, name: str, *words: str) -> None:
-    async with asyncio.timeout(60):
-        while not any(word in cluster.node(name).log.read_text() for word in words):  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+    await until_async(lambda: any(word in cluster.node(name).log.read_text() for word in words))
 
 
 def supervise(cluster: LocalCluster, name: str, *words: str) -> None:

@@ -33,8 +33,8 @@ from raftstate.config.owner_token import owner_token
 from raftstate.errors import ConfigError, PermissionDeniedError, UnauthenticatedError
 from raftstate.pb.v1 import cluster_pb2, kv_pb2, kv_pb2_grpc
 from raftstate.supervisor import free_ports
-from tests.client.waiting import until
 from tests.support.line import Line
+from tests.support.waiting import until_async
 from tests.system.tls.conftest import LOOPBACK, Authority
 
 Serve = Callable[..., AbstractContextManager[str]]
@@ -170,7 +170,7 @@ async def test_the_log_has_the_client_s_address(
         ):
             request = kv_pb2.EraseRequest(key=b"k")
             await kv_pb2_grpc.KVStub(channel).Erase(request, timeout=30, wait_for_ready=True)
-            await until(lambda: "administration" in caplog.text)  # another thread writes the log
+            await until_async(lambda: "administration" in caplog.text)  # another thread writes the log
     [told] = [message for message in caplog.messages if "administration" in message]
     assert re.search(r"\b127\.0\.0\.2:\d+", told)
 

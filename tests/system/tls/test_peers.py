@@ -13,6 +13,7 @@ from raftstate._util.tls_listener import Security
 from raftstate.server.node.members import first_start
 from raftstate.server.node.peers.frames import Channel, FrameReader, Hello, Welcome, encode
 from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
+from tests.support.waiting import until_async
 from tests.system.tls.conftest import LOOPBACK, Authority
 
 CLUSTER = 7
@@ -82,9 +83,7 @@ async def test_a_new_node_without_tls_logs_that_it_needs_certificates(
     peers = {1: (f"{LOOPBACK}:{port}",)}
     asking = asyncio.create_task(first_start.ask_for_place(local, peers, (LOOPBACK, 0), f"{LOOPBACK}:1", 1))
     try:
-        async with asyncio.timeout(10):
-            while "start this one with --tls DIR" not in caplog.text:  # noqa: ASYNC110 - it only logs
-                await asyncio.sleep(0.01)
+        await until_async(lambda: "start this one with --tls DIR" in caplog.text)
     finally:
         asking.cancel()
         await asyncio.gather(asking, return_exceptions=True)
@@ -99,9 +98,7 @@ async def test_while_tls_is_optional_a_node_connects_to_peers_with_and_without_i
     one = links(1, security, {2: f"{LOOPBACK}:{await other.start(LOOPBACK, 0)}"})
     await one.start(LOOPBACK, 0)
     try:
-        async with asyncio.timeout(10):
-            while not one.connected(2):  # noqa: ASYNC110 - links report only lost connections
-                await asyncio.sleep(0)
+        await until_async(lambda: one.connected(2))
         assert one._reached_plainly == (set() if other_speaks_tls else {2})
     finally:
         await one.close()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import tempfile
@@ -15,6 +14,7 @@ from bench.job_worker import workers
 from bench.processes import cpu_of_descendants
 from bench.queues import system
 from bench.systems import UnavailableError
+from tests.support.waiting import until_async
 from tests.tools.bench.test_agents import skip_if
 from tests.tools.bench.test_bench import bench
 
@@ -48,8 +48,7 @@ async def test_a_queue_is_empty_only_after_a_worker_has_done_its_job(name: str) 
                 assert not await queue.is_empty()
                 started.tell("work")
                 assert float(await started.hear()) > 0
-                while not await queue.is_empty():  # noqa: ASYNC110 - not every system can tell when it is
-                    await asyncio.sleep(0.01)
+                await until_async(queue.is_empty)
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ from raftstate.server.raft.types import Entry, HardState
 from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.log.writer import LogWriter
 from raftstate.server.storage.state.state import StateStore
+from tests.support.waiting import until_async
 
 MARGIN_BYTES = 4 << 20
 MARGIN_ENTRIES = 200_000
@@ -73,9 +74,7 @@ class Rig:
             await self.apply(self.entry(self.puts([f"k{n:03d}" for n in range(500)], b"%d" % number)))
 
     async def until_swept(self) -> None:
-        async with asyncio.timeout(20):
-            while self.machine.sweep_pending:  # noqa: ASYNC110 - there is no event for it
-                await asyncio.sleep(0.001)
+        await until_async(lambda: not self.machine.sweep_pending)
 
     def puts(self, keys: list[str], value: bytes) -> CommandBatch:
         batch = CommandBatch()

@@ -29,6 +29,7 @@ from raftstate.server.storage.state import checkpoint as checkpoint_module
 from raftstate.server.storage.state.state import ReadTransaction, StateStore
 from raftstate.server.storage.state.transactions import WritableRows
 from tests.server.node.files.rig import MARGIN_BYTES, Rig
+from tests.support.waiting import until_async
 
 
 async def test_lazy_portions_share_a_transaction_and_each_gets_its_own_results(rig: Rig) -> None:
@@ -93,9 +94,7 @@ async def test_a_long_portion_that_began_on_the_loop_is_undone_on_a_thread(rig: 
 async def test_the_log_is_cut_by_bytes_if_its_entries_are_large(rig: Rig) -> None:
     for number in range(12):
         await rig.apply(rig.entry(rig.puts([f"k{number}"], b"x" * (1 << 20))))
-    async with asyncio.timeout(20):
-        while rig.log.first_index() == 1:  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.01)
+    await until_async(lambda: rig.log.first_index() != 1)
     assert rig.log.first_index() <= rig.state.durable_applied_index
     kept = sum(len(entry.data) for entry in rig.log.entries(rig.log.first_index(), rig.index + 1, 1 << 30))
     assert kept >= MARGIN_BYTES
@@ -124,15 +123,11 @@ async def test_observers_hear_of_each_transaction_that_changes_the_newest_or_the
 
 
 async def until_durable(rig: Rig, index: int) -> None:
-    async with asyncio.timeout(20):
-        while rig.state.durable_applied_index < index:  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.001)
+    await until_async(lambda: rig.state.durable_applied_index >= index)
 
 
 async def until_cut(rig: Rig, first_index: int) -> None:
-    async with asyncio.timeout(20):
-        while rig.log.first_index() != first_index:  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.001)
+    await until_async(lambda: rig.log.first_index() == first_index)
 
 
 class FullDisk:
@@ -166,9 +161,7 @@ class FullDisk:
         durable_write(path, content)
 
     async def until_refused(self, times: int) -> None:
-        async with asyncio.timeout(20):
-            while self.refused < times:  # noqa: ASYNC110 - there is no event for it
-                await asyncio.sleep(0.001)
+        await until_async(lambda: self.refused >= times)
 
 
 @pytest.mark.case(65)
@@ -401,9 +394,7 @@ async def test_the_log_is_cut_again_if_space_becomes_short_during_a_cut(
         await rig.apply(rig.entry(rig.puts(["k"], b"%d" % number)))
     rig.applier.checkpoints.take()
     await until_durable(rig, 12)
-    async with asyncio.timeout(20):
-        while not held:  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+    await until_async(lambda: held)
     rig.applier.log.set_space_short(short=True)
     assert len(held) == 1
     monkeypatch.setattr(rig.writer, "compact", compact)
@@ -538,9 +529,8 @@ async def test_waiting_entries_that_an_adopted_state_already_holds_are_not_appli
     rig.index = prepared.metadata.index
     assert called == ["adopted"]
     assert rig.machine.applied_index == prepared.metadata.index
+    await until_async(lambda: rig.applier._lazy_timer is None)
     async with asyncio.timeout(20):
-        while rig.applier._lazy_timer is not None:  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.001)
         await rig.apply(rig.entry(rig.puts(["c"], b"v")), lazily=True)
 
 
@@ -604,9 +594,7 @@ async def test_the_log_drops_its_first_entry_at_once_but_no_entry_that_is_still_
     needed: list[int | None] = [1]
     rig.events.log_needed_from = lambda: needed[0]
     await rig.apply(rig.entry(rig.puts(["a"], b"v")))
-    async with asyncio.timeout(20):
-        while rig.log.first_index() != 2:  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.001)
+    await until_async(lambda: rig.log.first_index() == 2)
     rig.applier.log.margin_entries = 1
     for _ in range(8):
         await rig.apply(rig.entry(rig.puts(["a"], b"v")))
@@ -631,7 +619,11 @@ async def log_begins(rig: Rig, index: Callable[[], int]) -> None:
 
 async def checkpointed(rig: Rig) -> None:
     """Wait until the whole state is durable and no cut of the log is under way."""
-    async with asyncio.timeout(20):
-        while rig.state.durable_applied_index < rig.index or rig.applier.log.is_under_way:
-            rig.applier.checkpoints.take()
-            await asyncio.sleep(0.001)
+
+    def is_done() -> bool:
+        if rig.state.durable_applied_index >= rig.index and not rig.applier.log.is_under_way:
+            return True
+        rig.applier.checkpoints.take()
+        return False
+
+    await until_async(is_done)

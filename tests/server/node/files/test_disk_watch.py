@@ -6,7 +6,7 @@ import asyncio
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -20,6 +20,7 @@ from raftstate.server.node.service import ReadConsistency
 from raftstate.server.storage.reserve import Reserve
 from raftstate.server.storage.space import FileSystem
 from tests.server.node.test_local_service import Rig, reader
+from tests.support.waiting import until_async
 
 MB = 1 << 20
 
@@ -59,11 +60,6 @@ class Watched(Rig):
     def writes(self) -> Writes:
         return self.driver.requests.gate.writes
 
-    async def until(self, condition: Callable[[], object]) -> None:
-        async with asyncio.timeout(20):
-            while not condition():  # noqa: ASYNC110 - there is no event for it
-                await asyncio.sleep(0.005)
-
     async def delete(self, key: bytes) -> None:
         batch = CommandBatch()
         batch.commands.add(serial=1).delete.key = key
@@ -90,7 +86,7 @@ async def test_the_floors_apply_from_the_start_and_end_by_themselves(node: Watch
     await node.delete(b"a")
     assert len(node.driver.health.alarms) == 1
     node.free_bytes = 5 * MB
-    await node.until(lambda: node.writes is Writes.NONE)
+    await until_async(lambda: node.writes is Writes.NONE)
     with pytest.raises(ResourceExhaustedError, match="only reads go on"):
         await node.delete(b"a")
     async with reader(node, ReadConsistency.LINEARIZABLE) as state:
@@ -98,7 +94,7 @@ async def test_the_floors_apply_from_the_start_and_end_by_themselves(node: Watch
     # The only voter stays leader: it must take deletions once there is some room.
     assert node.driver.health.may_lead
     node.free_bytes = 90 * MB
-    await node.until(lambda: node.writes is Writes.ALL)
+    await until_async(lambda: node.writes is Writes.ALL)
     await node.put(b"a", b"1")
     assert node.driver.health.alarms == ()
 
@@ -108,10 +104,10 @@ async def test_while_disk_space_is_short_the_log_is_cut_closely(node: Watched) -
     node.watch.start()
     assert not node.applier.log.space_is_short
     node.free_bytes = 15 * MB
-    await node.until(lambda: node.writes is Writes.FREEING)
+    await until_async(lambda: node.writes is Writes.FREEING)
     assert node.applier.log.space_is_short
     node.free_bytes = 90 * MB
-    await node.until(lambda: node.writes is Writes.ALL)
+    await until_async(lambda: node.writes is Writes.ALL)
     assert not node.applier.log.space_is_short
 
 
@@ -138,12 +134,12 @@ async def test_the_reserve_is_made_while_there_is_room_and_made_again_after_its_
     assert node.reserve.held
     node.reserve.release()
     node.free_bytes = 10 * MB
-    await node.until(
+    await until_async(
         lambda: node.watch.measured is not None and node.watch.measured.disk.free_bytes == 10 * MB
     )
     assert not node.reserve.held
     node.free_bytes = 90 * MB
-    await node.until(lambda: node.reserve.held)
+    await until_async(lambda: node.reserve.held)
 
 
 @pytest.mark.case(58)
@@ -160,9 +156,9 @@ async def test_without_a_free_reader_slot_reads_fail_but_writes_and_the_node_go_
         async with reader(node, ReadConsistency.LOCAL):
             pass
     node.free_bytes = 15 * MB
-    await node.until(lambda: node.writes is Writes.FREEING)
+    await until_async(lambda: node.writes is Writes.FREEING)
     node.free_bytes = 90 * MB
-    await node.until(lambda: node.writes is Writes.ALL)
+    await until_async(lambda: node.writes is Writes.ALL)
     await node.put(b"b", b"1")
     readers.clear()
     async with reader(node, ReadConsistency.LOCAL) as state:
@@ -200,7 +196,9 @@ async def test_a_long_reader_of_another_process_is_reported_and_its_slot_is_free
         assert await asyncio.to_thread(process.stdout.readline) == "reading\n"
         node.watch.start()
         await node.put(b"a", b"1")
-        await node.until(lambda: any(f"process {process.pid} " in each for each in node.driver.health.alarms))
+        await until_async(
+            lambda: any(f"process {process.pid} " in each for each in node.driver.health.alarms)
+        )
         assert node.watch.measured is not None
         assert node.watch.measured.room_bytes == 90 * MB
         process.send_signal(signal.SIGSTOP)
@@ -208,5 +206,5 @@ async def test_a_long_reader_of_another_process_is_reported_and_its_slot_is_free
     finally:
         process.kill()
         await asyncio.to_thread(process.communicate)
-    await node.until(lambda: process.pid not in {each.pid for each in node.state.readers()[0]})
-    await node.until(lambda: node.driver.health.alarms == ())
+    await until_async(lambda: process.pid not in {each.pid for each in node.state.readers()[0]})
+    await until_async(lambda: node.driver.health.alarms == ())

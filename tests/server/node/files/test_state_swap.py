@@ -26,6 +26,7 @@ from raftstate.server.storage.state.snapshot import PreparedGeneration, content_
 from raftstate.server.storage.state.snapshot_format import SnapshotMeta
 from raftstate.server.storage.state.state import StateStore
 from tests.server.node.files.rig import Rig
+from tests.support.waiting import until_async
 
 
 class RebuildRig(Rig):
@@ -201,9 +202,7 @@ async def test_the_files_of_the_old_state_are_deleted_after_its_last_reader(rig:
     assert old.exists()
     with reading:
         pass
-    async with asyncio.timeout(10):
-        while old.exists():  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.001)
+    await until_async(lambda: not old.exists())
 
 
 @pytest.mark.case(84)
@@ -262,9 +261,7 @@ async def test_the_log_is_not_cut_while_a_copy_is_brought_up_to_date(rig: Rebuil
     value = bytes(1 << 20)
     for _ in range(10):  # more than the margin
         await rig.put("k", value=value)
-    async with asyncio.timeout(20):
-        while rig.state.durable_applied_index < rig.applied_index:  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.01)
+    await until_async(lambda: rig.state.durable_applied_index >= rig.applied_index)
     assert rig.log.first_index() <= prepared.meta.index + 1
     await rig.rebuilder.rebuild_from(prepared)
     assert rig.value("k") == value
@@ -281,9 +278,7 @@ async def test_an_apply_that_meets_damage_continues_with_the_copy(rig: RebuildRi
     entry = rig.entry(rig.puts(["a"], b"new"))
     waiting = asyncio.create_task(rig.apply(entry))
     later = asyncio.create_task(rig.apply(rig.entry(rig.puts(["c"], b"v"))))
-    async with asyncio.timeout(10):
-        while not rig.applier.is_stalled:  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.001)
+    await until_async(lambda: rig.applier.is_stalled)
     assert len(damage) == 1
     assert not waiting.done()
     await rig.rebuilder.rebuild_from(prepared)
@@ -306,9 +301,7 @@ async def test_a_copy_that_is_ahead_of_the_entry_that_met_damage_is_used(
         assert read_meta(tables).applied_index == 3
     rig.flip("a")
     waiting = [asyncio.create_task(rig.apply(entry)) for entry in entries]
-    async with asyncio.timeout(10):
-        while not (rig.applier.is_stalled and rig.log.last_index() == 5):  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.001)
+    await until_async(lambda: rig.applier.is_stalled and rig.log.last_index() == 5)
     rig.committed_index = 5
     prepared = other.copy()
     content = prepared.opened

@@ -15,6 +15,7 @@ from raftstate.server.machine.rows.tables import WriteTables
 from raftstate.server.machine.types import BatchResult, CompactTo
 from raftstate.server.node.files.sweep import CHANGES, PAUSE_S, PAUSE_S_MIN, SLICE_NS
 from tests.server.node.files.rig import Rig
+from tests.support.waiting import until_async
 
 
 async def test_old_changes_are_swept_in_slices_and_entries_are_applied_in_between(
@@ -53,9 +54,7 @@ async def test_a_sweep_that_a_stop_interrupted_goes_on_after_the_next_start_and_
     first = Rig(tmp_path)
     await first.overwrite(6)
     await first.apply(first.entry_of(CompactTo(first.machine.revision)))
-    async with asyncio.timeout(20):
-        while first.changes() == 3_000:  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.001)
+    await until_async(lambda: first.changes() != 3_000)
     assert await first.close()
     second = Rig(tmp_path, create=False)
     assert second.machine.sweep_pending
@@ -63,9 +62,9 @@ async def test_a_sweep_that_a_stop_interrupted_goes_on_after_the_next_start_and_
     second.applier.start()
     await second.until_swept()
     assert second.changes() == 500
-    async with asyncio.timeout(20):  # a checkpoint follows although no entry is applied
-        while second.state.dirtied_bytes:  # noqa: ASYNC110 - the next checkpoint comes within a second
-            await asyncio.sleep(0.01)
+    await until_async(
+        lambda: not second.state.dirtied_bytes
+    )  # a checkpoint follows although no entry is applied
     assert await second.close()
     assert second.halts == []
 
@@ -132,9 +131,7 @@ async def test_no_history_is_swept_while_a_reader_needs_it(rig: Rig) -> None:
     rig.events.needs_before = needs_before
     compacted = rig.machine.revision
     await rig.apply(rig.entry_of(CompactTo(compacted)))
-    async with asyncio.timeout(20):
-        while len(needed) < 3:  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.001)
+    await until_async(lambda: len(needed) >= 3)
     assert (rig.changes(), set(needed)) == (1_000, {compacted})
     is_needed = False
     await rig.until_swept()

@@ -20,6 +20,7 @@ from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
 from raftstate.server.node.peers.messages import LeaseStamp, PeerBody, TransferLeader
 from raftstate.server.raft.types import Entry, Message, MessageType
 from raftstate.supervisor import free_ports
+from tests.support.waiting import until_async
 
 CLUSTER = 77
 
@@ -83,9 +84,7 @@ async def pair() -> AsyncIterator[tuple[Links, Links, int]]:
 
 
 async def connected(end: Links, peer: int) -> None:
-    async with asyncio.timeout(10):
-        while not end.links.connected(peer):  # noqa: ASYNC110 - links report lost connections, but not new ones
-            await asyncio.sleep(0)
+    await until_async(lambda: end.links.connected(peer))  # links report only lost connections
 
 
 async def test_bodies_arrive_on_both_channels(pair: tuple[Links, Links, int]) -> None:
@@ -290,9 +289,7 @@ async def test_one_warning_is_logged_for_a_peer_that_is_unreachable_for_long(
     one = Links(1, {2: "127.0.0.1:1"})
     await one.links.start("127.0.0.1", *free_ports(1))
     try:
-        async with asyncio.timeout(10):
-            while len(caplog.records) < 10:  # noqa: ASYNC110 - there is no event for it
-                await asyncio.sleep(0.01)
+        await until_async(lambda: len(caplog.records) >= 10)
     finally:
         await one.links.close()
     [told] = [record for record in caplog.records if record.levelname == "WARNING"]

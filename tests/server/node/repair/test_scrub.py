@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
@@ -24,6 +23,7 @@ from tests.server.machine.rig import put as put_command
 from tests.server.storage.log.test_damage import closed_log, damage
 from tests.server.storage.log.test_unverified import large, spoil_head
 from tests.server.storage.log_helpers import MAP_BYTES, entry, put
+from tests.support.waiting import until_async
 
 
 class ReportingScrubber:
@@ -51,12 +51,6 @@ class ReportingScrubber:
         self.log_damage += 1
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(10):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-
-
 async def test_damaged_records_are_reported_also_at_rate_0(tmp_path: Path) -> None:
     closed_log(tmp_path / "log", [entry(i, data=b"payload %d" % i) for i in range(1, 9)], HardState(1, 1, 8))
     damage(tmp_path / "log", b"payload 3", b"paYload 3")
@@ -64,7 +58,7 @@ async def test_damaged_records_are_reported_also_at_rate_0(tmp_path: Path) -> No
     told = ReportingScrubber(log)
     assert not told.applier.may_cut()
     told.scrubber.start()
-    await until(lambda: told.log_damage == 1)
+    await until_async(lambda: told.log_damage == 1)
     assert told.applier.may_cut()
     assert (log.damaged, told.lost) == ((3,), [])
     await told.scrubber.close()
@@ -77,7 +71,7 @@ async def test_damage_beyond_single_records_is_reported_as_a_lost_log(tmp_path: 
     log = LogStore.open(tmp_path / "log", map_bytes=MAP_BYTES, verify_after=8)
     told = ReportingScrubber(log)
     told.scrubber.start()
-    await until(lambda: bool(told.lost))
+    await until_async(lambda: bool(told.lost))
     assert "this node's log is damaged" in str(told.lost[0])
     assert told.log_damage == 0
     await told.scrubber.close()
@@ -113,7 +107,8 @@ async def test_the_verification_speeds_up_when_the_log_grows(
     log, told = await slowly_verified(tmp_path / "log", monkeypatch)
     assert not told.applier.may_cut()
     put(log, [entry(9, data=bytes(scrub.GROWN_BYTES_MAX + (1 << 20)))])
-    await until(told.applier.may_cut)  # times out before an unhurried verification ends
+    async with asyncio.timeout(10):  # shorter than an unhurried verification
+        await until_async(told.applier.may_cut)
     await told.scrubber.close()
     log.close()
 
@@ -123,6 +118,7 @@ async def test_a_damaged_snapshot_starts_a_scrub_of_the_state_soon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rate: int
 ) -> None:
     """This also holds at rate 0, at which there are no regular passes."""
+    monkeypatch.setattr(scrub, "PASS_S_MIN", 3_600)  # no regular pass may find the damage
     monkeypatch.setattr(scrub, "RETRY_S", 0.05)
     rig = Rig()
     rig.run(batch(put_command(1, b"a"), put_command(2, b"b")))
@@ -143,11 +139,11 @@ async def test_a_damaged_snapshot_starts_a_scrub_of_the_state_soon(
     )
     scrubber.start()
     if rate:
-        await until(lambda: scrubber.report.passed_ns is not None)
+        await until_async(lambda: scrubber.report.passed_ns is not None)
     rig.tables.lose(Table.INDEX, b"a")
     await asyncio.sleep(0.5)
     assert found == []
     scrubber.snapshot_damaged()
-    await until(lambda: bool(found))
+    await until_async(lambda: bool(found))
     await scrubber.close()
     log.close()
