@@ -76,6 +76,20 @@ def busy_cores() -> Iterator[None]:
         yield
 
 
+def _is_in(test: str, name: str) -> bool:
+    """Return whether `name` stands for this test: as its folder, file, class, function or full name."""
+    return test == name or test.startswith((f"{name}/", f"{name}::", f"{name}["))
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--only", action="append", help="keep the tests with this name")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Keep the chosen tests. pytest gets whole files, because it repeats a file but not a `path::name`."""
+    items[:] = [item for item in items if any(_is_in(item.nodeid, name) for name in config.option.only)]
+
+
 class Tally:
     """A plugin for pytest that counts the runs of each test, and the failed ones."""
 
@@ -94,6 +108,9 @@ class Tally:
         if report.when == "teardown":
             del self._current[worker]
 
+    def has_run(self, name: str) -> bool:
+        return any(_is_in(test, name) for test in self._runs)
+
     def table(self) -> list[str]:
         """Return a line for each test that failed."""
         return [
@@ -102,9 +119,16 @@ class Tally:
         ]
 
 
+def _normalize(name: str) -> str:
+    path, colons, rest = name.partition("::")
+    return os.path.relpath(path) + colons + rest
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.repeat", description=__doc__)
-    parser.add_argument("tests", nargs="*", help="path or path::name; default: the new and changed tests")
+    parser.add_argument(
+        "tests", nargs="*", type=_normalize, help="path[::name]; default: new and changed ones"
+    )
     parser.add_argument("--base", help="compare with this commit; default: the upstream branch, or HEAD")
     parser.add_argument("--times", type=int, default=20, help="how often each test runs; default: 20")
     options = parser.parse_args()
@@ -119,19 +143,23 @@ def main() -> int:
         return 0
 
     print(f"Running {options.times} times on busy cores:", *tests, sep="\n  ", flush=True)
-    arguments = ["-q", "-n", str(WORKERS), "--keep-duplicates"]
+    arguments = ["-q", "-n", str(WORKERS), "--keep-duplicates", "-p", "tests.repeat"]
+    arguments += [f"--only={test}" for test in tests]
     if not options.tests:
         arguments += ["-m", "not prove"]  # each of them takes minutes
-    arguments += [test for test in tests for _ in range(options.times)]
+    arguments += sorted([*{test.partition("::")[0] for test in tests}] * options.times)
     tally = Tally()
     with busy_cores():
         code = pytest.main(arguments, plugins=[tally])
     if code == pytest.ExitCode.NO_TESTS_COLLECTED and not options.tests:
         print("Nothing to repeat: these have no tests, or only tests with the mark `prove`.")
         return 0
+    missing = [name for name in options.tests if not tally.has_run(name)]
+    for name in missing:
+        print(f"never ran  {name}")
     for line in tally.table():
         print(line)
-    return 0 if code == pytest.ExitCode.OK else 1
+    return 0 if code == pytest.ExitCode.OK and not missing else 1
 
 
 if __name__ == "__main__":

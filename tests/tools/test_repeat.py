@@ -10,7 +10,9 @@ import pytest
 from tests.repeat import changed_tests
 
 ROOT = Path(__file__).parents[2]
-ENVIRONMENT = {**os.environ, "PYTHONPATH": str(ROOT)}
+# The frameworks' plugins would take seconds to load in each worker.
+PLUGINS = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin"}
+ENVIRONMENT = {**os.environ, **PLUGINS, "PYTHONPATH": str(ROOT)}
 TESTS = "LIMIT = 1\ndef test_a(): assert 1\nasync def test_b(): assert 2\n"
 FLAKY = """
 import os, pytest
@@ -28,6 +30,7 @@ def fails_at_the_end():
     raise OSError
 
 def test_steady(): pass
+def test_flaky_but_not_chosen(): raise OSError
 def test_flaky(): assert not is_first("flaky")
 def test_fails_twice_in_a_run(fails_at_the_end): raise OSError
 def test_kills_its_worker():
@@ -110,9 +113,11 @@ def test_it_says_when_nothing_has_changed(file):
 @pytest.mark.gate
 def test_it_ends_with_how_often_each_test_failed(file):
     Path("tests/test_new.py").write_text(FLAKY)
-    ran = repeat("--times", "3")
+    names = ["steady", "flaky", "fails_twice_in_a_run", "kills_its_worker", "misspelled"]
+    ran = repeat("--times", "3", *(f"./tests/test_new.py::test_{name}" for name in names))
     assert ran.returncode == 1
-    assert [line for line in ran.stdout.splitlines() if line.startswith("failed ")] == [
+    assert ran.stdout.splitlines()[-4:] == [
+        "never ran  tests/test_new.py::test_misspelled",
         "failed 3 of 3  tests/test_new.py::test_fails_twice_in_a_run",
         "failed 1 of 3  tests/test_new.py::test_flaky",
         "failed 1 of 3  tests/test_new.py::test_kills_its_worker",
