@@ -18,7 +18,8 @@ import raftstate
 from raftstate.models.base.outages import OUTAGES
 from tests.engines.postgres.test_failures import follow
 from tests.support.line import Line
-from tests.support.postgres_server import ON_POSTGRES, PostgresServer, needs_pgbouncer, until
+from tests.support.postgres_server import ON_POSTGRES, PostgresServer, needs_pgbouncer
+from tests.support.waiting import until
 
 psycopg = pytest.importorskip("psycopg")
 pytestmark = [*ON_POSTGRES, needs_pgbouncer]
