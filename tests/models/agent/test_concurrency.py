@@ -135,11 +135,11 @@ async def test_together_begins_anew_after_a_long_history_has_expired(url, clock)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "url", ["embedded", pytest.param("etcd", marks=[pytest.mark.processes, needs_etcd])], indirect=True
+    "shared_url", ["embedded", pytest.param("etcd", marks=[pytest.mark.processes, needs_etcd])], indirect=True
 )
-async def test_the_largest_hand_over_fits_into_one_commit(url):
+async def test_the_largest_hand_over_fits_into_one_commit(shared_url):
     states = {f"{number:0150}": {} for number in range(205)}
-    async with raftstate.connect_async(url, timeout=60) as store:
+    async with raftstate.connect_async(shared_url, timeout=60) as store:
         await store.conversation("chat", owner="ann", keep=60).append("hello")
         one, other = (store.agent(name, states=states, owner="ann", keep=60) for name in "ab")
         data, text = "x" * (DATA_BYTES_MAX - 5), "\N{SNOWMAN}" * 2_000

@@ -230,9 +230,9 @@ with raftstate.connect(sys.argv[1], timeout=60) as store:
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("url", ["three nodes"], indirect=True)
-async def test_two_processes_that_hand_over_and_are_killed_leave_one_holder(url):
-    async with raftstate.connect_async(url, timeout=60) as store:
+@pytest.mark.parametrize("shared_url", ["three nodes"], indirect=True)
+async def test_two_processes_that_hand_over_and_are_killed_leave_one_holder(shared_url):
+    async with raftstate.connect_async(shared_url, timeout=60) as store:
         await store.conversation("ring").append("hello")
         ring = [store.agent(f"ring {number}", states=RING) for number in range(3)]
         for agent in ring:
@@ -240,7 +240,9 @@ async def test_two_processes_that_hand_over_and_are_killed_leave_one_holder(url)
         await ring[0].send("take over", {"turn": 0})
 
         def run_and_kill(turns):
-            with subprocess.Popen([sys.executable, "-c", WORKER, url], stdout=subprocess.PIPE) as worker:
+            with subprocess.Popen(
+                [sys.executable, "-c", WORKER, shared_url], stdout=subprocess.PIPE
+            ) as worker:
                 try:
                     return max(int(worker.stdout.readline()) for _ in range(turns))
                 finally:
