@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +19,7 @@ from raftstate.models.queue.waits.arguments import describe_arguments
 from raftstate.models.queue.waits.claim import JobClaim
 from tests.models.queue import test_waits
 from tests.models.queue.test_waits import settle
+from tests.support.waiting import until, until_async
 
 queue = test_waits.queue
 
@@ -150,9 +150,10 @@ async def running(job: AsyncJob) -> list[str]:
 
 
 async def until_running(job: AsyncJob, names: list[str]) -> None:
-    async with asyncio.timeout(60):
-        while await running(job) != names:  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
+    async def are_running() -> bool:
+        return await running(job) == names
+
+    await until_async(are_running)
 
 
 async def rows_of_running(job: AsyncJob) -> int:
@@ -160,8 +161,7 @@ async def rows_of_running(job: AsyncJob) -> int:
 
 
 def until_there(path: str) -> None:
-    while not Path(path).exists():
-        time.sleep(0.01)
+    until(Path(path).exists)
 
 
 def two_steps(job: Job) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -13,6 +14,7 @@ from raftstate.models import AsyncJob, AsyncQueue
 from raftstate.models.queue.waits import tasks
 from tests.models.queue import queues, test_waits
 from tests.models.queue.test_waits import DAY, fail, settle, waits_of
+from tests.support.waiting import until_async
 
 queue, clock = test_waits.queue, queues.clock
 
@@ -96,8 +98,7 @@ async def test_a_worker_without_room_adds_the_jobs_of_a_schedule(
         await has_begun.wait()
         for minute in (1, 2):
             clock.now_s += 60
-            while await queue.job(f"tick@2030-01-07T06:0{minute}:00Z") is None:  # noqa: ASYNC110 - no event
-                await asyncio.sleep(0.02)
+            await until_async(partial(queue.job, f"tick@2030-01-07T06:0{minute}:00Z"))
     assert (await queue.stats()).waiting == 3
 
 

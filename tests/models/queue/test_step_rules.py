@@ -23,6 +23,7 @@ from raftstate.models.queue.waits.steps import JobSteps
 from tests.models.queue import test_waits
 from tests.models.queue.test_bad_jobs import end_leases
 from tests.models.queue.test_waits import DAY, settle
+from tests.support.waiting import until
 
 queue = test_waits.queue
 
@@ -132,8 +133,7 @@ def test_a_thread_s_step_counts_if_it_returns_after_the_job_s_timeout(url: str) 
         queue = store.queue("q", timeout=0.5, retries=100, wait=0)
         job = queue.add()
         with queue.worker(lambda job: job.step("charge", charge), ttl=600):
-            while not charges or (job.refresh(), job.status)[1] != "waiting":
-                time.sleep(0.01)
+            until(lambda: charges and queue.job(job.id).status == "waiting")
             has_failed.set()
             job.result()
     assert charges == [1]
