@@ -12,6 +12,7 @@ from asgiref.sync import sync_to_async
 from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
 from django.contrib.sessions.exceptions import SessionInterrupted
 
+from raftstate._util.private_names import PrivateNames, require
 from raftstate.integrations.django_client import client
 from raftstate.models.web_session.contents import Contents
 from raftstate.models.web_session.request import SessionRequest
@@ -19,6 +20,15 @@ from raftstate.models.web_session.rows import SessionRows
 
 _USER = "_auth_user_id"
 """Where `django.contrib.auth` notes the user. Importing it from there would require that app."""
+_DJANGO = (
+    PrivateNames("django", "django.contrib.auth", words=_USER),
+    PrivateNames(
+        "django",
+        "django.contrib.sessions.backends.base",
+        "SessionBase._aget_session SessionBase._get_session SessionBase._session SessionBase._session_key",
+        words="_session_cache _session_expiry",
+    ),
+)
 
 
 class _Request(SessionRequest):
@@ -54,6 +64,11 @@ class SessionStore(SessionBase):
 
     _session_key: str | None
     _session_cache: dict[str, Any]
+
+    def __init__(self, session_key: str | None = None) -> None:
+        for names in _DJANGO:
+            require(names)
+        super().__init__(session_key)
 
     def load(self) -> dict[str, Any]:
         """Read the session. Forget a key that is unknown."""

@@ -25,6 +25,8 @@ except ModuleNotFoundError as error:
     ) from error
 
 import raftstate
+from raftstate._util.private_names import PrivateNames, require
+from raftstate.client.runtime.pickling import HoldsClient
 from raftstate.integrations._shared.clients import for_asyncio
 from raftstate.integrations._shared.expiry import sweep
 from raftstate.models.base.arguments import name_component
@@ -39,6 +41,13 @@ bytes.
 """
 _SESSION = re.compile("session:(anon|[0-9a-f]{64}):")
 """Matches the key of a FastMCP session. It searches the whole key, because a wrapper may add a prefix."""
+_BASE_STORE = PrivateNames(
+    "py-key-value-aio",
+    "key_value.aio.stores.base",
+    "BaseCullStore._cull BaseDestroyCollectionStore._delete_collection BaseStore._delete_managed_entry"
+    " BaseStore._get_managed_entry BaseStore._put_managed_entry",
+    words="_serialization_adapter",
+)
 
 
 class _Read(NamedTuple):
@@ -52,7 +61,7 @@ class _Read(NamedTuple):
 _read: ContextVar[_Read | None] = ContextVar("raftstate_read", default=None)
 
 
-class RaftKeyValue(BaseCullStore, BaseDestroyCollectionStore):
+class RaftKeyValue(HoldsClient, BaseCullStore, BaseDestroyCollectionStore):
     """A store for `FastMCP(session_state_store=...)`, and for everything else that takes a py-key-value
     store.
 
@@ -76,6 +85,7 @@ class RaftKeyValue(BaseCullStore, BaseDestroyCollectionStore):
     """
 
     def __init__(self, store: raftstate.AsyncClient, **options: Any) -> None:
+        require(_BASE_STORE)
         super().__init__(**{"stable_api": True, **options})
         self._store = for_asyncio(store)
 

@@ -32,6 +32,7 @@ except ModuleNotFoundError as error:
     raise ModuleNotFoundError("the OpenAI Agents SDK is missing: pip install openai-agents") from error
 
 import raftstate
+from raftstate._util.private_names import PrivateNames, require
 from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeError
 from raftstate.integrations._shared.batches import parts
 from raftstate.integrations._shared.clients import for_threads
@@ -45,6 +46,14 @@ from raftstate.models.base.tuples import pack, prefix_range, unpack
 _NAME_BYTES_MAX = 200
 """A longer id is hashed. So it fits a key, even if it consists of zero bytes, which take two bytes each."""
 _STORAGE_METHODS = ("get_items", "add_items", "pop_item", "clear_session")
+_COMPACTION = PrivateNames(
+    "openai-agents",
+    "agents.memory.openai_responses_compaction_session",
+    words="_atomic_replace_items _get_compaction_snapshot _read_compaction_items complete replace_suffix",
+)
+"""If the SDK stopped looking for these, it would compact in several steps, and could lose items. A session
+can't tell whether it will be compacted, so each one checks.
+"""
 
 log = logging.getLogger(__name__)
 
@@ -87,6 +96,7 @@ class RaftSession:
         session_settings: SessionSettings | dict[str, Any] | None = None,
         owner: str | None = None,
     ) -> None:
+        require(_COMPACTION)
         name = name_component(session_id, "session", _NAME_BYTES_MAX, field="session_id")
         self._prefix = ("openai session", name)
         self._client = for_threads(store)
@@ -150,7 +160,14 @@ class RaftSession:
         Return False if the items are too large for one step, or if a subclass stores them in its own way.
         Then the SDK clears the session and adds the items. A crash in between loses them.
         """
-        return not self._is_customized() and await asyncio.to_thread(self._replace_all, items)
+        if not self._is_customized() and await asyncio.to_thread(self._replace_all, items):
+            return True
+        log.warning(
+            "session %.80r is compacted in several steps, because it is too large for one, or its class"
+            " stores items in its own way; a crash in between loses the items",
+            self.session_id,
+        )
+        return False
 
     async def _read_for_compaction(self, limit: int | None) -> tuple[list[Any], bool]:
         limit = resolve_session_limit(limit, self.session_settings)

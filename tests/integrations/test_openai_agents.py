@@ -142,6 +142,21 @@ async def test_a_compaction_never_undoes_another_workers_change(
     assert await other.get_items() == (messages("a+b") if call == "get_items" else changed[0])
 
 
+class OwnStorage(RaftSession):
+    async def add_items(self, items: list[Any]) -> None:
+        await super().add_items(items)
+
+
+@pytest.mark.parametrize(("kind", "warns"), [(RaftSession, False), (OwnStorage, True)])
+async def test_a_compaction_in_several_steps_warns(
+    kind: type[RaftSession], warns: bool, store: raftstate.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    session = kind("s", store)
+    await session.add_items(messages("a", "b"))
+    await compacting(session).run_compaction({"force": True})
+    assert ("a crash in between loses the items" in caplog.text) == warns
+
+
 async def test_a_second_compaction_reads_what_others_have_added(store: raftstate.Client) -> None:
     session = compacting(RaftSession("s", store))
     for text in "ab":

@@ -16,6 +16,7 @@ from raftstate.client.runtime import fork
 from raftstate.client.runtime.borrowing import borrowed_read
 from raftstate.client.runtime.event_loops import require_fitting_loop
 from raftstate.client.runtime.greenlets import require_threads
+from raftstate.client.runtime.pickling import HoldsClient
 from raftstate.errors import ClosedError, WrongClusterError
 from raftstate.pb.v1 import cluster_pb2, kv_pb2
 from raftstate.protocol import limits
@@ -43,7 +44,7 @@ class MayLoseCommits(Protocol):
         """Call a function whenever the client goes on after a loss, as its URL may ask."""
 
 
-class BaseClient:
+class BaseClient(HoldsClient):
     """A client without its calls."""
 
     def __init__(

@@ -21,9 +21,21 @@ from grpclib.protocol import H2Protocol
 from h2.exceptions import H2Error
 
 from raftstate._util.address import split_address
+from raftstate._util.private_names import PrivateNames, require
 from raftstate.client.connection.errors import TRAILER, RpcFailure, StatusCode
 from raftstate.client.connection.transport import LazyStream, Metadata, Method, Request, Response, Stream
 from raftstate.pb.v1 import common_pb2
+
+_GRPCLIB = (
+    PrivateNames("grpclib", "grpclib.client", "Channel._create_connection Handler.close Stream._end_done"),
+    PrivateNames(
+        "grpclib",
+        "grpclib.config",
+        "Configuration._http2_min_sent_ping_interval_without_data Configuration._keepalive_time"
+        " Configuration._keepalive_timeout",
+    ),
+    PrivateNames("grpclib", "grpclib.protocol", "Connection.close", words="_transport connection handler"),
+)
 
 
 class _AbortingChannel(Channel):
@@ -52,6 +64,8 @@ class ForkedChannel:
     """
 
     def __init__(self, address: str, context: SSLContext | None, keepalive_s: tuple[float, float]) -> None:
+        for names in _GRPCLIB:
+            require(names)
         self._address = address
         host, port = split_address(address.rpartition("://")[2])
         interval_s, timeout_s = keepalive_s

@@ -8,6 +8,7 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Self
 
+from raftstate.client.runtime.pickling import HoldsClient
 from raftstate.client.watch.inbox import EventKind, Inbox, WatchEvent
 from raftstate.client.watch.stream import Watcher
 from raftstate.errors import (
@@ -68,7 +69,7 @@ def _interval(key: Key | None, range_end: Key | None, prefix: Key | None) -> tup
     return first, end
 
 
-class AsyncWatch:
+class AsyncWatch(HoldsClient):
     """The changes to a key, an interval or a prefix: `async for event in watch`.
 
     A watch begins when you enter `async with`, which waits until a node has created it, or when you ask for

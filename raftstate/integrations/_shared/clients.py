@@ -8,6 +8,7 @@ from typing import Any, Self, TypeVar
 
 import raftstate
 from raftstate._util.loop_calls import Call
+from raftstate.client.runtime.pickling import HoldsClient
 from raftstate.errors import InvalidArgumentError
 from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.models.base.store import Store
@@ -35,7 +36,7 @@ def _check(store: object, wrong_class: type, wanted: str) -> None:
         raise InvalidArgumentError(f"store must be {wanted}; got {got}", field="store")
 
 
-class WithClient:
+class WithClient(HoldsClient):
     """A base for integrations that take a URL, or a client for threads, and serve threads and event loops."""
 
     client: raftstate.Client

@@ -23,6 +23,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 import raftstate
+from raftstate._util.private_names import PrivateNames, require
 from raftstate.integrations.django_client import client, open_transaction
 from raftstate.models import Worker
 from raftstate.models.codec.subclasses import without_subclasses
@@ -41,6 +42,9 @@ else:
 _OPTIONS = ("RETRIES", "WAIT", "TIMEOUT", "KEEP", "KEEP_DEAD", "LIMIT", "RATE")
 _STATUS = {"waiting": "READY", "running": "RUNNING", "done": "SUCCESSFUL"}
 """Django's status for each status of a job. All others count as FAILED."""
+_RESULT = PrivateNames(
+    "django" if django.VERSION >= (6, 0) else "django-tasks", base.__name__, "TaskResult._return_value"
+)
 
 
 class RaftBackend(BaseTaskBackend):
@@ -55,6 +59,7 @@ class RaftBackend(BaseTaskBackend):
     supports_defer = supports_async_task = supports_get_result = supports_priority = True
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        require(_RESULT)
         super().__init__(alias, params)
         if not self.options.keys() <= set(_OPTIONS):
             raise ImproperlyConfigured(

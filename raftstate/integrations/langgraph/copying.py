@@ -14,10 +14,12 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.checkpoint.serde.types import RESUME
 from xxhash import xxh3_64_intdigest
 
+from raftstate._util.private_names import require
 from raftstate.errors import ConflictError, InvalidArgumentError
 from raftstate.integrations.langgraph.rows import CHECKPOINT, checkpoint_of, namespace_of, span
 from raftstate.integrations.langgraph.saver import RaftSaver
 from raftstate.integrations.langgraph.task_writes import NO_TASK
+from raftstate.integrations.langgraph.transcripts import TRANSCRIPTS
 
 _Writes = dict[tuple[str, str], list[Any]]
 """What tasks wrote after a checkpoint, by task and channel."""
@@ -281,7 +283,7 @@ def _copy_transcripts(found: Any, source: Any, target: Any, parent: dict[str, An
 
 
 def _is_pointer(value: Any) -> bool:
-    return type(value).__name__ == "_TranscriptRef"  # older releases have no such class
+    return require(TRANSCRIPTS) and isinstance(value, types._TranscriptRef)
 
 
 def _transcript_write(entries: list[Any], known: Any, serde: Any) -> Any:

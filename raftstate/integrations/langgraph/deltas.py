@@ -9,10 +9,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raftstate._util.private_names import PrivateNames, require
 from raftstate.errors import DataLossError
 from raftstate.integrations.langgraph.reading import Reader
 from raftstate.integrations.langgraph.rows import Content, Namespace, content_of
 from raftstate.integrations.langgraph.values import Tree, unpack_tree
+
+DELTAS = PrivateNames(
+    "langgraph-checkpoint", "langgraph.checkpoint.serde.types", "_DeltaSnapshot", since="4.1.0"
+)
 
 
 def has_deltas(parent: str | None, metadata: Mapping[str, Any], values: Mapping[str, Any]) -> bool:
@@ -26,7 +31,7 @@ def has_deltas(parent: str | None, metadata: Mapping[str, Any], values: Mapping[
 
     return (
         "counters_since_delta_snapshot" in metadata
-        or any(isinstance(value, getattr(types, "_DeltaSnapshot", ())) for value in values.values())
+        or (require(DELTAS) and any(isinstance(value, types._DeltaSnapshot) for value in values.values()))
         or (parent is None and metadata.get("source") == "update")
         or metadata.get("step") == -2
     )

@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequen
 from contextvars import copy_context
 from datetime import datetime
 from functools import partial
+from importlib.util import find_spec
 from secrets import token_hex
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -24,8 +25,10 @@ from typing import Any, Self, TypeVar
 from langgraph.checkpoint.base import BaseCheckpointSaver
 
 from raftstate._connect import connect_async
+from raftstate._util.private_names import PrivateNames, require
 from raftstate._util.threads import to_thread
 from raftstate.client import AsyncClient, Client
+from raftstate.client.runtime.pickling import HoldsClient
 from raftstate.integrations._shared.clients import WithClient
 from raftstate.integrations.langgraph import removal
 from raftstate.integrations.langgraph.configs import (
@@ -38,11 +41,11 @@ from raftstate.integrations.langgraph.configs import (
     place_of,
 )
 from raftstate.integrations.langgraph.conversion import check_same, to_draft, to_tuple, to_written
-from raftstate.integrations.langgraph.deltas import history
+from raftstate.integrations.langgraph.deltas import DELTAS, history
 from raftstate.integrations.langgraph.reading import ThreadSummary
 from raftstate.integrations.langgraph.rows import CheckpointEntry, Namespace
 from raftstate.integrations.langgraph.threads import Draft, Threads
-from raftstate.integrations.langgraph.transcripts import transcript_of
+from raftstate.integrations.langgraph.transcripts import TRANSCRIPTS, transcript_of
 from raftstate.integrations.langgraph.values import detached, rough_size, size_of, unpack_tree
 from raftstate.models.base.delta import THREAD_BYTES_MIN, in_thread
 from raftstate.models.base.filters import Selection
@@ -55,12 +58,31 @@ _LOOP_TURNS_MAX = 20
 of the event loop. LangGraph 1.3 needs up to 7.
 """
 
+_OF_CHECKPOINTS = (
+    TRANSCRIPTS,
+    DELTAS,
+    PrivateNames(
+        "langgraph-checkpoint", "langgraph.checkpoint.serde.types", words="__pregel_tasks __interrupt__"
+    ),
+    PrivateNames(
+        "langgraph-checkpoint",
+        "langgraph.checkpoint.base",
+        words="counters_since_delta_snapshot",
+        since="4.1.0",
+    ),
+)
+_OF_GRAPHS = (
+    PrivateNames("langgraph", "langgraph._internal._constants", words="__pregel_durability checkpoint_map"),
+    PrivateNames("langgraph", "langgraph._internal._constants", words="__pregel_replay_state", since="1.1.0"),
+    PrivateNames("langgraph", "langgraph.graph.state", words="join:"),
+)
+
 
 class _WrongThreadError(NotImplementedError, asyncio.InvalidStateError):
     """A sync call would wait for ever. LangGraph's own async savers raise the second of these classes."""
 
 
-class AsyncRaftSaver(BaseCheckpointSaver):
+class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
     """A checkpointer for graphs that run on an event loop.
 
         async with AsyncRaftSaver("raftstate://host1:7001,host2:7001") as saver:
@@ -87,6 +109,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
     def __init__(
         self, store: str | AsyncClient | None = None, *, serde: Any = None, keep: Keep = None
     ) -> None:
+        _require_private_names()
         super().__init__(serde=serde)
         keep_ms = keep_ms_of(keep)
         client = store if isinstance(store, AsyncClient) else connect_async(store)
@@ -404,7 +427,8 @@ class RaftSaver(WithClient, AsyncRaftSaver):
     """
 
     def __init__(self, store: str | Client | None = None, *, serde: Any = None, keep: Keep = None) -> None:
-        keep_ms_of(keep)  # before a client is opened
+        _require_private_names()  # these two raise before a client is opened
+        keep_ms_of(keep)
         self._open(store)
         super().__init__(self.client._async, serde=serde, keep=keep)
 
@@ -417,6 +441,13 @@ class RaftSaver(WithClient, AsyncRaftSaver):
 
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:
         return self.client._run(work)
+
+
+def _require_private_names() -> None:
+    """Check all of LangGraph's names at once. Without one, we couldn't tell whether a graph needs it."""
+    has_graphs = find_spec("langgraph.graph") is not None  # langgraph-checkpoint may be installed alone
+    for names in _OF_CHECKPOINTS + (_OF_GRAPHS if has_graphs else ()):
+        require(names)
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:

@@ -17,6 +17,7 @@ from langgraph.checkpoint import base
 from langgraph.checkpoint.serde import types
 
 import raftstate
+from raftstate._util.private_names import PrivateNames, require
 from raftstate.integrations.langgraph.rows import (
     TRANSCRIPT,
     Namespace,
@@ -29,6 +30,16 @@ from raftstate.integrations.langgraph.transcript_rows import Entries, Part, bad_
 from raftstate.integrations.langgraph.values import Splitter, names_in, pack_leaf, unpack_tree
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
+
+TRANSCRIPTS = PrivateNames(
+    "langgraph-checkpoint",
+    "langgraph.checkpoint.serde.types",
+    "_TranscriptEntry.seq _TranscriptEntry.message_id _TranscriptEntry.value"
+    " _TranscriptRef.transcript_id _TranscriptRef.head _TranscriptWrite.transcript_id _TranscriptWrite.base"
+    " _TranscriptWrite.head _TranscriptWrite.entries _TranscriptWrite.parent_transcript_id"
+    " _TranscriptWrite.fork_seq _Transcript.transcript_id _Transcript.entries _Transcript.has_later_entries",
+    since="4.4.0",
+)
 
 
 class Addition(NamedTuple):
@@ -64,7 +75,7 @@ def additions_of(values: Mapping[str, Any], new_versions: Mapping[str, Any], ser
 
     Raises InvalidArgumentError if one breaks a rule that doesn't depend on stored data.
     """
-    if not hasattr(types, "_TranscriptWrite"):  # older releases have no transcripts
+    if not require(TRANSCRIPTS):  # older releases have no transcripts
         return []
     found: list[Addition] = []
     for channel, value in values.items():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import sys
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Any, NamedTuple, Optional
@@ -87,7 +88,7 @@ def _default_of_attrs(field: Any) -> Callable[[object], object] | None:
     default = field.default
     if hasattr(default, "factory"):
         return default.factory if default.takes_self else lambda _: default.factory()
-    return None if default is not None and type(default).__name__ == "_Nothing" else lambda _: default
+    return None if default is sys.modules["attr"].NOTHING else lambda _: default
 
 
 def fields(record: object) -> Iterator[tuple[str, object]]:

@@ -11,11 +11,11 @@ from functools import lru_cache
 from typing import Annotated, Any, Literal, NewType, TypeVar, Union, get_args, get_origin
 
 import msgspec
+from typing_extensions import ReadOnly
 
 UNIONS = (Union, types.UnionType)
 _NAME_MAX = 120
-_QUALIFIERS = ("Required", "NotRequired", "ReadOnly", "Final", "ClassVar")
-"""By name, since `typing_extensions` has its own."""
+_QUALIFIERS = (typing.Required, typing.NotRequired, ReadOnly, typing.Final, typing.ClassVar)
 
 
 def resolve(annotation: Any, names: dict[str, Any], local_names: Mapping[str, Any]) -> Any:
@@ -53,7 +53,7 @@ def required_keys(kind: Any) -> frozenset[str]:
     required = set(kind.__required_keys__)
     for key, hint in annotations_of(kind).items():
         origin = get_origin(hint)
-        while origin is Annotated or getattr(origin, "_name", None) == "ReadOnly":
+        while origin is Annotated or origin is ReadOnly:
             hint = get_args(hint)[0]
             origin = get_origin(hint)
         if origin is typing.Required:
@@ -68,7 +68,7 @@ def unwrap_hint(hint: Any) -> Any:
     origin = get_origin(hint)
     if origin is Annotated:
         return hint if any(map(_is_rule, hint.__metadata__)) else unwrap_hint(hint.__origin__)
-    if getattr(origin, "_name", None) in _QUALIFIERS:
+    if origin in _QUALIFIERS:
         return unwrap_hint(get_args(hint)[0])
     if isinstance(hint, NewType):
         return unwrap_hint(hint.__supertype__)

@@ -14,17 +14,25 @@ from typing import Any, Literal, get_args, get_origin
 
 import msgspec
 
+from raftstate._util.private_names import PrivateNames, require
 from raftstate.models.codec.fields import fields, is_record
 
 _AS_TEXT = ("pydantic", "pathlib", "ipaddress", "fractions", "zoneinfo", "re")
 """The modules of values that Pydantic writes as text and reads again, such as URLs and paths."""
+_BASE_MODEL = PrivateNames(
+    "pydantic",
+    "pydantic.main",
+    "BaseModel.__pydantic_decorators__.model_serializers BaseModel.__pydantic_decorators__.model_validators"
+    " BaseModel.__pydantic_root_model__",
+    words="__pydantic_extra__ __pydantic_generic_metadata__",
+)
 
 
 @lru_cache(maxsize=1_024)
 def is_model_class(kind: Any) -> bool:
     """Return whether this is a subclass of Pydantic's `BaseModel`."""
     base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
-    return isinstance(kind, type) and base in kind.__mro__
+    return isinstance(kind, type) and base in kind.__mro__ and require(_BASE_MODEL)
 
 
 def is_model(value: object) -> bool:
@@ -111,7 +119,7 @@ def _conditional_names(kind: Any) -> frozenset[str]:
 
 def fields_of_model(kind: Any) -> dict[str, Any]:
     """Return the `FieldInfo` of each field of a class, by its name."""
-    found: dict[str, Any] = getattr(kind, "__pydantic_fields__", {})
+    found: dict[str, Any] = kind.model_fields
     return found
 
 

@@ -151,6 +151,28 @@ def test_a_child_goes_on_when_another_library_has_used_grpc_in_the_parent(tmp_pa
         assert run(OTHER_LIBRARY, cluster.url) == ["True"]
 
 
+CHANGED_GRPCLIB = """
+import os, sys, grpclib.client, raftstate
+del grpclib.client.Stream._end_done
+store = raftstate.connect(sys.argv[1], timeout=30)
+store.put("k", b"parent")
+if os.fork():
+    sys.exit(os.wait()[1] != 0)
+for call in (lambda: store.get("k"), lambda: store.put("k", b"child"), lambda: store.watch("k").next(30)):
+    try:
+        call()
+    except raftstate.ConfigError as error:
+        print(str(error).partition(",")[0], flush=True)
+os._exit(0)
+"""
+
+
+@pytest.mark.gate
+def test_each_call_of_a_child_names_what_grpclib_lacks(tmp_path):
+    with LocalCluster(tmp_path, nodes=1, port=0) as cluster:
+        assert run(CHANGED_GRPCLIB, cluster.url) == ["raftstate needs grpclib.client.Stream._end_done"] * 3
+
+
 CLOSED_DAEMON = """
 import os, sys, raftstate
 os.chdir(sys.argv[1])

@@ -193,3 +193,17 @@ async def test_the_start_of_a_new_child_does_not_count_against_a_job(
                 os.kill(pid, signal.SIGKILL)
                 await asyncio.sleep(0.01)
         assert await (await queue.add()).result() != pid
+
+
+def test_a_child_gets_each_option_of_the_interpreter() -> None:
+    show = "import sys; print(sys.flags, sys.warnoptions, sys._xoptions, flush=True)"
+    program = f"""{show}
+import subprocess
+from raftstate.models.queue.pools.processes import _options
+subprocess.run([sys.executable, *_options(), "-c", {show!r}])"""
+    options = ["-B", "-bb", "-s", "-Wonce", "-Xutf8", "-Xint_max_str_digits=999"]
+    printed = subprocess.check_output(
+        [sys.executable, *options, "-c", program], cwd=Path(__file__).parents[3], text=True
+    )
+    parent, child = printed.splitlines()
+    assert child == parent

@@ -9,13 +9,11 @@ from types import SimpleNamespace
 
 import grpc
 import pytest
-from grpc._cython import cygrpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from h2.connection import H2Connection
 from h2.events import ResponseReceived
 from h2.settings import SettingCodes
 
-from raftstate.errors import ConfigError
 from raftstate.pb.v1 import common_pb2, kv_pb2, kv_pb2_grpc
 from raftstate.server.rpc.port import public, serving, turns
 from raftstate.server.rpc.port.turns import STARTS_A_TURN, Turns
@@ -151,12 +149,6 @@ async def test_a_stopped_server_leaves_no_thread_and_frees_its_port(has_started)
         thread.join(10)
         assert not thread.is_alive()
     await RpcServer(FakeNode(), host="127.0.0.1", port=server.port).stop(0)
-
-
-async def test_a_grpcio_that_has_changed_its_core_is_named(monkeypatch):
-    monkeypatch.delattr(cygrpc, "ReceiveMessageOperation")
-    with pytest.raises(ConfigError, match=rf"grpcio {grpc.__version__} .*pip install 'grpcio=="):
-        RpcServer(FakeNode(), host="127.0.0.1", port=0)
 
 
 class Port:

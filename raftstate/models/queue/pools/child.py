@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import io
-import multiprocessing.spawn
+import multiprocessing  # noqa: F401 - its import replaces `__mp_main__`, so that must precede the program
 import os
 import pickle
 import runpy
@@ -199,13 +199,21 @@ def _run_if_coroutine(runner: asyncio.Runner, result: object) -> object:
     return runner.run(result, context=copy_context()) if inspect.iscoroutine(result) else result
 
 
+def _run_program(setup: Setup) -> None:
+    """Run the worker's program under the name that `multiprocessing` uses, and make it the main module."""
+    module = ModuleType("__mp_main__")
+    if setup.main_module:
+        vars(module).update(runpy.run_module(setup.main_module, run_name=module.__name__, alter_sys=True))
+    else:
+        vars(module).update(runpy.run_path(setup.main_file, run_name=module.__name__))
+    sys.modules["__main__"] = sys.modules[module.__name__] = module
+
+
 def _load(setup: Setup, runner: asyncio.Runner) -> Calls:
     job_process.is_loading = True
-    multiprocessing.spawn.prepare(setup.main)
-    if (name := setup.main.get("init_main_from_name", "")).endswith(".__main__"):  # `prepare` skips these
-        module = ModuleType("__mp_main__")
-        vars(module).update(runpy.run_module(name, run_name=module.__name__, alter_sys=True))
-        sys.modules["__main__"] = sys.modules[module.__name__] = module
+    sys.path, sys.argv = setup.path, setup.argv
+    if setup.main_module or setup.main_file:
+        _run_program(setup)
     job_process.is_loading = False
     # `on_start` comes first, because the function's module may need what it sets up, as with Django.
     if (on_start := pickle.loads(setup.calls[1])) is not None:

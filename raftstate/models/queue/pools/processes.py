@@ -19,6 +19,7 @@ import struct
 import subprocess
 import sys
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from raftstate._util import job_process
@@ -38,15 +39,29 @@ LENGTH = struct.Struct("!I")
 """The length prefix of each pickle."""
 _PROGRAM = "from raftstate.models.queue.pools.child import main; main()"
 _POLL_S, _AGAIN_S = 0.005, 1.0
+_FLAGS = {
+    "B": "dont_write_bytecode",
+    "O": "optimize",
+    "S": "no_site",
+    "b": "bytes_warning",
+    "d": "debug",
+    "s": "no_user_site",
+    "v": "verbose",
+}
+"""Python's options, and their names in `sys.flags`."""
 
 
 class Setup(NamedTuple):
     """The first message to a child.
 
-    `main`: the argument of `multiprocessing.spawn.prepare`. `calls`: each field of `Calls`, pickled.
+    `path`, `argv`: those of `sys`. `main_module`, `main_file`: the program, if the child must run it; at most
+    one is set. `calls`: each field of `Calls`, pickled.
     """
 
-    main: dict[str, Any]
+    path: list[str]
+    argv: list[str]
+    main_module: str
+    main_file: str
     calls: list[bytes]
 
 
@@ -104,20 +119,25 @@ def _setup(calls: Calls) -> Setup:
                 f"child processes can't import {each!r:.80}; define it at the top of a module ({error})",
                 field=field,
             ) from None
-    main: dict[str, Any] = {"sys_path": list(sys.path), "sys_argv": list(sys.argv)}
+    main_module = main_file = ""
     if any(b"__main__" in each for each in pickles):  # only then does the program run again in each child
         module = sys.modules["__main__"]
         if module.__spec__ is not None and module.__spec__.name != "__main__":  # not `python FOLDER`
-            main["init_main_from_name"] = module.__spec__.name
-        elif path := getattr(module, "__file__", None):
-            main["init_main_from_path"] = os.path.abspath(path)
-    return Setup(main, pickles)
+            main_module = module.__spec__.name
+        elif (path := getattr(module, "__file__", None)) and Path(path).stem != "ipython":  # not its shell
+            main_file = os.path.abspath(path)
+    return Setup(list(sys.path), list(sys.argv), main_module, main_file, pickles)
 
 
 def _options() -> list[str]:
     """Return this interpreter's options, such as -O, -W and -X, except those that ignore PYTHONPATH."""
-    options: list[str] = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
-    return [each for each in options if each not in ("-E", "-I")]
+    counts = {letter: getattr(sys.flags, name) for letter, name in _FLAGS.items()}
+    options = [f"-{letter * count}" for letter, count in counts.items() if count]
+    options += [f"-W{each}" for each in sys.warnoptions]
+    # `sys._xoptions` is documented, despite its name.
+    return options + [
+        f"-X{name}" if value is True else f"-X{name}={value}" for name, value in sys._xoptions.items()
+    ]
 
 
 class _Child:

@@ -18,10 +18,15 @@ from typing import Any
 from urllib.parse import unquote
 
 import grpc
-from grpc._cython import cygrpc
 
+from raftstate._util.private_names import PrivateNames, missing_name_error, require
 from raftstate._util.threads import OwnThread
-from raftstate.errors import ConfigError, InvariantError
+from raftstate.errors import InvariantError
+
+try:
+    from grpc._cython import cygrpc
+except ImportError as error:
+    raise missing_name_error("grpcio", "grpc._cython.cygrpc") from error
 
 EVENTS_A_TURN = 384
 """A call has four events. This many take some 20 ms; then heartbeats get their turn."""
@@ -30,13 +35,17 @@ ACCEPTS_AHEAD = 32
 _NO_DEADLINE_S = 1e9
 """The core reports a deadline further away than this for a call without one."""
 _NO_FLAGS = 0
-TESTED_GRPCIO = "1.85.1"
-_OPERATIONS = (
-    "ReceiveCloseOnServerOperation",
-    "ReceiveMessageOperation",
-    "SendInitialMetadataOperation",
-    "SendMessageOperation",
-    "SendStatusFromServerOperation",
+_CYGRPC = PrivateNames(
+    "grpcio",
+    "grpc._cython.cygrpc",
+    "auth_context BatchOperationEvent.batch_operations BatchOperationEvent.success BatchOperationEvent.tag"
+    " Call.cancel Call.peer Call.start_server_batch CallDetails.deadline CallDetails.method CallError.ok"
+    " CompletionQueue.poll ConnectivityEvent.tag ReceiveCloseOnServerOperation.cancelled"
+    " ReceiveMessageOperation.message RequestCallEvent.call RequestCallEvent.call_details"
+    " RequestCallEvent.invocation_metadata RequestCallEvent.success RequestCallEvent.tag"
+    " SendInitialMetadataOperation SendMessageOperation SendStatusFromServerOperation Server.add_http2_port"
+    " Server.cancel_all_calls Server.destroy Server.register_completion_queue Server.request_call"
+    " Server.shutdown Server.start ServerShutdownEvent.tag",
 )
 
 Metadata = Sequence[tuple[str, str | bytes]]
@@ -156,17 +165,13 @@ class CoreServer:
         self.loop = asyncio.get_running_loop()
         self.has_tls = False
         self._accept = accept
+        require(_CYGRPC)
+        self._queue = cygrpc.CompletionQueue()
         try:
-            for name in _OPERATIONS:
-                getattr(cygrpc, name)
-            self._queue = cygrpc.CompletionQueue()
             self._server = cygrpc.Server(tuple(options), False)  # without xDS
-            self._server.register_completion_queue(self._queue)
-        except (AttributeError, TypeError) as error:
-            raise ConfigError(
-                f"a node can't serve with grpcio {grpc.__version__} ({error}); upgrade raftstate, or run:"
-                f" pip install 'grpcio=={TESTED_GRPCIO}'"
-            ) from error
+        except TypeError as error:
+            raise missing_name_error("grpcio", "grpc._cython.cygrpc.Server(arguments, xds)") from error
+        self._server.register_completion_queue(self._queue)
         self._pending_events = 0
         """Requests to the core whose events are still to come."""
         self._keep_waiting: SimpleQueue[bool] = SimpleQueue()
@@ -179,6 +184,8 @@ class CoreServer:
         """Bind "host:port" before the start, and return the port. Raises `OSError`."""
         if credentials is None:
             port: int = self._server.add_http2_port(address.encode())
+        elif not hasattr(credentials, "_credentials"):
+            raise missing_name_error("grpcio", "grpc.ServerCredentials._credentials")
         else:
             self.has_tls = True
             port = self._server.add_http2_port(address.encode(), credentials._credentials)

@@ -1,0 +1,28 @@
+"""Gives a clear error to a program that pickles a client, as `multiprocessing` does for a spawned child."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from typing import Any, NoReturn
+
+
+class HoldsClient:
+    """A base for clients, and for objects that hold one. `pickle` refuses them; `copy` treats them as usual.
+
+    A holder only needs this base if `pickle` could fail on another of its attributes before the client.
+    """
+
+    def __getstate__(self) -> dict[str, Any]:
+        # `copy` calls the same methods of an object as `pickle` does. But only `pickle` reduces the state.
+        return _State(vars(self))
+
+
+class _State(dict[str, Any]):
+    def __deepcopy__(self, memo: dict[int, Any]) -> dict[str, Any]:
+        return deepcopy(dict(self), memo)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "a raftstate client can't be pickled, nor can what holds one, such as a queue, a job or a lock. A"
+            " child process must connect by itself: give it the URL, and call raftstate.connect there"
+        )
