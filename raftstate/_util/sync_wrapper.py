@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import inspect
 import re
+import sys
+import time
 import typing
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import suppress
@@ -18,7 +20,7 @@ from functools import partial, update_wrapper
 from types import FunctionType, TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
-from raftstate.errors import ClosedError
+from raftstate.errors import ClosedError, DeadlineError
 
 A_co = TypeVar("A_co", covariant=True)
 A = TypeVar("A")
@@ -26,6 +28,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 F = TypeVar("F")
 
+CHECK_S = 0.5
+"""How often a waiting thread of anyio checks whether its task was cancelled."""
 _OF_ASYNCIO = re.compile(r"\b(?:async |await |Async)")
 
 
@@ -191,3 +195,35 @@ class UntilClosed(SyncWrapper[C_co]):
         """Stop following the store."""
         with suppress(ClosedError):  # it has ended with its client
             self._run(self._async.close())
+
+
+def until_cancelled(wait: Callable[[float | None], T], timeout_s: float | None = None) -> T:
+    """Wait for something. In a thread of anyio, raise its cancellation as soon as there is one.
+
+    Starlette and FastAPI run a plain iterator in one of anyio's 40 threads, and nothing can interrupt a
+    thread. So this frees the thread when its reader has left.
+
+    Args:
+        wait: waits until a time of `time.monotonic` (None: for ever), and then raises `DeadlineError`.
+        timeout_s: None: wait for ever.
+    """
+    end = None if timeout_s is None else time.monotonic() + timeout_s
+    while _check_cancelled() and (end is None or time.monotonic() + CHECK_S < end):
+        try:
+            return wait(time.monotonic() + CHECK_S)
+        except DeadlineError:
+            continue
+    return wait(end)
+
+
+def _check_cancelled() -> bool:
+    """Return whether this is a thread of anyio. Raises the cancellation of its task."""
+    if "anyio" not in sys.modules:
+        return False
+    try:
+        from anyio.from_thread import check_cancelled
+
+        check_cancelled()
+    except (ImportError, RuntimeError):  # before anyio 4.1; another thread
+        return False
+    return True

@@ -7,8 +7,7 @@ from datetime import timedelta
 from time import monotonic
 from typing import Self
 
-from raftstate._util.sync_wrapper import Run, UntilClosed
-from raftstate._util.web_threads import until_cancelled
+from raftstate._util.sync_wrapper import Run, UntilClosed, until_cancelled
 from raftstate.client.watch.inbox import WatchEvent
 from raftstate.client.watch.watch import AsyncWatch
 from raftstate.errors import ClosedError

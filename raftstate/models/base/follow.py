@@ -27,8 +27,7 @@ import msgspec
 from typing_extensions import TypeVar
 
 from raftstate._util.loop_calls import Call
-from raftstate._util.sync_wrapper import UntilClosed
-from raftstate._util.web_threads import until_cancelled
+from raftstate._util.sync_wrapper import UntilClosed, until_cancelled
 from raftstate.errors import (
     ClosedError,
     ConflictError,

@@ -10,7 +10,7 @@ import anyio
 import pytest
 
 import raftstate
-from raftstate._util import web_threads
+from raftstate._util import sync_wrapper
 from raftstate.engines.embedded import open_node, transport
 from raftstate.server.storage.directory import DataDirectory
 from raftstate.supervisor import LocalCluster
@@ -82,7 +82,7 @@ async def test_a_test_s_loop_and_the_application_s_use_a_client_at_the_same_time
 
 @pytest.mark.parametrize("kind", ["follow", "sse", "watch"])
 def test_a_reader_that_has_left_frees_its_thread(tmp_path, kind, monkeypatch):
-    monkeypatch.setattr(web_threads, "CHECK_S", 0.01)
+    monkeypatch.setattr(sync_wrapper, "CHECK_S", 0.01)
     began = threading.Event()
     with raftstate.connect(f"embedded:{tmp_path}") as store:
         follower = store.conversation("chat").follow()
