@@ -144,6 +144,21 @@ async def test_a_compaction_never_undoes_another_workers_change(
     assert await other.get_items() == (messages("a+b") if call == "get_items" else changed[0])
 
 
+class OwnStorage(RaftSession):
+    async def add_items(self, items: list[Any]) -> None:
+        await super().add_items(items)
+
+
+@pytest.mark.parametrize(("kind", "warns"), [(RaftSession, False), (OwnStorage, True)])
+async def test_a_compaction_in_several_steps_warns(
+    kind: type[RaftSession], warns: bool, sync_store: raftstate.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    session = kind("s", sync_store)
+    await session.add_items(messages("a", "b"))
+    await compacting(session).run_compaction({"force": True})
+    assert ("a crash in between loses the items" in caplog.text) == warns
+
+
 async def test_a_second_compaction_reads_what_others_have_added(sync_store: raftstate.Client) -> None:
     session = compacting(RaftSession("s", sync_store))
     for text in "ab":
