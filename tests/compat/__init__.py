@@ -18,8 +18,10 @@ Each release has a folder here, named after its commit. So have two commits betw
     1e0f204     no          964cd558
     05b4839f    yes         964cd558
     ef8d5cf5    yes         964cd558
+    99c2b6cc    yes         964cd558
 
-05b4839f has stores with every model, and ef8d5cf5 has stores with jobs that wait.
+05b4839f has stores with every model, ef8d5cf5 has stores with plain jobs that wait, and 99c2b6cc has stores
+with typed jobs. `docs/upgrading.md` has the versions of the releases.
 
 Most tests use only checked-in files. Those that run an old release beside this code take it from the git
 history, and skip without that.
@@ -32,7 +34,9 @@ module moves, update `offer.py`.
 
 1. Check out its commit elsewhere and set it up with all extras, as `make_data.py` describes.
 2. Create its folder, which takes a minute or two: `../old/.venv/bin/python tests/compat/make_data.py
-   tests/compat/COMMIT`. Then run `with_models.py` and `with_waits.py`, as they describe.
-3. Add it to the tables above, name it as `NEWEST` in `releases.py`, and commit the folder. Where a test takes
-   seconds, `make test` runs it only for the oldest and the newest release, and `make test-slow` for the rest.
+   tests/compat/COMMIT`. If it stores models or jobs in a new way, also run `with_models.py`, `with_waits.py`
+   or `with_typed.py`, as they describe.
+3. Add it to the tables above and in `docs/upgrading.md`, name it as `NEWEST` in `releases.py`, and commit the
+   folder. Where a test takes seconds, `make test` runs it only for the oldest and the newest release, and
+   `make test-slow` for the rest.
 """

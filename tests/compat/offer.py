@@ -1,6 +1,6 @@
 """Describes the public interface of the installed raftstate as JSON: names, arguments, commands and more.
 
-This module describes 05b4839f and later commits. If the modules that define these names move, only
+This module describes 99c2b6cc and later commits. If the modules that define these names move, only
 this file must change.
 """
 
@@ -43,9 +43,12 @@ OUR_OWN = {
     *("response", "result", "size_bytes", "take"),
 }
 """Members of public classes that only the library itself uses, although they have no underscore."""
-NOT_OUR_OWN = {"AsyncJob", "AsyncRemembered", "Job", "JobStatus", "MemoryVersion", "QueueStats", "Remembered"}
+NOT_OUR_OWN = {
+    *("AsyncJob", "AsyncRemembered", "Job", "JobEvent", "JobStatus"),
+    *("MemoryVersion", "QueueStats", "Remembered"),
+}
 """In these classes, `done` and `result` are for programs."""
-MADE_BY_PROGRAMS = {"Keyring", "LocalCluster"}
+MADE_BY_PROGRAMS = {"JobDriver", "Keyring", "LocalCluster", "Topic"}
 
 INTEGRATIONS = {
     "agents": ["openai_agents.RaftSession"],
@@ -60,14 +63,20 @@ INTEGRATIONS = {
     "fastmcp": ["fastmcp.RaftKeyValue"],
     "langgraph": [
         "langgraph.AsyncRaftSaver",
+        "langgraph.RaftCache",
         "langgraph.RaftSaver",
+        "langgraph.RaftStore",
+        "langgraph.copy_threads",
         "langgraph_cache.RaftCache",
         "langgraph_copying.copy_threads",
         "langgraph_store.RaftStore",
     ],
     "pydantic_ai": [
+        "pydantic_ai.RaftConversationStore",
         "pydantic_ai.RaftDurability",
         "pydantic_ai.durable",
+        "pydantic_ai.fail_external_event",
+        "pydantic_ai.resolve_external_event",
         "pydantic_ai_conversations.RaftConversationStore",
         "pydantic_ai_events.fail_external_event",
         "pydantic_ai_events.resolve_external_event",
@@ -108,6 +117,7 @@ def _named() -> dict[str, Any]:
         if name.startswith("raftstate_")
     }
     named["raftstate.testing.LocalCluster"] = testing.LocalCluster
+    named["raftstate.testing.JobDriver"] = testing.JobDriver
     # The functions there are the library's own.
     named |= {f"raftstate.state.{name}": getattr(state, name) for name in state.__all__ if name[0].isupper()}
     return named
@@ -302,7 +312,10 @@ def _class(kind: type) -> dict[str, Any]:
     ours = [base for base in kind.__mro__ if base.__module__.startswith("raftstate")]
     found: dict[str, Any] = {}
     if issubclass(kind, BaseException):
-        found["bases"] = [base.__name__ for base in kind.__mro__[1:-1]]
+        bases = kind.__mro__[1:-1]
+        found["bases"] = [
+            base.__name__ for base in bases if base not in ours or base.__name__ in raftstate.__all__
+        ]
     is_value = issubclass(kind, BaseException | msgspec.Struct | tuple) or dataclasses.is_dataclass(kind)
     our_own = OUR_OWN - {"done", "result"} if kind.__name__ in NOT_OUR_OWN else OUR_OWN
     if is_value or kind.__name__ in MADE_BY_PROGRAMS:

@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 
 FOLDER = Path(__file__).parent
-OLDEST, NEWEST = "591387e", "ef8d5cf5"
+OLDEST, NEWEST = "591387e", "99c2b6cc"
+UNTYPED = "ef8d5cf5"
+"""The last release that knows no typed jobs."""
 
 
 def with_file(name: str) -> list[Path]:

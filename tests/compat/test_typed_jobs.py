@@ -1,4 +1,4 @@
-"""The last release knows no definitions. Beside this code, it treats typed jobs as plain ones."""
+"""ef8d5cf5 knows no definitions. Beside this code, it treats typed jobs as plain ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftstate.errors import FailedPreconditionError
 from raftstate.testing import JobDriver
 from tests.client.jobs import shop
 from tests.client.jobs.shop import APPROVAL, Order
-from tests.compat.releases import NEWEST
+from tests.compat.releases import UNTYPED
 from tests.support.commands import Run
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
@@ -44,7 +44,7 @@ KINDS = ["packing", "reset", "reset", "question", "answered", "end"]
 def released(tmp_path: Path) -> Callable[..., str]:
     """Runs Python with the release's code, and returns its output."""
     try:
-        env, path, python, *_ = released_command(tmp_path / "released", NEWEST)
+        env, path, python, *_ = released_command(tmp_path / "released", UNTYPED)
     except FailedPreconditionError as error:
         pytest.skip(error.message)  # a copy without the git history
     return lambda *arguments: subprocess.check_output([env, path, python, "-P", *arguments], text=True)

@@ -15,7 +15,7 @@ from chaos.live.released import released_command
 from raftstate import Client
 from raftstate.errors import FailedPreconditionError
 from tests.compat import waits, with_waits
-from tests.compat.releases import NEWEST, each_with
+from tests.compat.releases import UNTYPED, each_with
 from tests.compat.with_models import FORMS, ROOT, keys_of
 from tests.support.postgres_server import ON_POSTGRES
 
@@ -69,7 +69,7 @@ ENDS: dict[str, tuple[Any, str]] = {
     "crashed": (["charge before", "early", "pack before", "ship after"], "charge, pack, ship"),
 }
 
-releases = pytest.mark.parametrize("release", each_with("waits.json"))
+releases = pytest.mark.parametrize("release", each_with("waits.json", quick=(UNTYPED,)))
 forms = pytest.mark.parametrize("form", FORMS)
 places = pytest.mark.parametrize(
     "place",
@@ -165,7 +165,7 @@ def test_forget_removes_an_owner_s_waiting_jobs_with_their_children(stored: tupl
 def check_beside_the_release(url: str, effects: Path, scratch: Path, expected: dict[str, Any]) -> None:
     """Let the release's code unblock all jobs and have the first turn. Then work beside it."""
     try:
-        env, path, python, *_ = released_command(scratch / "released", NEWEST)
+        env, path, python, *_ = released_command(scratch / "released", UNTYPED)
     except FailedPreconditionError as error:
         pytest.skip(error.message)  # a copy without the git history
     program = "from tests.compat import waits; waits.main()"

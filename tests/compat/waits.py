@@ -18,8 +18,9 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -224,13 +225,13 @@ def working(store: Client, programs: Programs, names: tuple[str, ...] = QUEUES) 
         yield
 
 
-def wait_for(store: Client, wanted: dict[str, str]) -> None:
+def wait_for(list_jobs: Callable[[], dict[str, Job]], wanted: dict[str, str]) -> None:
     """Wait until each of these jobs has this status, or is in the wait with this name."""
     deadline = time.monotonic() + TIMEOUT_S
     while True:
         found = {
             label: job.waiting_for[0].name if job.status == "waiting" and job.waiting_for else job.status
-            for label, job in jobs(store).items()
+            for label, job in list_jobs().items()
         }
         wrong = {label: found.get(label) for label in wanted if found.get(label) != wanted[label]}
         if not wrong:
@@ -242,6 +243,7 @@ def wait_for(store: Client, wanted: dict[str, str]) -> None:
 def fill(store: Client, effects: Path, *, with_short_waits: bool) -> None:
     """Add all jobs, and run them until they wait or are dead. Then kill this process within a job."""
     programs, orders, wanted = Programs(effects, before=True), queue(store, "orders"), {}
+    list_jobs = partial(jobs, store)
 
     def add(label: str, state: str, method: str, *arguments: Any, **options: Any) -> Job:
         wanted[label] = state
@@ -279,18 +281,18 @@ def fill(store: Client, effects: Path, *, with_short_waits: bool) -> None:
     add("dead of a child", "dead", "fails_by_child")
     add("dead of a timeout", "dead", "receives", {"timeout": 0.01})
     with working(store, programs, ("orders", "parts")):
-        wait_for(store, wanted)
+        wait_for(list_jobs, wanted)
         loop.send("tick", 1)
         undoing.cancel(tidy=True)
         wanted |= {"undoing": "released", "undoing/undoes": "released"}
         while orders.job("again").data[2] == []:
             time.sleep(0.05)
-        wait_for(store, wanted)
+        wait_for(list_jobs, wanted)
         if with_short_waits:
             add("due sleep", "rest", "sleeps", SHORT_S)
             add("due timeout", "approval", "receives", {"timeout": SHORT_S, "default": "nobody"})
-            wait_for(store, wanted)
-    wait_for(store, wanted)
+            wait_for(list_jobs, wanted)
+    wait_for(list_jobs, wanted)
     answered.send("approval", "early")
     to_undo.cancel(tidy=True)
     crashed = queue(store, "crashed")

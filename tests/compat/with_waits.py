@@ -34,13 +34,13 @@ PLACES = ("folder", "export", "postgres")
 # Stored tracebacks must not name the folder of this checkout.
 _FILL = """
 import os, traceback
-from tests.compat import waits
+from tests.compat import {module}
 
 whole = traceback.StackSummary.format_frame_summary
 traceback.StackSummary.format_frame_summary = lambda *given, **named: (
     whole(*given, **named).replace(os.getcwd() + "/", "").replace(os.path.dirname(os.__file__) + "/", "")
 )
-waits.main()
+{module}.main()
 """
 
 
@@ -53,8 +53,7 @@ def main() -> None:
             for form in FORMS:
                 with keys_of(form):
                     make(scratch / "waits" / form, server, scratch / form)
-            archive = ["tar", "--sparse", "--owner=0", "--group=0", "--numeric-owner", "-C", scratch]
-            subprocess.run([*archive, "-I", "xz -9e", "-cf", target / "waits.tar.xz", "waits"], check=True)
+            pack(scratch / "waits", target)
         for form in FORMS:
             for place in PLACES:
                 with (
@@ -67,8 +66,22 @@ def main() -> None:
 
 def fill(url: str, effects: Path, command: str = "record") -> None:
     """Run `waits.fill` in a process of its own."""
-    ended = subprocess.run([sys.executable, "-c", _FILL, command, url, effects], cwd=ROOT, check=False)
+    run_until_killed("waits", command, url, effects)
+
+
+def run_until_killed(module: str, *arguments: str | Path) -> None:
+    """Run the `main` of a module of this package in a process of its own, which must end by SIGKILL."""
+    command = [sys.executable, "-c", _FILL.format(module=module), *arguments]
+    ended = subprocess.run(command, cwd=ROOT, check=False)
     assert ended.returncode == -signal.SIGKILL, ended
+
+
+def pack(folder: Path, target: Path) -> None:
+    """Store a folder as an archive of the same name in the folder `target`."""
+    archive = ["tar", "--sparse", "--owner=0", "--group=0", "--numeric-owner", "-C", folder.parent]
+    subprocess.run(
+        [*archive, "-I", "xz -9e", "-cf", target / f"{folder.name}.tar.xz", folder.name], check=True
+    )
 
 
 def make(folder: Path, server: PostgresServer, scratch: Path) -> None:
@@ -84,11 +97,15 @@ def make(folder: Path, server: PostgresServer, scratch: Path) -> None:
 
     url = new_database(server)
     fill(url, folder / "postgres.effects")
+    (folder / "postgres.sql").write_text(dump_of(url))
+
+
+def dump_of(url: str) -> str:
+    """Return the SQL that restores a database."""
     assert PROGRAMS is not None
     dump = subprocess.check_output([PROGRAMS / "pg_dump", "--inserts", "--no-owner", url], text=True)
     # Only psql knows the commands that begin with a backslash.
-    lines = [line for line in dump.splitlines(keepends=True) if not line.startswith("\\")]
-    (folder / "postgres.sql").write_text("".join(lines))
+    return "".join(line for line in dump.splitlines(keepends=True) if not line.startswith("\\"))
 
 
 def new_database(server: PostgresServer) -> str:
@@ -108,18 +125,24 @@ def opened(
     """
     folder = held.unpack(release / "waits.tar.xz", scratch) / form
     with keys_of(form):
-        url = f"embedded:{folder / place}"
-        if place == "export":
-            command = [*runs.COMMAND, "import", folder / "export.jsonl", "--url", url, "--timeout", "60"]
-            subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
-        if place == "postgres":
-            import psycopg
+        yield url_of(folder, place, server), folder / f"{place}.effects"
 
-            assert server is not None
-            url = new_database(server)
-            with psycopg.connect(url) as connection:
-                connection.execute((folder / "postgres.sql").read_bytes())
-        yield url, folder / f"{place}.effects"
+
+def url_of(folder: Path, place: str, server: PostgresServer | None) -> str:
+    """Return the URL of a store in an unpacked archive. An export or a dump is loaded into a new store."""
+    if place == "postgres":
+        import psycopg
+
+        assert server is not None
+        url = new_database(server)
+        with psycopg.connect(url) as connection:
+            connection.execute((folder / "postgres.sql").read_bytes())
+        return url
+    url = f"sqlite:///{folder / 'sqlite.db'}" if place == "sqlite" else f"embedded:{folder / place}"
+    if place == "export":
+        command = [*runs.COMMAND, "import", folder / "export.jsonl", "--url", url, "--timeout", "60"]
+        subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
+    return url
 
 
 if __name__ == "__main__":
