@@ -1,4 +1,4 @@
-"""The last release knows no definitions. Beside this code, it treats typed jobs as plain ones."""
+"""ef8d5cf5 knows no definitions. Beside this code, it treats typed jobs as plain ones."""
 
 from __future__ import annotations
 
@@ -13,9 +13,15 @@ import raftstate
 from chaos.live.released import released_command
 from raftstate.errors import FailedPreconditionError
 from raftstate.testing import JobDriver
+<<<<<<< HEAD
 from tests.compat.releases import NEWEST
 from tests.models.queue.typed import shop
 from tests.models.queue.typed.shop import APPROVAL, Order
+=======
+from tests.client.jobs import shop
+from tests.client.jobs.shop import APPROVAL, Order
+from tests.compat.releases import UNTYPED
+>>>>>>> compat
 from tests.support.commands import Run
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
@@ -44,7 +50,7 @@ KINDS = ["packing", "reset", "reset", "question", "answered", "end"]
 def released(tmp_path: Path) -> Callable[..., str]:
     """Runs Python with the release's code, and returns its output."""
     try:
-        env, path, python, *_ = released_command(tmp_path / "released", NEWEST)
+        env, path, python, *_ = released_command(tmp_path / "released", UNTYPED)
     except FailedPreconditionError as error:
         pytest.skip(error.message)  # a copy without the git history
     return lambda *arguments: subprocess.check_output([env, path, python, "-P", *arguments], text=True)

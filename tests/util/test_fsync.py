@@ -31,7 +31,7 @@ def full_syncs(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     monkeypatch.setattr(fcntl, "F_FULLFSYNC", F_FULLFSYNC, raising=False)
     monkeypatch.setattr(fcntl, "fcntl", call)
     for name in ("fdatasync", "posix_fallocate", "copy_file_range"):
-        monkeypatch.delattr(os, name)
+        monkeypatch.delattr(os, name, raising=False)
     return synced
 
 

@@ -12,6 +12,7 @@ from tests.client.fake_cluster import FakeCluster
 LIKE_WINDOWS = """
 import asyncio, importlib.abc, os, sys, time
 import google.protobuf.message, grpc.aio, msgspec, xxhash, zoneinfo  # they know their platforms themselves
+asyncio.new_event_loop().close()  # and asyncio learns its own here
 
 UNIX_ONLY = {"fcntl", "grp", "lmdb", "pwd", "resource", "termios", "uvloop"}
 

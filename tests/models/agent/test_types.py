@@ -131,7 +131,9 @@ async def test_the_class_reads_the_json_that_its_schema_has_accepted(hint, sent,
 @pytest.mark.parametrize(
     "make",
     [
-        lambda name, **fields: make_dataclass(name, [*fields.items()], namespace={"__module__": min(fields)}),
+        lambda name, **fields: dataclass(
+            type(name, (), {"__annotations__": fields, "__module__": min(fields)})
+        ),
         lambda name, **fields: create_model(f"With_{min(fields)}", item=create_model(name, **fields)),
     ],
     ids=["dataclasses", "models"],

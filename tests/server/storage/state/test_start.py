@@ -240,7 +240,7 @@ def test_copy_without_the_kernels_help_is_the_same(tmp_path: Path, monkeypatch: 
     def unsupported(*arguments: int) -> int:
         raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
 
-    monkeypatch.setattr(os, "copy_file_range", unsupported)
+    monkeypatch.setattr(os, "copy_file_range", unsupported, raising=False)
     monkeypatch.setattr(files, "_COPY_BYTES", 5000)
     stopped_after_eio(tmp_path)
     assert_opens_exactly(tmp_path)
@@ -308,7 +308,8 @@ def crash_before_step(monkeypatch: pytest.MonkeyPatch, step: int) -> None:
         return call
 
     for name in STEPS:
-        monkeypatch.setattr(os, name, counted(getattr(os, name)))
+        if hasattr(os, name):  # macOS and some builds for Linux have no copy_file_range
+            monkeypatch.setattr(os, name, counted(getattr(os, name)))
     monkeypatch.setattr(lmdb, "open", counted(lmdb.open))
 
 
