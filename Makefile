@@ -6,13 +6,17 @@ PY := $(BIN)/python
 # Many containers set it to 1: then every process, and the tests start hundreds, compiles all of raftstate anew.
 export PYTHONDONTWRITEBYTECODE :=
 PIP_FLAGS := --quiet --disable-pip-version-check
-# The newest Python that really runs (a version manager's shim may stand on PATH for one that is not installed).
-FIND_PYTHON := for p in python3.14 python3.13 python3.12 python3.11 python3; do \
+# The tests import few of these packages' modules, and compiling all takes most of an install's time.
+INSTALL_TOOLS := $(PY) -m pip install $(PIP_FLAGS) --no-compile -c constraints.txt
+# The first of these that really runs (a version manager's shim may stand on PATH for one that is not installed).
+# 3.15 comes late, because some dependencies have no wheels for it. `make clean test PYTHON=python3.11` names one.
+PYTHON := python3.14 python3.13 python3.12 python3.11 python3.15 python3
+FIND_PYTHON := for p in $(PYTHON); do \
 	if $$p -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then echo $$p; break; fi; done
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo docker test test-slow test-keys test-all prove chaos coverage verify fix proto docs site bench record-sim record-chaos test-peers test-ui test-postgres test-integrations mutants cases release clean
-.PHONY: all-quick all-gate all-slow all-postgres all-keys all-integrations postgres-tests postgres-comparison test-sqlite sqlite-judges
+.PHONY: all-quick all-gate all-slow all-postgres all-keys all-integrations postgres-tests postgres-comparison test-sqlite sqlite-comparison
 
 help:  ## List the targets.
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -20,7 +24,7 @@ help:  ## List the targets.
 $(VENV)/.python:
 	@python=$$($(FIND_PYTHON)); \
 	if [ -z "$$python" ]; then \
-	  echo "raftstate needs Python 3.11 or newer with venv and ensurepip, and none was found on PATH."; \
+	  echo "raftstate needs Python 3.11 or newer with venv and ensurepip, and found none among: $(PYTHON)"; \
 	  echo "Install one and run make again, for example: apt-get install python3 python3-venv   (macOS: brew install python@3.13)"; \
 	  exit 1; fi; \
 	echo "creating $(VENV) with $$python ($$($$python -V 2>&1))"; \
@@ -35,7 +39,7 @@ $(VENV)/.run: $(VENV)/.python pyproject.toml constraints.txt
 # would do so at the first run.
 $(VENV)/.dev: $(VENV)/.run
 	@echo "installing what the tests and checks need"
-	@$(PY) -m pip install $(PIP_FLAGS) -c constraints.txt -e '.[dev]'
+	@$(INSTALL_TOOLS) -e '.[dev]'
 	@echo "compiling the tests"
 	@for part in 'tests/[a-p]*/' 'tests/[q-z]*/'; do $(PY) -m pytest -qq --collect-only $$part >/dev/null & done; wait
 	@touch $@
@@ -62,7 +66,7 @@ test-slow: $(VENV)/.dev  ## Run what `make test` leaves out for its length: more
 
 $(VENV)/.all: $(VENV)/.dev
 	@echo "installing all frameworks, and clients of other systems"
-	@$(PY) -m pip install $(PIP_FLAGS) --use-pep517 -c constraints.txt -e '.[all-tests]'
+	@$(INSTALL_TOOLS) --use-pep517 -e '.[all-tests]'
 	@touch $@
 
 # Keys change nothing for the other tests, because those use no models.
@@ -109,7 +113,7 @@ chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, for some 
 # An older pip would install pysyncobj without the checksums of its files, which a test compares.
 $(VENV)/.peers: $(VENV)/.dev
 	@echo "installing clients of other systems"
-	@$(PY) -m pip install $(PIP_FLAGS) --use-pep517 -c constraints.txt -e '.[peers]'
+	@$(INSTALL_TOOLS) --use-pep517 -e '.[peers]'
 	@touch $@
 
 test-peers: $(VENV)/.peers  ## Play the schedules on pysyncobj that are played on raftstate.
@@ -130,11 +134,10 @@ postgres-comparison: $(VENV)/.all
 test-windows: $(VENV)/.dev  ## Run the client, the command and the models with Windows' Python under Wine; docs/development.md says what that needs.
 	@$(PY) -m tests.windows $(ARGS)
 
-test-sqlite: sqlite-judges  ## Run the tests on a SQLite file, a sample of the frameworks' tests, and its comparison with etcd.
+test-sqlite: sqlite-comparison  ## Run the tests of the SQLite engine, and compare it with etcd.
 	@$(PYTEST) -m 'sqlite and not prove' $(ARGS)
 
-sqlite-judges: $(VENV)/.all
-	@$(PY) -m pytest -q $(ARGS) --on-sqlite -m 'any_store and not slow and not prove' --one-in 8 tests/integrations
+sqlite-comparison: $(VENV)/.dev
 	@$(PY) -m tests.proofs.differential --sqlite --operations 1000 --batch 16 --seed 1
 
 # ARGS=openai-agents runs that one alone. ARGS=--postgres and ARGS=--sqlite run them on those engines.
@@ -193,7 +196,7 @@ docs: $(VENV)/.dev  ## Generate docs/reference: the API, commands, settings, met
 
 $(VENV)/.site: $(VENV)/.run
 	@echo "installing what builds the site"
-	@$(PY) -m pip install $(PIP_FLAGS) -c constraints.txt -e '.[site]'
+	@$(INSTALL_TOOLS) -e '.[site]'
 	@touch $@
 
 site: $(VENV)/.site  ## Build the manual as a site with search, in site/.
@@ -208,12 +211,12 @@ bench: $(VENV)/.peers  ## Measure beside etcd, Redis, SQLite and PostgreSQL (som
 
 $(VENV)/.release: $(VENV)/.run
 	@echo "installing what builds a release"
-	@$(PY) -m pip install $(PIP_FLAGS) -c constraints.txt -e '.[release]'
+	@$(INSTALL_TOOLS) -e '.[release]'
 	@touch $@
 
 release: $(VENV)/.release  ## Build the sdist and the wheel in dist/, check them, and run the demo from the installed wheel.
 	@$(PY) .ci/release.py
 
 clean:  ## Remove .venv and everything generated that is not tracked.
-	@rm -rf $(VENV) build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage
+	@rm -rf $(VENV) out/venvs build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -4,7 +4,7 @@ A failed step doesn't stop the others, unless they need it. Each step's output, 
 its failed tests are kept in out/gate/STEP. The run ends with the time of each step, and with what has failed.
 
 The checks are the same every time: all samples and seeds are fixed, and nothing is repeated after a failure.
-No test runs twice on the same engine. `make test-all` and `make prove` run the rest.
+No test runs twice with the same engine and versions. `make test-all` and `make prove` run the rest.
 """
 
 from __future__ import annotations
@@ -34,15 +34,22 @@ class Step(NamedTuple):
     Attributes:
         is_needed: later stages can't run without it. So it also runs if only later steps are named.
         as_root: only root runs it.
+        obstacle: why it can't run here; empty: it can.
     """
 
     name: str
     command: str
     is_needed: bool = False
     as_root: bool = False
+    obstacle: str = ""
 
 
-PYTHON = ".venv/bin/python"
+VENV = os.path.relpath(sys.prefix, ROOT)
+"""`.ci/run` starts this program in an environment with the oldest Python."""
+PYTHON = f"{VENV}/bin/python"
+MAKE = f"make VENV={VENV}"
+NEWEST_PYTHON = os.environ.get("GATE_NEWEST_PYTHON", "")
+MAKE_NEWEST = f"make VENV={VENV}-newest PYTHON={shlex.quote(NEWEST_PYTHON)}"
 KEPT = "--strict-skips --results={results}"
 PYTEST = f"{PYTHON} -m pytest -q {KEPT}"
 BY_FILE = "--dist loadfile --no-loadscope-reorder"
@@ -55,25 +62,42 @@ FRAMEWORKS = ("langgraph", "django", "pydantic-ai", "openai-agents", "fastmcp", 
 
 # Stages run one after the other. A step that fills both cores has a stage to itself. Long steps come first.
 STAGES: list[list[Step]] = [
-    [Step("setup", "make setup .venv/.site", is_needed=True)],
+    [Step("setup", f"{MAKE} setup {VENV}/.site", is_needed=True)],
     [
-        Step("verify", "make --keep-going verify"),
+        Step("verify", f"{MAKE} --keep-going verify"),
         Step("etcd", f"{PYTHON} -m tests.proofs.differential --operations 2000 --batch 16 --seed 1"),
         Step("sim", f"{PYTHON} -m chaos sim --seeds 10 --seed-base 1"),
-        Step("coverage", f"make coverage ARGS='{KEPT}'"),
+        Step("coverage", f"{MAKE} coverage ARGS='{KEPT}'"),
         Step("collect", f"{PYTHON} -m pytest --collect-only -qq"),  # the tests load without the frameworks
-        Step("site", "make site"),
-        Step("cases", "make cases"),
-        Step("demo", "make demo"),
+        Step("site", f"{MAKE} site"),
+        Step("cases", f"{MAKE} cases"),
+        Step("demo", f"{MAKE} demo"),
     ],
-    # While pip changes .venv, only a step with an environment of its own can run.
-    [Step("frameworks", "make .venv/.all", is_needed=True), Step("lowest", f"{PYTHON} .ci/lowest.py")],
-    [Step("test", f"make test ONLY='{OTHERS}' ARGS='{KEPT}'")],
+    # While pip changes the environment, only a step with an environment of its own can run.
+    [
+        Step("frameworks", f"{MAKE} {VENV}/.all", is_needed=True),
+        Step(
+            "lowest",
+            f"{PYTHON} .ci/lowest.py {KEPT}",
+            obstacle="" if sys.version_info < (3, 12) else "it needs Python 3.11",
+        ),
+    ],
+    [Step("test", f"{MAKE} test ONLY='{OTHERS}' ARGS='{KEPT}'")],
+    # This environment has no frameworks, so their tests skip.
+    [
+        Step(
+            "newest",
+            f"{MAKE_NEWEST} test ARGS='--results={{results}} tests/models tests/engines'",
+            obstacle=""
+            if NEWEST_PYTHON
+            else "the newest Python is missing, and micromamba could not install it",
+        )
+    ],
     [Step("gate", f"{PYTEST} -n 4 {BY_FILE} -m 'gate and not slow and not prove and {OTHERS}'")],
     [Step("slow", f"{PYTEST} -n 3 {BY_FILE} -m '{SLOW}' {' '.join(ALL_SLOW)}")],
     [Step("sample", f"{PYTEST} -n 4 -m '{SLOW}' --one-in 16 --ignore {' --ignore '.join(ALL_SLOW)}")],
-    [Step("keys", f"make test-keys ARGS='{KEPT}'")],
-    [Step("postgres", f"make --keep-going test-postgres ARGS='{KEPT}'")],
+    [Step("keys", f"{MAKE} test-keys ARGS='{KEPT}'")],
+    [Step("postgres", f"{MAKE} --keep-going test-postgres ARGS='{KEPT}'")],
     [
         *(
             Step(name, f"{PYTHON} -m tests.integrations {name} --only-on-store --results={{results}}")
@@ -84,7 +108,7 @@ STAGES: list[list[Step]] = [
             "frameworks-on-postgres",
             f"{PYTEST} --on-postgres -m 'any_store and not slow and not prove' --one-in 8 tests/integrations",
         ),
-        Step("sqlite", f"make sqlite-judges ARGS='{KEPT}'"),
+        Step("sqlite", f"{MAKE} sqlite-comparison"),
         Step("mutants-fit", f"{PYTHON} -m tests.mutants --dry-run"),
     ],
     # One test at a time: while one has a mount namespace of its own, another can't mount its disk again.
@@ -93,6 +117,7 @@ STAGES: list[list[Step]] = [
             "root",
             f"{PYTHON} -B -m pytest -q -p no:cacheprovider {KEPT} -m 'root and not prove'",
             as_root=True,
+            obstacle="" if os.geteuid() == 0 else "only root can run it",
         )
     ],
 ]
@@ -227,14 +252,15 @@ def main() -> int:
     parser.add_argument("--as-user", type=shlex.split, default=[], help=argparse.SUPPRESS)
     parser.add_argument("--copy-to", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    possible = [name for name, step in steps.items() if os.geteuid() == 0 or not step.as_root]
+    possible = [name for name, step in steps.items() if not step.obstacle]
     for name in options.names:
         if name not in steps:
             parser.error(f"there is no step {name}; there are {', '.join(steps)}")
         if name not in possible:
-            parser.error(f"only root can run the step {name}")
-    if not options.names and possible != list(steps):
-        print("== SKIPPED: the step `root`, because only root can run it")
+            parser.error(f"the step {name} can't run, because {steps[name].obstacle}")
+    for step in () if options.names else steps.values():
+        if step.obstacle:
+            print(f"== SKIPPED: the step `{step.name}`, because {step.obstacle}")
     stages = chosen(STAGES, options.names or possible)
     return run(stages, ROOT / "out" / "gate", options.as_user, options.copy_to)
 

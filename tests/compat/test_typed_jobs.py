@@ -13,15 +13,9 @@ import raftstate
 from chaos.live.released import released_command
 from raftstate.errors import FailedPreconditionError
 from raftstate.testing import JobDriver
-<<<<<<< HEAD
-from tests.compat.releases import NEWEST
+from tests.compat.releases import UNTYPED
 from tests.models.queue.typed import shop
 from tests.models.queue.typed.shop import APPROVAL, Order
-=======
-from tests.client.jobs import shop
-from tests.client.jobs.shop import APPROVAL, Order
-from tests.compat.releases import UNTYPED
->>>>>>> compat
 from tests.support.commands import Run
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]

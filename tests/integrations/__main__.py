@@ -155,14 +155,14 @@ def install(name: str, *packages: str) -> Path:
     folder = FOLDER / name
     python = folder / "bin" / "python"
     if not python.exists():
-        venv.create(folder, with_pip=True)
+        venv.create(folder, symlinks=True)
     pins = ("-c", str(ROOT / "constraints.txt"))
     # pip writes into the folder that it builds from, and the gate installs several frameworks at once.
     with tempfile.TemporaryDirectory() as source:
         shutil.copytree(ROOT / "raftstate", Path(source, "raftstate"))
         for file in ("pyproject.toml", "README.md", "LICENSE"):
             shutil.copy(ROOT / file, source)
-        _pip(python, "install", *pins, f"{source}[{name}]", *TEST_PACKAGES, *packages)
+        _pip(python, "install", "--no-compile", *pins, f"{source}[{name}]", *TEST_PACKAGES, *packages)
     return python
 
 
@@ -236,6 +236,7 @@ def run_tests(
         command.append(f"--junitxml={results.absolute() / 'junit.xml'}")
     with store(results) as (url, cause_fault):
         environment = os.environ | {"RAFTSTATE_TEST_URL": url, "PYTHONPATH": str(SUITES)}
+        environment.pop("PYTHONDONTWRITEBYTECODE", None)  # pip has compiled nothing
         passed = 0
         with subprocess.Popen(
             command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True
@@ -252,7 +253,8 @@ def run_tests(
 
 
 def _pip(python: Path, *arguments: str) -> None:
-    subprocess.run([python, "-m", "pip", "--quiet", "--disable-pip-version-check", *arguments], check=True)
+    pip = (sys.executable, "-m", "pip", "--python", python, "--quiet", "--disable-pip-version-check")
+    subprocess.run([*pip, *arguments], check=True)
 
 
 def main() -> int:

@@ -19,15 +19,15 @@ import raftstate
 from raftstate.errors import ConflictError, OutOfRangeError
 from raftstate.models.base import search
 from raftstate.models.memory import index, writes
+from tests.models import engines
 from tests.models.memory import memories
 from tests.models.memory.memories import Clock
 from tests.support.etcd_server import needs_etcd
 from tests.support.postgres_server import ON_POSTGRES
 from tests.support.sqlite_file import ON_SQLITE
-from tests.system.twins import test_queue_programs
 
 clock = memories.clock
-url = test_queue_programs.url
+shared_url = engines.shared_url
 
 WORDS = ["tea", "dog", "oslo", "jazz", "rain", "milk"]
 KINDS = ["fact", "decision"]
@@ -217,7 +217,7 @@ LONG = pytest.mark.slow, pytest.mark.processes
 
 @pytest.mark.gate
 @pytest.mark.parametrize(
-    ("url", "seeds"),
+    ("shared_url", "seeds"),
     [
         ("embedded", range(1)),
         pytest.param("embedded", range(1, 7), marks=pytest.mark.slow),
@@ -226,16 +226,16 @@ LONG = pytest.mark.slow, pytest.mark.processes
         pytest.param("postgres", range(13, 14), marks=ON_POSTGRES),
         pytest.param("sqlite", range(13, 14), marks=ON_SQLITE),
     ],
-    indirect=["url"],
+    indirect=["shared_url"],
     ids=str,
 )
 async def test_a_memory_does_what_its_twin_does(
-    url: str, seeds: range, clock: Clock, monkeypatch: pytest.MonkeyPatch
+    shared_url: str, seeds: range, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(writes, "CHANGES_KEPT", 8)
     monkeypatch.setattr(index, "_ON_THE_LOOP_BYTES_MAX", 25_000)
     numpy = search._numpy
-    async with raftstate.connect_async(url, timeout=60) as store:
+    async with raftstate.connect_async(shared_url, timeout=60) as store:
         for seed in seeds:
             monkeypatch.setattr(search, "_numpy", numpy if seed % 2 else lambda: None)
             program = Program(store, clock, seed)
