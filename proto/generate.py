@@ -2,6 +2,10 @@
 
 python proto/generate.py            write raftstate/pb
 python proto/generate.py --check    write nothing; exit 1 when what is checked in is stale
+
+The generators make their code refuse every protobuf and grpcio that is older than they are. This script
+removes those checks, so that a new generator doesn't raise what users must install. The bounds in
+pyproject.toml take their place, and .ci/lowest.py runs the code with the lowest versions.
 """
 
 from __future__ import annotations
@@ -22,6 +26,24 @@ PACKAGES = ("v1", "etcd")
 # protoc's Python output imports by the path of the .proto file; in the wheel the modules live below
 # raftstate.pb.
 IMPORT = re.compile(r"^from raftstate\.(\w+) import", re.MULTILINE)
+VERSION_CHECKS = {
+    "_pb2.py": (
+        r"# Protobuf Python Version: .*\n",
+        r"from google\.protobuf import runtime_version .*\n",
+        r"_runtime_version\.ValidateProtobufRuntimeVersion\(\n(?: .*\n)+\)\n",
+    ),
+    "_pb2_grpc.py": (r"(?s)GRPC_GENERATED_VERSION = .*?\n    \)\n",),
+    "_pb2.pyi": (),
+}
+"""What is removed from a file, by the end of its name."""
+
+
+def _without_version_checks(name: str, text: str) -> str:
+    for pattern in VERSION_CHECKS[name[name.rindex("_pb2") :]]:
+        text, count = re.subn(pattern, "", text)
+        if count != 1:
+            sys.exit(f"{name} has {count} matches of {pattern}, not one; update VERSION_CHECKS")
+    return text
 
 
 def generate(target: Path) -> None:
@@ -42,7 +64,7 @@ def generate(target: Path) -> None:
             (target / package / "__init__.py").write_text("")
             for path in sorted((Path(scratch) / "raftstate" / package).iterdir()):
                 text = IMPORT.sub(r"from raftstate.pb.\1 import", path.read_text())
-                (target / package / path.name).write_text(text)
+                (target / package / path.name).write_text(_without_version_checks(path.name, text))
 
 
 def _modules(folder: Path) -> set[str]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.cli.fake_client import FakeClient
@@ -66,7 +68,7 @@ def test_the_error_about_an_unknown_option_explains_two_dashes(
     code, out, err = run(*line.split())
     told = " ".join(err.replace("│", " ").split())
     assert (code, out) == (2, b"")
-    assert f"No such option: {unknown}. If it is an argument, put -- before" in told
+    assert re.search(rf"No such option:? '?{unknown}'?\. If it is an argument, put -- before", told)
     assert way in told
 
 
@@ -78,5 +80,5 @@ def test_after_two_dashes_everything_is_an_argument(run: Run, client: FakeClient
 
 def test_without_arguments_the_error_does_not_mention_two_dashes(run: Run, client: FakeClient) -> None:
     told = run("status", "--jsn").err
-    assert "No such option: --jsn" in told
+    assert re.search("No such option:? '?--jsn", told)
     assert " -- " not in told

@@ -37,7 +37,7 @@ class Command(TyperCommand):
         except Exception as error:
             arguments = [param.name.upper() for param in self._parameters(ctx, "argument") if param.required]
             if arguments and hasattr(error, "message"):
-                error.message += (
+                error.message = error.message.removesuffix(".") + (
                     ". If it is an argument, put -- before the first argument and after all options:"
                     f" {ctx.command_path} -- {' '.join(arguments)}"
                 )

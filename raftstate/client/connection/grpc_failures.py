@@ -14,7 +14,7 @@ _NOT_CONNECTED = "failed to connect"
 """gRPC's message begins like this if it could not connect, but not if an existing connection broke."""
 _SILENT = ("timed out", "tcp handshaker shutdown")
 """Such a message contains one of these if the host did not answer at all."""
-_NO_CLIENT_PORT = ("HTTP/2", "Connection reset", "Socket closed")
+_NO_CLIENT_PORT = ("HTTP/2", "http1.x server", "Connection reset", "Socket closed")
 """Such a message contains one of these if the peer accepted the connection but does not speak gRPC."""
 _NO_GRPC = "Received http2 header with status"
 """gRPC's message for a web server."""

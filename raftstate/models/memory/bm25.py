@@ -15,7 +15,7 @@ from itertools import accumulate
 from math import log
 from typing import Literal
 
-from Stemmer import Stemmer
+from snowballstemmer import stemmer
 
 _SYLLABLES = "\u3005\u3400-\u4dbf\u4e00-\u9fff\uac00-\ud7a3\U00020000-\U0003ffff"
 """Han and Hangul. One of these can be a word."""
@@ -79,7 +79,7 @@ def stems_of(word: str) -> set[str]:
     """
     if word.isascii() and word.isalpha():
         # A new stemmer each time, and without a cache: threads can't share one, and words may be forgotten.
-        return {stem_of(word), Stemmer("english", 0).stemWord(word)}
+        return {stem_of(word), stemmer("english").stemWord(word)}
     if not "\u05d0" <= word[0] <= "\u064a":
         return {stem_of(word)}
     # After an article, two letters can be a word.

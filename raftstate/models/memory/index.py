@@ -37,9 +37,9 @@ KEPT_BYTES_MAX = 256 << 20
 KEPT_MAX = 1_000
 _RECORD_BYTES = 600
 """The memory that Python needs for a record, without its texts."""
-_ON_THE_LOOP_BYTES_MAX = 100_000
+_ON_THE_LOOP_BYTES_MAX = 30_000
 """How much work the event loop does without a break, so that it can still renew leases. A larger index is
-searched on a thread.
+searched on a thread. Stemming sets this limit: each new word takes some 50 microseconds.
 """
 _READ_TOGETHER = 200
 _WORDS_SHARE = 0.35

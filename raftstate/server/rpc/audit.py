@@ -5,7 +5,7 @@ Keys appear only as hashes, because erasing a key can't remove it from a log. To
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, MutableSequence
 
 from google.protobuf.message import Message
 
@@ -80,7 +80,8 @@ def _describe(message: Message) -> str:
     for field, value in message.ListFields():
         if field.name in _NOT_LOGGED:
             continue
-        values = value if field.is_repeated else (value,)
+        # A field's `is_repeated` needs protobuf 6.31, and later versions warn about its `label`.
+        values = value if isinstance(value, MutableSequence) else (value,)
         parts.append(f"{field.name}={','.join(map(_describe_value, values))}")
     return " ".join(parts)
 

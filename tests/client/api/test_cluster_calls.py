@@ -24,7 +24,8 @@ async def test_status_finds_the_nodes_that_the_url_leaves_out_and_shows_those_th
     await cluster.nodes[2].stop()
     async with raftstate.connect_async(cluster.nodes[1].address) as store:
         nodes = await store.status()
-    assert {node.endpoint: (node.name, node.error) for node in nodes} == {
+    # Older versions of grpcio add the error's number.
+    assert {node.endpoint: (node.name, node.error.partition(" (")[0]) for node in nodes} == {
         cluster.nodes[1].address: ("n2", ""),
         cluster.nodes[0].address: ("n1", ""),
         cluster.nodes[2].address: ("", "Connection refused"),

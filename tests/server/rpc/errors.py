@@ -25,6 +25,5 @@ async def refusal(call: Awaitable[Any]) -> CallError:
 
 
 def error_of(failure: grpc.aio.AioRpcError) -> CallError:
-    trailers = dict(failure.trailing_metadata() or ())
-    error = common_pb2.Error.FromString(trailers["raftstate-error-bin"])
+    error = common_pb2.Error.FromString(failure.trailing_metadata()["raftstate-error-bin"])
     return CallError(failure.code(), failure.details() or "", error)

@@ -103,8 +103,7 @@ def changing(change: UserChange) -> Item:
 
 
 def trailer_of(failure: grpc.aio.AioRpcError) -> common_pb2.Error:
-    found = dict(failure.trailing_metadata() or ())
-    return common_pb2.Error.FromString(found["raftstate-error-bin"])
+    return common_pb2.Error.FromString(failure.trailing_metadata()["raftstate-error-bin"])
 
 
 def error_in(reply: Any) -> common_pb2.Error | None:

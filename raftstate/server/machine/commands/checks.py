@@ -497,7 +497,7 @@ def _find_unknown(message: Message, path: str) -> tuple[str, int] | None:
         if descriptor.message_type is None:
             continue
         nested_path = f"{path}.{descriptor.name}" if path else descriptor.name
-        for each in value if descriptor.is_repeated else (value,):
+        for each in (value,) if isinstance(value, Message) else value:
             found = _find_unknown(each, nested_path)
             if found is not None:
                 return found
