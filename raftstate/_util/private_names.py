@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator
 from functools import cache, reduce
 from importlib import import_module
+from importlib.machinery import SourceFileLoader
 from importlib.util import find_spec
 from types import CodeType
 from typing import Any, NamedTuple
@@ -93,7 +94,9 @@ def _code_of(module: str) -> CodeType:
     spec: Any = find_spec(module)
     if spec is None:
         raise ModuleNotFoundError(module)
-    code: CodeType = spec.loader.get_code(module)
+    # The import hooks of test runners and tracers may put in a loader that lacks this method.
+    loader: Any = spec.loader if hasattr(spec.loader, "get_code") else SourceFileLoader(module, spec.origin)
+    code: CodeType = loader.get_code(module)
     return code
 
 

@@ -191,3 +191,10 @@ def test_a_node_names_a_core_that_has_moved():
     program = "import grpc, sys; sys.modules['grpc._cython'] = None; import raftstate.server.rpc.port.core"
     ran = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True)
     assert ran.stderr.endswith(f"ConfigError: {message('grpcio', 'grpc._cython.cygrpc')}\n")
+
+
+def test_a_module_that_an_import_hook_has_loaded_is_checked_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(importlib.import_module("grpclib.protocol").__spec__, "loader", object())
+    assert require(PrivateNames("grpclib", "grpclib.protocol", words="_transport"))
+    with pytest.raises(ConfigError, match="no_such_name"):
+        require(PrivateNames("grpclib", "grpclib.protocol", words="no_such_name"))

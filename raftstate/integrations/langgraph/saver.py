@@ -72,9 +72,13 @@ _OF_CHECKPOINTS = (
     ),
 )
 _OF_GRAPHS = (
-    PrivateNames("langgraph", "langgraph._internal._constants", words="__pregel_durability checkpoint_map"),
+    PrivateNames(
+        "langgraph",
+        "langgraph._internal._constants",
+        words="__pregel_durability __pregel_push __error__ __resume__ __return__ checkpoint_map",
+    ),
     PrivateNames("langgraph", "langgraph._internal._constants", words="__pregel_replay_state", since="1.1.0"),
-    PrivateNames("langgraph", "langgraph.graph.state", words="join:"),
+    PrivateNames("langgraph", "langgraph.graph.state", words="join: branch:to:{}"),
 )
 
 

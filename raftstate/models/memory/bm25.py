@@ -17,6 +17,8 @@ from typing import Literal
 
 from snowballstemmer import stemmer
 
+_ENGLISH_LETTERS_MAX = 50
+"""No English word is longer, and the stemmer's time grows with the square of the length."""
 _SYLLABLES = "\u3005\u3400-\u4dbf\u4e00-\u9fff\uac00-\ud7a3\U00020000-\U0003ffff"
 """Han and Hangul. One of these can be a word."""
 _UNSPACED = f"{_SYLLABLES}\u0e00-\u0eff\u1000-\u1049\u1780-\u17d3\u3041-\u30fa\u30fc"
@@ -77,7 +79,7 @@ def stems_of(word: str) -> set[str]:
     """Return the stems that a word may have. Only a dictionary could tell its language, or whether its first
     letters are attached, so all count.
     """
-    if word.isascii() and word.isalpha():
+    if word.isascii() and word.isalpha() and len(word) <= _ENGLISH_LETTERS_MAX:
         # A new stemmer each time, and without a cache: threads can't share one, and words may be forgotten.
         return {stem_of(word), stemmer("english").stemWord(word)}
     if not "\u05d0" <= word[0] <= "\u064a":

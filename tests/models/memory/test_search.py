@@ -84,6 +84,12 @@ def test_english_forms_find_each_other(pair: str) -> None:
     assert [{*index.scores(word, 9)} for word in pair.split()] == [{*pair.split()}] * 2
 
 
+def test_a_very_long_word_is_found_without_the_slow_stemmer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("raftstate.models.memory.bm25.stemmer")
+    word = "ay" * 49_000
+    assert {*WordIndex([("long", word), ("other", "12")]).scores(word, 9)} == {"long"}
+
+
 async def test_question_words_count_less_than_the_topic() -> None:
     memory = AsyncMemory(MemoryStore(), "ann")
     await memory.add_many(["paints a lot", "what did"])

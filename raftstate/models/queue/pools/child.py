@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import io
+import linecache
 import multiprocessing  # noqa: F401 - its import replaces `__mp_main__`, so that must precede the program
 import os
 import pickle
@@ -205,6 +206,8 @@ def _run_program(setup: Setup) -> None:
     if setup.main_module:
         vars(module).update(runpy.run_module(setup.main_module, run_name=module.__name__, alter_sys=True))
     else:
+        # Otherwise Python 3.15 warns in each traceback that this module has no loader for its lines.
+        linecache.getlines(setup.main_file)
         vars(module).update(runpy.run_path(setup.main_file, run_name=module.__name__))
     sys.modules["__main__"] = sys.modules[module.__name__] = module
 

@@ -31,6 +31,8 @@ _MEMBERS_MAX, _DEPTH_MAX, _HTTP_PARTS_MAX = 8, 2, 3
 _MESSAGE_MAX = 1_000
 _WITH_DATA = OSError, ImportError, SyntaxError, UnicodeDecodeError, UnicodeEncodeError
 """Python's own exceptions whose slots hold data that handlers read."""
+_OLDER_NAMES = {"re:PatternError": "re:error"}
+"""Python 3.13 has renamed these, and a worker with an older Python may go on with the job."""
 _PLAIN_TYPES = type(None), bool, int, float, str, bytes, list, dict
 
 
@@ -145,7 +147,7 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         # A class that a function defines exists once for each call. The newest comes last.
         known = {_path(each): each for each in _with_subclasses(Exception) if each not in stand_ins}
         text = self.failure.text.partition(": ")[2]
-        for kind in (known[path] for path in self.classes if path in known):
+        for kind in filter(None, (known.get(path) or _renamed(path) for path in self.classes)):
             with suppress(Exception):  # it wants other arguments, or has no subclasses; so a base is next
                 error_class = class_for(kind)
                 if issubclass(error_class, ExceptionGroup):
@@ -237,6 +239,13 @@ def _stand_in_for(kind: type[Exception], is_from_child: bool) -> type[Exception]
 def _path(kind: type) -> str:
     """Return the stored name of a class, "module:qualname"."""
     return f"{kind.__module__.replace('__mp_main__', '__main__')}:{kind.__qualname__}"
+
+
+def _renamed(path: str) -> type[Exception] | None:
+    """Return a class that has another name here, as after an upgrade that keeps the old name as an alias."""
+    module, _, name = _OLDER_NAMES.get(path, path).partition(":")
+    kind = loaded_class(module, name)
+    return kind if kind is not None and issubclass(kind, Exception) else None
 
 
 def _with_subclasses(kind: type[Exception]) -> Iterator[type[Exception]]:
