@@ -9,10 +9,11 @@ PIP_FLAGS := --quiet --disable-pip-version-check
 # The tests import few of these packages' modules, and compiling all takes most of an install's time.
 INSTALL_TOOLS := $(PY) -m pip install $(PIP_FLAGS) --no-compile -c constraints.txt
 # The first of these that really runs (a version manager's shim may stand on PATH for one that is not installed).
-# 3.15 comes late, because some dependencies have no wheels for it. `make clean test PYTHON=python3.11` names one.
-PYTHON := python3.14 python3.13 python3.12 python3.11 python3.15 python3
-FIND_PYTHON := for p in $(PYTHON); do \
-	if $$p -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then echo $$p; break; fi; done
+# 3.15 comes late, because some dependencies have no wheels for it. `make test PYTHON=python3.11` names one.
+PYTHON :=
+PYTHONS := $(if $(PYTHON),"$(PYTHON)",python3.14 python3.13 python3.12 python3.11 python3.15 python3)
+FIND_PYTHON := for p in $(PYTHONS); do \
+	if "$$p" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then echo "$$p"; break; fi; done
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo docker test test-slow test-keys test-all prove chaos coverage verify fix proto docs site bench record-sim record-chaos test-peers test-ui test-postgres test-integrations mutants cases release clean
@@ -21,14 +22,21 @@ FIND_PYTHON := for p in $(PYTHON); do \
 help:  ## List the targets.
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
 
+# An environment with another Python than the named one is made anew.
+ifneq ($(PYTHON),)
+ifneq ($(shell $(PY) -V 2>/dev/null),$(shell "$(PYTHON)" -V 2>/dev/null))
+.PHONY: $(VENV)/.python
+endif
+endif
+
 $(VENV)/.python:
 	@python=$$($(FIND_PYTHON)); \
 	if [ -z "$$python" ]; then \
-	  echo "raftstate needs Python 3.11 or newer with venv and ensurepip, and found none among: $(PYTHON)"; \
+	  echo "raftstate needs Python 3.11 or newer with venv and ensurepip, and found none among:" $(PYTHONS); \
 	  echo "Install one and run make again, for example: apt-get install python3 python3-venv   (macOS: brew install python@3.13)"; \
 	  exit 1; fi; \
-	echo "creating $(VENV) with $$python ($$($$python -V 2>&1))"; \
-	rm -rf $(VENV) && $$python -m venv $(VENV) && touch $@
+	echo "creating $(VENV) with $$python ($$("$$python" -V 2>&1))"; \
+	rm -rf $(VENV) && "$$python" -m venv $(VENV) && touch $@
 
 $(VENV)/.run: $(VENV)/.python pyproject.toml constraints.txt
 	@echo "installing raftstate into $(VENV)"
