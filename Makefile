@@ -153,7 +153,7 @@ test-integrations: $(VENV)/.dev  ## Run the suites of agent frameworks and Djang
 	@$(PY) -m tests.integrations $(ARGS)
 
 .PHONY: test-repeat
-test-repeat: $(VENV)/.dev  ## Run the tests that are new or changed since BASE, or TESTS="path::name ...", TIMES (20) times on busy cores.
+test-repeat: $(VENV)/.all  ## Run the tests that are new or changed since BASE, or TESTS="path::name ...", TIMES (20) times on busy cores.
 	@$(PY) -m tests.repeat $(if $(BASE),--base '$(BASE)') $(if $(TIMES),--times $(TIMES)) $(foreach test,$(TESTS),'$(test)')
 
 cases: $(VENV)/.dev  ## List the cases, ways in which real systems broke, each with the tests that guard against it.

@@ -6,6 +6,7 @@ key, and could lose data. So each feature checks its names at its first use.
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Iterator
 from functools import cache, reduce
@@ -16,6 +17,8 @@ from types import CodeType
 from typing import Any, NamedTuple
 
 from raftstate.errors import ConfigError
+
+log = logging.getLogger(__name__)
 
 NEWEST_TRIED = {
     "django": "5.2.20",
@@ -84,19 +87,24 @@ def _missing_names(names: PrivateNames) -> Iterator[str]:
             reduce(getattr, path.split("."), import_module(names.module))
         except AttributeError:
             yield f"{names.module}.{path}"
-    if names.words:
-        used = set(_words_in(_code_of(names.module)))
+    code = _code_of(names.module) if names.words else None
+    if code is not None:
+        used = set(_words_in(code))
         yield from (f"{word!r} in {names.module}" for word in names.words.split() if word not in used)
 
 
-def _code_of(module: str) -> CodeType:
-    """Return the compiled code of a module. This needs no source, and doesn't run the module."""
+def _code_of(module: str) -> CodeType | None:
+    """Return the bytecode of a module, without running it. None: it can't be read, which proves nothing."""
     spec: Any = find_spec(module)
     if spec is None:
         raise ModuleNotFoundError(module)
     # The import hooks of test runners and tracers may put in a loader that lacks this method.
     loader: Any = spec.loader if hasattr(spec.loader, "get_code") else SourceFileLoader(module, spec.origin)
-    code: CodeType = loader.get_code(module)
+    try:
+        code: CodeType | None = loader.get_code(module)
+    except OSError as error:  # such as a lack of descriptors, or a deploy that has removed the file
+        log.warning("can't check that %s has the names that raftstate needs: %s", module, error)
+        return None
     return code
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import importlib
 import re
 import subprocess
@@ -198,3 +199,16 @@ def test_a_module_that_an_import_hook_has_loaded_is_checked_too(monkeypatch: pyt
     assert require(PrivateNames("grpclib", "grpclib.protocol", words="_transport"))
     with pytest.raises(ConfigError, match="no_such_name"):
         require(PrivateNames("grpclib", "grpclib.protocol", words="no_such_name"))
+
+
+def test_code_that_cant_be_read_gives_a_warning_and_no_error(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    importlib.import_module("grpclib.protocol")
+    with monkeypatch.context() as patch:
+        patch.setattr(SourceFileLoader, "get_code", fail)
+        assert require(PrivateNames("grpclib", "grpclib.protocol", words="_transport"))
+    assert "can't check that grpclib.protocol has the names" in caplog.text

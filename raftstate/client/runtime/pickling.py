@@ -12,9 +12,14 @@ class HoldsClient:
     A holder only needs this base if `pickle` could fail on another of its attributes before the client.
     """
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> object:
+        state: Any = super().__getstate__()
+        if type(self).__getstate__ is not HoldsClient.__getstate__:
+            return state  # a subclass may leave the client out, and connect again
         # `copy` calls the same methods of an object as `pickle` does. But only `pickle` reduces the state.
-        return _State(vars(self))
+        return (
+            (_State(state[0]), state[1]) if isinstance(state, tuple) else _State(state)
+        )  # a tuple has slots
 
 
 class _State(dict[str, Any]):

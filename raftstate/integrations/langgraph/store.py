@@ -246,7 +246,7 @@ class RaftStore(WithClient, BaseStore):
         async for row in scan(self._store, next_key, end, keys_only=True):
             if row.key >= next_key:
                 namespace, _ = names_in(row)
-                view._data[namespace] = {}
+                view.batch([PutOp(namespace, "any key", {})])
                 # Items sort after the deeper namespaces. So the rest of this prefix only has more items of
                 # the same namespace. Skip them.
                 _, next_key = prefix_range((KIND, *namespace))

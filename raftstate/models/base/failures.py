@@ -6,7 +6,6 @@ import os
 import sys
 import traceback
 from contextlib import suppress
-from importlib import import_module
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -103,22 +102,11 @@ def add_note(error: Exception, note: str) -> None:
 
 def loaded_class(module: str, name: str) -> type[Any] | None:
     """Return a class by its qualified name; None: this process has not imported it."""
-    # Only the program's own imports run, so a writer to the queue can't make its readers run arbitrary code.
-    if module not in sys.modules:
-        _finish_lazy_imports(module.partition(".")[0])
+    # Nothing is imported, so a writer to the queue can't make its readers run arbitrary code.
     kind: object = sys.modules.get(module)
     for part in name.split("."):
         kind = getattr(kind, "__dict__", {}).get(part)
     return kind if isinstance(kind, type) else None
-
-
-def _finish_lazy_imports(package: str) -> None:
-    """Import the modules of a package that the program has named in a `lazy import` (Python 3.15)."""
-    for name in sorted(getattr(sys, "lazy_modules", ())):
-        if name.partition(".")[0] == package:
-            # It may be a name in a module. If the import is broken, the program learns that at its own use.
-            with suppress(Exception):
-                import_module(name)
 
 
 def rebuild_exception(failure: Failure) -> Exception | None:

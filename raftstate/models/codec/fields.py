@@ -88,7 +88,8 @@ def _default_of_attrs(field: Any) -> Callable[[object], object] | None:
     default = field.default
     if hasattr(default, "factory"):
         return default.factory if default.takes_self else lambda _: default.factory()
-    return None if default is sys.modules["attr"].NOTHING else lambda _: default
+    package = type(field).__module__.rpartition(".")[0]  # "attr", unless a library has its own copy
+    return None if default is sys.modules[package].NOTHING else lambda _: default
 
 
 def fields(record: object) -> Iterator[tuple[str, object]]:

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import raftstate
+from raftstate.integrations._shared.clients import WithClient
 
 ADVICE = "A child process must connect by itself"
 
@@ -132,3 +133,30 @@ async def test_a_deep_copy_of_an_unused_client_is_a_client_of_its_own(options):
     async with copied:
         await chat.append("hello")
         assert [each.content for each in await copied.conversation("c").messages()] == ["hello"]
+
+
+class Reconnecting(WithClient):
+    def __init__(self, url):
+        self.url = url
+        self._open(url)
+
+    def __getstate__(self):
+        state = copy.copy(super().__getstate__())
+        del state["client"]
+        return state
+
+    def __setstate__(self, state):
+        self.__init__(state["url"])
+
+
+class WithSlot(WithClient):
+    __slots__ = ("tenant",)
+
+
+def test_a_subclass_can_leave_the_client_out_and_a_copy_keeps_slots():
+    with Reconnecting("raftstate://127.0.0.1:1") as holder, pickle.loads(pickle.dumps(holder)) as other:
+        assert (other.url, other.client is holder.client) == (holder.url, False)
+        slotted = WithSlot()
+        slotted.client, slotted.tenant = holder.client, "ann"
+        assert copy.copy(slotted).tenant == "ann"
+        assert_refused(slotted)

@@ -21,20 +21,16 @@ def stored_as(module: str, name: str) -> Caught:
 
 @pytest.mark.parametrize("name", ["error", "PatternError"])
 def test_a_class_that_python_has_renamed_comes_back_under_either_name(name: str) -> None:
-    error = stored_as("re", name).exception()
-    assert (isinstance(error, re.error), str(error)) == (True, "why")
+    error = stored_as("re", name).for_replay()
+    assert (isinstance(error, re.error), str(error), len(error.__notes__)) == (True, "why", 1)
 
 
-@pytest.mark.parametrize("is_declared", [True, False])
-def test_a_module_is_imported_only_if_the_program_has_a_lazy_import_of_it(is_declared, tmp_path, monkeypatch):
-    module = f"bank_{is_declared}"
-    (tmp_path / f"{module}.py").write_text("class Declined(Exception): pass")
+def test_a_class_that_is_not_loaded_stays_so_and_the_error_says_what_to_do(tmp_path, monkeypatch) -> None:
+    (tmp_path / "some_bank.py").write_text("class Declined(Exception): pass")
     monkeypatch.syspath_prepend(tmp_path)
-    declared = {module, f"{module}.Declined"} if is_declared else set()
-    monkeypatch.setattr(sys, "lazy_modules", declared, raising=False)
-    kind = type(stored_as(module, "Declined").exception())
-    was_imported = sys.modules.pop(module, None) is not None
-    assert (kind.__name__, was_imported) == (("Declined", True) if is_declared else ("Exception", False))
+    error = stored_as("some_bank", "Declined").for_replay()
+    assert (type(error), "some_bank" in sys.modules) == (Exception, False)
+    assert "some_bank:Declined is not loaded in this worker" in error.__notes__[-1]
 
 
 def test_a_child_s_validation_error_has_its_class_and_ours() -> None:

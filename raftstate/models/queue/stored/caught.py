@@ -174,6 +174,12 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the exception as a later run gets it."""
         error = self.exception()
         add_note(error, f"An earlier run of the job got this error:\n{self.failure.traceback.rstrip()}")
+        if self.classes and self.classes[0] != _path(type(error)) and not _renamed(self.classes[0]):
+            add_note(
+                error,
+                f"Its class {self.classes[0]} is not loaded in this worker, so `except` misses it. Import"
+                " it at the top of the job's module, and without `lazy`.",
+            )
         return error
 
 
