@@ -24,7 +24,7 @@ help:  ## List the targets.
 
 # An environment with another Python than the named one is made anew.
 ifneq ($(PYTHON),)
-ifneq ($(shell $(PY) -V 2>/dev/null),$(shell "$(PYTHON)" -V 2>/dev/null))
+ifneq ($(shell $(PY) -VV 2>/dev/null),$(shell "$(PYTHON)" -VV 2>/dev/null))
 .PHONY: $(VENV)/.python
 endif
 endif

@@ -53,12 +53,20 @@ class PrivateNames(NamedTuple):
     since: str = ""
 
 
-@cache
 def require(names: PrivateNames) -> bool:
     """Return True if the names exist, and False if the installed release is older than they are.
 
-    Raises `ConfigError` otherwise.
+    Raises `ConfigError` otherwise. If the code can't be read, this warns, and the next call checks again.
     """
+    try:
+        return _check(names)
+    except OSError as error:  # such as a lack of descriptors, or a deploy that has removed the file
+        log.warning("can't check that %s has the names that raftstate needs: %s", names.module, error)
+        return True
+
+
+@cache
+def _check(names: PrivateNames) -> bool:
     try:
         missing = next(_missing_names(names), None)
     except ImportError:
@@ -94,17 +102,13 @@ def _missing_names(names: PrivateNames) -> Iterator[str]:
 
 
 def _code_of(module: str) -> CodeType | None:
-    """Return the bytecode of a module, without running it. None: it can't be read, which proves nothing."""
+    """Return the bytecode of a module, without running it. None: it was compiled to machine code."""
     spec: Any = find_spec(module)
     if spec is None:
         raise ModuleNotFoundError(module)
     # The import hooks of test runners and tracers may put in a loader that lacks this method.
     loader: Any = spec.loader if hasattr(spec.loader, "get_code") else SourceFileLoader(module, spec.origin)
-    try:
-        code: CodeType | None = loader.get_code(module)
-    except OSError as error:  # such as a lack of descriptors, or a deploy that has removed the file
-        log.warning("can't check that %s has the names that raftstate needs: %s", module, error)
-        return None
+    code: CodeType | None = loader.get_code(module)
     return code
 
 

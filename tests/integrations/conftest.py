@@ -21,12 +21,14 @@ def url(url: str) -> str:
 
 
 @pytest.fixture
-def silence(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+def silence(url: str, connect_options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     """Return a function after which the nodes answer no request within the client's usual timeout.
 
-    Writes then need a longer one, and every other read is answered.
+    Writes then need a longer one, and a read is answered when it is sent again.
     """
-    execute, read, reads = AsyncClient._execute, AsyncClient._read, 0
+    with raftstate.connect(url, **connect_options) as store:
+        store.range(prefix="any")  # with keys, the first call sets up the store
+    execute, read, refused = AsyncClient._execute, AsyncClient._read, set()
 
     async def slow_execute(
         self: AsyncClient, operation: Any, timeout: float | None, *, first: bool = False
@@ -38,9 +40,8 @@ def silence(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     async def slow_read(
         self: AsyncClient, method: Any, request: Any, timeout: float | None, *options: Any
     ) -> Any:
-        nonlocal reads
-        reads += timeout is None
-        if timeout is None and reads % 2:
+        if timeout is None and repr(request) not in refused:
+            refused.add(repr(request))
             raise raftstate.NoLeaderError("the read was not answered within 5 s")
         return await read(self, method, request, timeout, *options)
 

@@ -20,11 +20,13 @@ import raftstate
 def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     """A SQLite file, because it takes the least CPU. The pass with keys uses a folder, so both get tested.
 
-    The indirect parameter "embedded" also gives a folder.
+    That pass skips tests marked `in_clear`, so they get a folder here. So does the indirect parameter
+    "embedded".
     """
     if request.config.getoption("on_postgres"):
         return request.getfixturevalue("postgres").new_url()
-    if request.config.getoption("with_keys") or getattr(request, "param", "") == "embedded":
+    wants_folder = request.node.get_closest_marker("in_clear") or getattr(request, "param", "") == "embedded"
+    if wants_folder or request.config.getoption("with_keys"):
         return f"embedded:{tmp_path / 'store'}"
     return f"sqlite:///{tmp_path / 'store.db'}"
 

@@ -32,9 +32,9 @@ URL = "raftstate://127.0.0.1:1"  # no test makes a call
 
 @pytest.fixture(autouse=True)
 def unchecked() -> Iterator[None]:
-    require.cache_clear()
+    private_names._check.cache_clear()
     yield
-    require.cache_clear()
+    private_names._check.cache_clear()
 
 
 class Without:
@@ -123,7 +123,7 @@ async def test_the_first_use_of_a_feature_names_each_missing_name(feature, tmp_p
     for names in filter(require, declared):  # an older release may lack some
         removals = [(remove_attribute, each) for each in names.attributes.split()]
         for remove, name in removals + [(remove_word, each) for each in names.words.split()]:
-            require.cache_clear()
+            private_names._check.cache_clear()
             with monkeypatch.context() as patch:
                 missing = remove(patch, names.module, name)
                 with pytest.raises(ConfigError) as raised:
@@ -201,14 +201,17 @@ def test_a_module_that_an_import_hook_has_loaded_is_checked_too(monkeypatch: pyt
         require(PrivateNames("grpclib", "grpclib.protocol", words="no_such_name"))
 
 
-def test_code_that_cant_be_read_gives_a_warning_and_no_error(
+def test_code_that_cant_be_read_gives_a_warning_and_is_checked_later(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(*_: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
 
     importlib.import_module("grpclib.protocol")
+    names = PrivateNames("grpclib", "grpclib.protocol", words="no_such_name")
     with monkeypatch.context() as patch:
         patch.setattr(SourceFileLoader, "get_code", fail)
-        assert require(PrivateNames("grpclib", "grpclib.protocol", words="_transport"))
+        assert require(names)
     assert "can't check that grpclib.protocol has the names" in caplog.text
+    with pytest.raises(ConfigError, match="no_such_name"):
+        require(names)

@@ -14,11 +14,12 @@ class HoldsClient:
 
     def __getstate__(self) -> object:
         state: Any = super().__getstate__()
-        if type(self).__getstate__ is not HoldsClient.__getstate__:
-            return state  # a subclass may leave the client out, and connect again
+        others = set(type(self).__mro__) - {HoldsClient, object}
+        if state is None or any("__getstate__" in vars(kind) for kind in others):
+            return state  # a subclass or a mixin may leave the client out, and connect again
         # `copy` calls the same methods of an object as `pickle` does. But only `pickle` reduces the state.
         return (
-            (_State(state[0]), state[1]) if isinstance(state, tuple) else _State(state)
+            (_State(state[0] or {}), state[1]) if isinstance(state, tuple) else _State(state)
         )  # a tuple has slots
 
 

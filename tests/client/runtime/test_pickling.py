@@ -135,11 +135,7 @@ async def test_a_deep_copy_of_an_unused_client_is_a_client_of_its_own(options):
         assert [each.content for each in await copied.conversation("c").messages()] == ["hello"]
 
 
-class Reconnecting(WithClient):
-    def __init__(self, url):
-        self.url = url
-        self._open(url)
-
+class Reconnects:
     def __getstate__(self):
         state = copy.copy(super().__getstate__())
         del state["client"]
@@ -147,6 +143,12 @@ class Reconnecting(WithClient):
 
     def __setstate__(self, state):
         self.__init__(state["url"])
+
+
+class Reconnecting(WithClient, Reconnects):
+    def __init__(self, url):
+        self.url = url
+        self._open(url)
 
 
 class WithSlot(WithClient):

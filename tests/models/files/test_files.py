@@ -32,6 +32,7 @@ from raftstate.errors import (
 from raftstate.models.base import chunks, records
 from raftstate.models.base.tuples import pack
 from raftstate.models.files import files, objects
+from raftstate.models.workflow import large_rows  # noqa: F401 - a later import would keep the size of `tiny`
 from raftstate.supervisor import LocalCluster
 from tests.models.memory_store import MemoryStore
 from tests.support.etcd_server import EtcdServer, needs_etcd
@@ -303,7 +304,7 @@ def test_bad_arguments(store: raftstate.Client, name: str, mode: str, options: A
         pytest.param("etcd", marks=[pytest.mark.processes, pytest.mark.slow, needs_etcd]),
     ]
 )
-def engine(request: pytest.FixtureRequest, store: raftstate.Client, tmp_path: Path) -> Iterator[Any]:
+def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
     with ExitStack() as running:
         if request.param == "etcd":
             url = running.enter_context(EtcdServer(tmp_path)).url
@@ -312,8 +313,7 @@ def engine(request: pytest.FixtureRequest, store: raftstate.Client, tmp_path: Pa
             cluster.wait_for_leader()
             url = cluster.url
         else:
-            yield store
-            return
+            url = f"embedded:{tmp_path}"
         yield running.enter_context(raftstate.connect(url, timeout=60))
 
 

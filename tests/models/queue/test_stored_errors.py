@@ -31,6 +31,8 @@ def test_a_class_that_is_not_loaded_stays_so_and_the_error_says_what_to_do(tmp_p
     error = stored_as("some_bank", "Declined").for_replay()
     assert (type(error), "some_bank" in sys.modules) == (Exception, False)
     assert "some_bank:Declined is not loaded in this worker" in error.__notes__[-1]
+    group = replace(Caught.of(ExceptionGroup("all", [error])), members=[stored_as("some_bank", "Declined")])
+    assert group.for_replay().__notes__[1:] == error.__notes__[1:]
 
 
 def test_a_child_s_validation_error_has_its_class_and_ours() -> None:

@@ -33,6 +33,10 @@ _WITH_DATA = OSError, ImportError, SyntaxError, UnicodeDecodeError, UnicodeEncod
 """Python's own exceptions whose slots hold data that handlers read."""
 _OLDER_NAMES = {"re:PatternError": "re:error"}
 """Python 3.13 has renamed these, and a worker with an older Python may go on with the job."""
+_NOT_LOADED = (
+    "The class {} is not loaded in this worker, so `except` misses it. Import it at the top of the job's"
+    " module, and without `lazy`."
+)
 _PLAIN_TYPES = type(None), bool, int, float, str, bytes, list, dict
 
 
@@ -174,12 +178,13 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the exception as a later run gets it."""
         error = self.exception()
         add_note(error, f"An earlier run of the job got this error:\n{self.failure.traceback.rstrip()}")
-        if self.classes and self.classes[0] != _path(type(error)) and not _renamed(self.classes[0]):
-            add_note(
-                error,
-                f"Its class {self.classes[0]} is not loaded in this worker, so `except` misses it. Import"
-                " it at the top of the job's module, and without `lazy`.",
-            )
+        members = zip(
+            self.members, error.exceptions if isinstance(error, ExceptionGroup) else (), strict=False
+        )
+        for stored, rebuilt in ((self, error), *members):
+            path = stored.classes[0]
+            if path != _path(type(rebuilt)) and not _renamed(path):
+                add_note(error, _NOT_LOADED.format(path))
         return error
 
 
