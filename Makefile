@@ -16,7 +16,7 @@ FIND_PYTHON := for p in $(PYTHONS); do \
 	if "$$p" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then echo "$$p"; break; fi; done
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo docker test test-slow test-keys test-all prove chaos coverage verify fix proto docs site bench record-sim record-chaos test-peers test-ui test-postgres test-integrations mutants cases release clean
+.PHONY: help setup demo docker test test-slow test-models test-keys test-all prove chaos coverage verify fix proto docs site bench record-sim record-chaos test-peers test-ui test-postgres test-integrations mutants cases release clean
 .PHONY: all-quick all-gate all-slow all-postgres all-keys all-integrations postgres-tests postgres-comparison test-sqlite sqlite-comparison
 
 help:  ## List the targets.
@@ -71,6 +71,9 @@ test: $(VENV)/.dev  ## Run the tests: under five minutes.
 # ARGS="--one-in 3 --draw TEXT" takes a third of them.
 test-slow: $(VENV)/.dev  ## Run what `make test` leaves out for its length: more kinds of damage, kills and changes of members.
 	@$(PYTEST) -m '(gate or slow) and not prove' $(ARGS)
+
+test-models: $(VENV)/.dev  ## Run the tests of the models and engines, also those that take seconds.
+	@$(PYTEST) -m 'not slow and not prove' tests/models tests/engines $(ARGS)
 
 $(VENV)/.all: $(VENV)/.dev
 	@echo "installing all frameworks, and clients of other systems"

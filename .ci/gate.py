@@ -87,7 +87,7 @@ STAGES: list[list[Step]] = [
     [
         Step(
             "newest",
-            f"{MAKE_NEWEST} test ARGS='--results={{results}} tests/models tests/engines'",
+            f"{MAKE_NEWEST} test-models ARGS=--results={{results}}",
             obstacle=""
             if NEWEST_PYTHON
             else "the newest Python is missing, and micromamba could not install it",
