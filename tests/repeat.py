@@ -145,6 +145,7 @@ def main() -> int:
     print(f"Running {options.times} times on busy cores:", *tests, sep="\n  ", flush=True)
     arguments = ["-q", "-n", str(WORKERS), "--keep-duplicates", "-p", "tests.repeat"]
     arguments += ["-p", "tests.support.skips", "--strict-skips"]  # a test that skips shows nothing
+    arguments += ["-o", "console_output_style=classic"]  # its percentage counts each name once
     arguments += [f"--only={test}" for test in tests]
     if not options.tests:
         arguments += ["-m", "not prove"]  # each of them takes minutes
