@@ -30,8 +30,8 @@ from bench.processes import cpu_of_descendants
 from bench.queues import Data, Queue, Server, add_in_tasks, system
 from bench.systems import OURS, UnavailableError, parse_peers
 from raftstate import connect_async
-from raftstate.models.queue.finder import JobFinder
 from raftstate.models.queue.stored.rows import JobRows
+from raftstate.models.queue.worker.finder import JobFinder
 
 HELP = "measure queues of jobs, beside procrastinate and dramatiq"
 PEERS = ("procrastinate", "procrastinate-standby", "dramatiq")

@@ -12,13 +12,13 @@ from raftstate.errors import *
 if TYPE_CHECKING:
     from raftstate._connect import connect, connect_async
     from raftstate.client import *
-    from raftstate.client.jobs.context import AsyncJobContext
-    from raftstate.client.jobs.decorator import job
-    from raftstate.client.jobs.sync import JobContext
     from raftstate.encryption.keyring import Keyring
     from raftstate.models import *
     from raftstate.models.base.steps.running import idempotency_key
-    from raftstate.models.queue.waits.escaping import JobCancelled
+    from raftstate.models.queue.run.escaping import JobCancelled
+    from raftstate.models.queue.typed.context import AsyncJobContext
+    from raftstate.models.queue.typed.decorator import job
+    from raftstate.models.queue.typed.sync import JobContext
 
     __version__: str
 
@@ -188,12 +188,12 @@ __all__ = [
 
 _NAMES = {
     "_connect": "connect connect_async",
-    "client.jobs.context": "AsyncJobContext",
-    "client.jobs.decorator": "job",
-    "client.jobs.sync": "JobContext",
+    "models.queue.typed.context": "AsyncJobContext",
+    "models.queue.typed.decorator": "job",
+    "models.queue.typed.sync": "JobContext",
     "encryption.keyring": "Keyring",
     "models.base.steps.running": "idempotency_key",
-    "models.queue.waits.escaping": "JobCancelled",
+    "models.queue.run.escaping": "JobCancelled",
 }
 """The names that are neither in `raftstate.client` nor in `raftstate.models`, by their modules."""
 

@@ -22,6 +22,9 @@ _TABLE = """
     calls.sealed                           protocol.sealed
     calls.types                            protocol.types
     client.compare                         protocol.compare
+    client.jobs.context                    models.queue.typed.context
+    client.jobs.decorator                  models.queue.typed.decorator
+    client.jobs.sync                       models.queue.typed.sync
     client.operations                      protocol.operations
     client.requests                        protocol.requests
     client.types                           protocol.types
@@ -59,7 +62,10 @@ _TABLE = """
     models.queue.limits                    models.queue.stored.limits
     models.queue.log                       models.queue.stored.log
     models.queue.record                    models.queue.stored.record
+    models.queue.waits                     models.queue.run
+    models.queue.waits.escaping            models.queue.run.escaping
     models.queue.waits.record              models.queue.stored.wait_record
+    models.queue.waits.timeline            models.queue.timeline.events
     models.remembered                      models.memory.item
     models.reports                         models.workflow.reports
     models.rows                            models.workflow.rows

@@ -59,6 +59,28 @@ LAYERS = {
         conversation workflow queue web_session files
         base
         codec""",
+    "models.queue": """
+        typed
+        sync
+        queue
+        bulk_retry listing worker
+        job
+        diagnosis
+        retry
+        stream
+        follow
+        run
+        cancelling definition
+        inbox timeline settings stats
+        stored""",
+}
+UPWARDS = {
+    # A program of its own, which nothing imports.
+    ("models.queue.worker.pools.child", "models.queue.sync.Job"),
+    # Only for type checkers, which must know that `job.store` is a client.
+    ("models.queue.typed.base", "client.jobs.clients.Clients"),
+    ("models.queue.typed.context", "client.async_client.AsyncClient"),
+    ("models.queue.typed.sync", "client.sync_client.Client"),
 }
 MODULES_IN_A_FOLDER_MAX = 25
 MODULES_AT_THE_TOP_MAX = 8
@@ -125,15 +147,9 @@ def test_imports_run_one_way(package: str) -> None:
         if (own := part_of(package, name_of(path)))
         for name in imports_of_raftstate(path)
         if (other := part_of(package, name)) in level and other != own and level[other] <= level[own]
+        if (name_of(path), name) not in UPWARDS
     ]
     assert upwards == []
-
-
-@pytest.mark.parametrize(("part", "below"), [("stored", set()), ("waits", {"stored", "definition"})])
-def test_the_lower_parts_of_the_queue_import_nothing_above_them(part: str, below: set[str]) -> None:
-    paths = (PACKAGE / "models" / "queue" / part).glob("*.py")
-    used = {part_of("models.queue", name) for path in paths for name in imports_of_raftstate(path)}
-    assert used - {None, part} == below
 
 
 def test_nodes_know_nothing_of_models() -> None:

@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from raftstate.models.queue.stored.wait_record import JobLink, RunningStep, Wait
     from raftstate.models.queue.stream.follow import StreamEvent
     from raftstate.models.queue.sync import Job, Queue, Worker
-    from raftstate.models.queue.waits.timeline import JobEvent
-    from raftstate.models.queue.worker import AsyncWorker
+    from raftstate.models.queue.timeline.events import JobEvent
+    from raftstate.models.queue.worker.lifecycle import AsyncWorker
     from raftstate.models.web_session.web_session import AsyncWebSession, WebSession
     from raftstate.models.workflow.autosave import AsyncAutosave, Autosave
     from raftstate.models.workflow.checkpoints import Checkpoint
@@ -161,9 +161,9 @@ offer_lazily(
         "queue.stats": "QueueStats",
         "queue.stream.follow": "StreamEvent",
         "queue.sync": "Job Queue Worker",
-        "queue.waits.record": "JobLink RunningStep Wait",
-        "queue.waits.timeline": "JobEvent",
-        "queue.worker": "AsyncWorker",
+        "queue.stored.wait_record": "JobLink RunningStep Wait",
+        "queue.timeline.events": "JobEvent",
+        "queue.worker.lifecycle": "AsyncWorker",
         "web_session.web_session": "AsyncWebSession WebSession",
         "workflow.autosave": "AsyncAutosave Autosave",
         "workflow.checkpoints": "Checkpoint",

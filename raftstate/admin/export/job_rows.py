@@ -18,6 +18,8 @@ from raftstate.admin.export.values import Data
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.tuples import Element
 from raftstate.models.codec import codec
+from raftstate.models.queue.run.calls import QUESTION_BYTES_MAX
+from raftstate.models.queue.run.raised import Causes
 from raftstate.models.queue.stored.caught import Caught
 from raftstate.models.queue.stored.log import line_of
 from raftstate.models.queue.stored.wait_record import (
@@ -31,9 +33,7 @@ from raftstate.models.queue.stored.wait_record import (
 )
 from raftstate.models.queue.stream.rows import EventRow
 from raftstate.models.queue.stream.writer import Marker
-from raftstate.models.queue.waits.calls import QUESTION_BYTES_MAX
-from raftstate.models.queue.waits.raised import Causes
-from raftstate.models.queue.waits.timeline import TimelineRow
+from raftstate.models.queue.timeline.events import TimelineRow
 
 EMPTY = Data(b"")
 WAIT = "step wait"

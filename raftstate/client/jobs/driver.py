@@ -25,6 +25,7 @@ from raftstate.models.base.filters import ms_of
 from raftstate.models.base.records import now_ms
 from raftstate.models.codec import codec
 from raftstate.models.codec.datetimes import is_datetime
+from raftstate.models.queue import inbox
 from raftstate.models.queue.definition import Definition
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.queue import GRACE_S, TTL_S, AsyncQueue
@@ -33,8 +34,7 @@ from raftstate.models.queue.stored.record import WHOLE_QUEUE
 from raftstate.models.queue.stored.rows import WAITING, JobRows
 from raftstate.models.queue.stored.wait_record import NEVER_MS, WaitRecord
 from raftstate.models.queue.sync import Job, Queue, Worker
-from raftstate.models.queue.waits import inbox
-from raftstate.models.queue.worker import AsyncWorker
+from raftstate.models.queue.worker.lifecycle import AsyncWorker
 from raftstate.protocol.operations import Put
 
 _POLL_S = 0.005

@@ -9,22 +9,22 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftstate.client.async_client import AsyncClient
-from raftstate.client.jobs.calls import TypedRun
 from raftstate.client.jobs.clients import Clients
-from raftstate.client.jobs.context import AsyncJobContext
-from raftstate.client.jobs.sync import JobContext
 from raftstate.client.sync_client import Client
 from raftstate.errors import InvalidArgumentError
 from raftstate.models import AsyncJob, AsyncQueue, AsyncWorker, Definition, Job
 from raftstate.models.base.arguments import check_whole, duration_s
 from raftstate.models.base.steps.blocks import block
 from raftstate.models.codec import codec
-from raftstate.models.queue.pools.mixed import MixedPool
-from raftstate.models.queue.pools.pool import ByQueue, Calls, Pool, TaskPool
 from raftstate.models.queue.queue import process_pool
-from raftstate.models.queue.runners import Runners
+from raftstate.models.queue.run.escaping import unwrap_error
 from raftstate.models.queue.sync import pool_for_threads
-from raftstate.models.queue.waits.escaping import unwrap_error
+from raftstate.models.queue.typed.base import TypedRun
+from raftstate.models.queue.typed.context import AsyncJobContext
+from raftstate.models.queue.typed.sync import JobContext
+from raftstate.models.queue.worker.lease import Runners
+from raftstate.models.queue.worker.pools.mixed import MixedPool
+from raftstate.models.queue.worker.pools.pool import ByQueue, Calls, Pool, TaskPool
 from raftstate.protocol.limits import as_seconds
 
 T = TypeVar("T")

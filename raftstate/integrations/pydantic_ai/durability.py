@@ -36,14 +36,14 @@ from pydantic_ai.messages import BinaryContent, FileUrl, TextContent, UserConten
 from pydantic_core import to_json
 from xxhash import xxh3_64, xxh3_64_hexdigest
 
-from raftstate.client.jobs.calls import TypedRun
-from raftstate.client.jobs.context import AsyncJobContext
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.integrations.pydantic_ai.events import JobWaiter, Waiter, wait_name
 from raftstate.models import AsyncJob, AsyncWorkflowRun
 from raftstate.models.base.steps.runner import StepRunner, last_step
 from raftstate.models.base.steps.running import FINISH_S, open_steps
+from raftstate.models.queue.typed.base import TypedRun
+from raftstate.models.queue.typed.context import AsyncJobContext
 from raftstate.models.workflow.run import with_store
 
 _counts: WeakKeyDictionary[object, Counter[str]] = WeakKeyDictionary()

@@ -6,11 +6,11 @@ from raftstate.models.agent.rows import AgentRecord, Noted
 from raftstate.models.base.change import Change
 from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
+from raftstate.models.queue import inbox
 from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.limits import NO_LIMITS
 from raftstate.models.queue.stored.record import with_owner
 from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.waits import inbox
 
 
 async def prepare_triggers(store: Store, record: AgentRecord, noted: Noted, timeout: float | None) -> Change:

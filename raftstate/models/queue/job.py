@@ -26,11 +26,14 @@ from raftstate.models.base.follow import AsyncFollower
 from raftstate.models.base.scan import get_with_revision, scan
 from raftstate.models.codec import codec
 from raftstate.models.codec.shapes import PLAIN
+from raftstate.models.queue import cancelling, inbox
 from raftstate.models.queue.definition import In, Out, Topic
 from raftstate.models.queue.diagnosis.hints import Hint, hints_for_job
 from raftstate.models.queue.follow import follow
 from raftstate.models.queue.retry.plan import RetryPlan
+from raftstate.models.queue.retry.remedy import causes_of
 from raftstate.models.queue.retry.requeue import Retry
+from raftstate.models.queue.run.calls import WorkerCalls
 from raftstate.models.queue.stored.adding import encode_data
 from raftstate.models.queue.stored.failures import exception_of
 from raftstate.models.queue.stored.log import LogLine, line_of
@@ -40,10 +43,7 @@ from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below, check_name
 from raftstate.models.queue.stored.wait_record import NEVER_MS, JobLink, Wait
 from raftstate.models.queue.stream.follow import StreamEvent, events
-from raftstate.models.queue.waits import cancelling, inbox
-from raftstate.models.queue.waits.calls import WorkerCalls
-from raftstate.models.queue.waits.retrying import causes_of
-from raftstate.models.queue.waits.timeline import JobEvent, timeline
+from raftstate.models.queue.timeline.events import JobEvent, timeline
 from raftstate.protocol.limits import check_flag
 from raftstate.protocol.waiting import CONFIRM_S, confirming
 

@@ -26,13 +26,11 @@ from raftstate.models.base.records import ListRow, id_component
 from raftstate.models.base.scan import read_keys
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack, prefix_range, unpack
+from raftstate.models.queue import bulk_retry
+from raftstate.models.queue.cancelling import finish_cancels
 from raftstate.models.queue.definition import In, Out
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.listing import Listing, Place, fits
-from raftstate.models.queue.pools.pool import Calls, Pool, TaskPool
-from raftstate.models.queue.pools.processes import ProcessPool
-from raftstate.models.queue.retry import bulk
-from raftstate.models.queue.runners import Runners
 from raftstate.models.queue.settings import Rate, Settings, given_limits
 from raftstate.models.queue.stats import QueueStats, stats_of
 from raftstate.models.queue.stored import adding
@@ -42,8 +40,10 @@ from raftstate.models.queue.stored.limits import QueueLimits
 from raftstate.models.queue.stored.record import ENDED, JobRecord, Status, with_owner
 from raftstate.models.queue.stored.rows import JobRows, Listed, log
 from raftstate.models.queue.stored.wait_record import WaitingFor
-from raftstate.models.queue.waits.cancelling import finish_cancels
-from raftstate.models.queue.worker import AsyncWorker
+from raftstate.models.queue.worker.lease import Runners
+from raftstate.models.queue.worker.lifecycle import AsyncWorker
+from raftstate.models.queue.worker.pools.pool import Calls, Pool, TaskPool
+from raftstate.models.queue.worker.pools.processes import ProcessPool
 from raftstate.protocol.limits import as_seconds, check_flag
 
 TTL_S = 10.0
@@ -258,7 +258,7 @@ class AsyncQueue(Generic[In, Out]):
         """
         _check_status(status, ENDED)
         listed = self.jobs(status=status, owner=owner, timeout=timeout)
-        jobs = await bulk.select([job async for job in listed], error, failed_step, from_step, timeout)
+        jobs = await bulk_retry.select([job async for job in listed], error, failed_step, from_step, timeout)
         return await self._retry_jobs(jobs, status, owner, from_step, timeout)
 
     async def _retry_jobs(
@@ -272,7 +272,7 @@ class AsyncQueue(Generic[In, Out]):
         ids = {job.id for job in jobs}
 
         async def retry(job: AsyncJob) -> bool:
-            is_retried = await bulk.retry(job, partial(fits, status, owner), from_step, timeout)
+            is_retried = await bulk_retry.retry(job, partial(fits, status, owner), from_step, timeout)
             # The retry of its parent may have retried this job already.
             return is_retried or (self._has_parent_among(job, ids) and job.status != status)
 

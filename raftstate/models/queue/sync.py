@@ -16,14 +16,14 @@ from raftstate.models.base.sigterm import SyncBlock
 from raftstate.models.base.steps.sync import run_step
 from raftstate.models.queue.definition import Definition, In, Out, Topic
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.pools.pool import Calls, Pool
-from raftstate.models.queue.pools.threads import ThreadPool
 from raftstate.models.queue.queue import GRACE_S, TTL_S, AsyncQueue, process_pool
+from raftstate.models.queue.run.calls import Time
 from raftstate.models.queue.stored.record import Status
 from raftstate.models.queue.stored.wait_record import JobLink, Wait
 from raftstate.models.queue.stream.follow import StreamEvent
-from raftstate.models.queue.waits.calls import Time
-from raftstate.models.queue.worker import AsyncWorker
+from raftstate.models.queue.worker.lifecycle import AsyncWorker
+from raftstate.models.queue.worker.pools.pool import Calls, Pool
+from raftstate.models.queue.worker.pools.threads import ThreadPool
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -11,10 +11,10 @@ from msgspec import Meta
 from raftstate.admin.answers import check_answer
 from raftstate.errors import ConflictError
 from raftstate.models import AsyncJob, Wait
+from raftstate.models.queue import inbox
 from raftstate.models.queue.stored.adding import encode_data
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_record import WaitRecord
-from raftstate.models.queue.waits import inbox
 from raftstate.ui import schema_forms
 from raftstate.ui.arguments import Input
 from raftstate.ui.logins import Visitor

@@ -14,9 +14,9 @@ import raftstate
 from raftstate.models import AsyncJob, Job
 from raftstate.models.base.change import Change
 from raftstate.models.base.merging import Merger
-from raftstate.models.queue import outcomes
-from raftstate.models.queue.recorder import Recorder
 from raftstate.models.queue.stored.record import JobRecord
+from raftstate.models.queue.worker import outcomes
+from raftstate.models.queue.worker.recorder import Recorder
 from tests.models.queue import queues
 from tests.models.queue.queues import Clock, echo
 from tests.models.queue.test_queue import order_of

@@ -14,10 +14,10 @@ from raftstate.models import AsyncJob, AsyncQueue, Job
 from raftstate.models.base.middleware import MiddlewareStore
 from raftstate.models.queue import job as job_module
 from raftstate.models.queue.diagnosis.hints import hints_for_job, hints_for_queue
+from raftstate.models.queue.run import slow_steps
+from raftstate.models.queue.run.arguments import describe_arguments
+from raftstate.models.queue.run.claim import JobClaim
 from raftstate.models.queue.stored.wait_keys import below
-from raftstate.models.queue.waits import slow_steps
-from raftstate.models.queue.waits.arguments import describe_arguments
-from raftstate.models.queue.waits.claim import JobClaim
 from tests.models.queue import test_waits
 from tests.models.queue.test_waits import settle
 from tests.support.waiting import until, until_async

@@ -198,7 +198,7 @@ def test_a_child_gets_each_option_of_the_interpreter() -> None:
     show = "import sys; print(sys.flags, sys.warnoptions, sys._xoptions, flush=True)"
     program = f"""{show}
 import subprocess
-from raftstate.models.queue.pools.processes import _options
+from raftstate.models.queue.worker.pools.processes import _options
 subprocess.run([sys.executable, *_options(), "-c", {show!r}])"""
     options = ["-B", "-bb", "-s", "-Wonce", "-Xutf8", "-Xint_max_str_digits=999"]
     printed = subprocess.check_output(

@@ -13,11 +13,11 @@ from msgspec.structs import replace
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue, QueueLimits
 from raftstate.models.base.change import Change
-from raftstate.models.queue.finder import JobFinder
-from raftstate.models.queue.pools.pool import Calls, TaskPool
-from raftstate.models.queue.runners import Runners
 from raftstate.models.queue.stored.limits import admit
 from raftstate.models.queue.stored.rows import JobRows
+from raftstate.models.queue.worker.finder import JobFinder
+from raftstate.models.queue.worker.lease import Runners
+from raftstate.models.queue.worker.pools.pool import Calls, TaskPool
 from tests.models.queue import queues
 from tests.models.queue.queues import Clock, echo, queue_on
 from tests.models.queue.test_queue import ids, order_of

@@ -11,7 +11,7 @@ import pytest
 
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue
-from raftstate.models.queue.waits import tasks
+from raftstate.models.queue.run import tasks
 from tests.models.queue import queues, test_waits
 from tests.models.queue.test_waits import DAY, fail, settle, waits_of
 from tests.support.waiting import until_async

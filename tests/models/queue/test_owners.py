@@ -20,7 +20,7 @@ MASTER = os.urandom(32)
 @pytest.fixture
 async def sealed(url: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[raftstate.AsyncClient]:
     monkeypatch.setattr("raftstate.encryption.keys.TRUST_S", 0.02)
-    monkeypatch.setattr("raftstate.models.queue.runner._FORGOTTEN_S", 0.02)
+    monkeypatch.setattr("raftstate.models.queue.worker.queue_loop._FORGOTTEN_S", 0.02)
     keys = raftstate.Keyring(lambda _: MASTER, "test")
     async with raftstate.connect_async(url, timeout=60, keys=keys) as store:
         yield store

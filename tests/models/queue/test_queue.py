@@ -9,8 +9,8 @@ import pytest
 
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue, QueueStats
-from raftstate.models.queue.finder import JobFinder
 from raftstate.models.queue.stored.cron import next_ms
+from raftstate.models.queue.worker.finder import JobFinder
 from tests.models.queue import queues
 from tests.models.queue.queues import Clock, echo, queue_on
 

@@ -19,7 +19,7 @@ import pytest
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue, AsyncWorkflowRun, Job
 from raftstate.models.base.steps import running
-from raftstate.models.queue.waits.steps import JobSteps
+from raftstate.models.queue.run.steps import JobSteps
 from tests.models.queue import test_waits
 from tests.models.queue.test_bad_jobs import end_leases
 from tests.models.queue.test_waits import DAY, settle

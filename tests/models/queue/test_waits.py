@@ -12,8 +12,8 @@ import pytest
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue, JobLink
 from raftstate.models.codec import codec
-from raftstate.models.queue.recorder import Recorder
-from raftstate.models.queue.waits import cancelling
+from raftstate.models.queue import cancelling
+from raftstate.models.queue.worker.recorder import Recorder
 from raftstate.testing import JobDriver
 from tests.models.queue import orders
 from tests.models.queue.test_bad_jobs import end_leases
@@ -357,7 +357,7 @@ async def test_again_drops_the_history_and_keeps_unread_messages(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr("raftstate.models.queue.waits.steps._MANY_STEPS", 2)
+    monkeypatch.setattr("raftstate.models.queue.run.steps._MANY_STEPS", 2)
 
     async def run(job: AsyncJob) -> object:
         text = await job.step("add", str.__add__, job.data, await job.receive("word"))

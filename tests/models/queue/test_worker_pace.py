@@ -10,9 +10,9 @@ import pytest
 import raftstate
 from raftstate.models import AsyncJob
 from raftstate.models.base import merging
-from raftstate.models.queue import finder as finder_module
-from raftstate.models.queue.finder import OTHERS_S, OWN_FIRST_S, JobFinder
 from raftstate.models.queue.stored.record import JobRecord
+from raftstate.models.queue.worker import finder as finder_module
+from raftstate.models.queue.worker.finder import OTHERS_S, OWN_FIRST_S, JobFinder
 from tests.models.queue import queues
 from tests.models.queue.queues import Clock
 

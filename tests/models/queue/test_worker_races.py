@@ -253,7 +253,7 @@ async def test_a_worker_stops_although_an_outage_hides_its_cancel(
         except asyncio.CancelledError:  # as `gather` does, if one of its reads fails at that moment
             raise raftstate.NoLeaderError("no leader") from None
 
-    monkeypatch.setattr("raftstate.models.queue.finder.JobFinder.poll", poll)
+    monkeypatch.setattr("raftstate.models.queue.worker.finder.JobFinder.poll", poll)
     async with store.queue("q").worker(echo):
         await began.wait()
     assert polls == [1]

@@ -18,7 +18,7 @@ MUTANTS = (
     Mutant(
         95,
         "a try writes steps without its fencing token",
-        Edit("raftstate/models/queue/waits/claim.py", "Change((held,)) + ", "Change() + "),
+        Edit("raftstate/models/queue/run/claim.py", "Change((held,)) + ", "Change() + "),
         caught_by="test_a_try_that_was_taken_over_writes_no_step",
     ),
     Mutant(
@@ -41,7 +41,7 @@ MUTANTS = (
         98,
         "a job's log and steps are sealed under the store's key",
         Edit(
-            "raftstate/models/queue/waits/claim.py",
+            "raftstate/models/queue/run/claim.py",
             "change.owned_by(self.record.sealed_for)",
             "change",
         ),
@@ -51,7 +51,7 @@ MUTANTS = (
         99,
         "a running job gives its forgotten owner a new key",
         Edit(
-            "raftstate/models/queue/pools/pool.py",
+            "raftstate/models/queue/worker/pools/pool.py",
             "acting_for.set(job._record.sealed_for)",
             "acting_for.set(None)",
         ),

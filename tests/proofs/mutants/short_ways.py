@@ -83,7 +83,7 @@ MUTANTS = (
     Mutant(
         110,
         "the claim of a job that was read in advance compares nothing more",
-        Edit("raftstate/models/queue/runner.py", " + self._finder.still_next", ""),
+        Edit("raftstate/models/queue/worker/queue_loop.py", " + self._finder.still_next", ""),
         caught_by="test_a_worker_that_has_looked_ahead_misses_nothing_that_happens_meanwhile",
     ),
     Mutant(

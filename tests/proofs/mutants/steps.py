@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.proofs.mutants.mutant import Edit, Mutant
 
-_STEPS, _WAITS = "raftstate/models/base/steps", "raftstate/models/queue/waits"
+_STEPS, _RUN = "raftstate/models/base/steps", "raftstate/models/queue/run"
 
 MUTANTS = (
     Mutant(
@@ -25,7 +25,7 @@ MUTANTS = (
         114,
         "only the results of steps wait out an outage",
         Edit(
-            f"{_WAITS}/claim.py",
+            f"{_RUN}/claim.py",
             "OutageProofStore(self._plain_rows.store, self._leave_if_stopped)",
             "self._plain_rows.store",
         ),
@@ -34,14 +34,14 @@ MUTANTS = (
     Mutant(
         115,
         "a replay raises stored errors in the order of the calls",
-        Edit(f"{_WAITS}/run.py", "caught.order, self.calls.tasks.is_shared", "caught.order, False"),
+        Edit(f"{_RUN}/state.py", "caught.order, self.calls.tasks.is_shared", "caught.order, False"),
         caught_by="test_errors_come_back_in_the_order_in_which_they_happened",
     ),
     Mutant(
         116,
         "a wait does not look again while its sibling's step runs",
         Edit(
-            f"{_WAITS}/run.py",
+            f"{_RUN}/state.py",
             "if time.monotonic() >= (min(due_s, poll_s) if is_busy else due_s):",
             "if False:",
         ),
@@ -51,7 +51,7 @@ MUTANTS = (
         117,
         "a job ends without a look at its messages",
         Edit(
-            "raftstate/models/queue/recorder.py",
+            "raftstate/models/queue/worker/recorder.py",
             "(*change.compares, rows.has_no_message(job))",
             "change.compares",
         ),
@@ -60,7 +60,7 @@ MUTANTS = (
     Mutant(
         118,
         "retry() clears an error after which a handler has undone the work",
-        Edit(f"{_WAITS}/retrying.py", "if not cause.is_followed:", "if True:"),
+        Edit("raftstate/models/queue/retry/remedy.py", "if not cause.is_followed:", "if True:"),
         caught_by="test_retry_clears_no_error_that_a_step_has_followed",
     ),
 )

@@ -22,13 +22,17 @@ MUTANTS = (
     Mutant(
         121,
         "a handler's step begins although the error is not stored",
-        Edit("raftstate/client/jobs/calls.py", "await self._run.store_caught(errors)", "pass"),
+        Edit("raftstate/models/queue/typed/base.py", "await self._run.store_caught(errors)", "pass"),
         caught_by="test_a_refund_is_never_followed_by_the_shipment",
     ),
     Mutant(
         122,
         "a queue goes to the front of the line for a worker's free places",
-        Edit("raftstate/models/queue/places.py", "self._line.append(runner)", "self._line.insert(0, runner)"),
+        Edit(
+            "raftstate/models/queue/worker/places.py",
+            "self._line.append(runner)",
+            "self._line.insert(0, runner)",
+        ),
         caught_by="test_queues_take_turns_on_one_thread",
     ),
 )

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue, Job
 from raftstate.models.base.change import Change
-from raftstate.models.queue.finder import JobFinder
+from raftstate.models.queue.worker.finder import JobFinder
 from raftstate.supervisor import LocalCluster
 from raftstate.testing import JobDriver
 from tests.models.queue.orders import order, pack

@@ -21,7 +21,7 @@ from raftstate.client.jobs.driver import all_delayed
 from raftstate.models import AsyncJob, AsyncQueue
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import MiddlewareStore, send
-from raftstate.models.queue.waits.cancelling import finish_cancels
+from raftstate.models.queue.cancelling import finish_cancels
 from tests.models import engines
 from tests.models.queue.queues import queue_on
 

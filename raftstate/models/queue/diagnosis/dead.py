@@ -13,9 +13,9 @@ import msgspec
 from raftstate.errors import DataLossError
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.names import gather_in_batches
+from raftstate.models.queue.retry.remedy import causes_of
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.waits.retrying import causes_of
 
 NEWEST = 100
 """How many dead jobs `dead_groups` reads."""

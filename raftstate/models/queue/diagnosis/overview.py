@@ -19,7 +19,7 @@ from raftstate.models.queue.stored.parents import outcome_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
-from raftstate.models.queue.waits.timeline import JobEvent, TimelineRow, event_in, tries_of, unread_of
+from raftstate.models.queue.timeline.events import JobEvent, TimelineRow, event_in, tries_of, unread_of
 
 _ITEM = re.compile(r"(.+)\[\d+\]", re.DOTALL)
 _UNFOLDED_MAX, _EXAMPLES = 10, 3

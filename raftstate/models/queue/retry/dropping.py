@@ -22,15 +22,15 @@ from raftstate.models.base.arguments import plain_name
 from raftstate.models.base.change import Change
 from raftstate.models.base.records import now_ms
 from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.cancelling import cancel_links
 from raftstate.models.queue.retry.messages import drop_messages
 from raftstate.models.queue.retry.plan import Drop, drop_from
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
 from raftstate.models.queue.stored.wait_record import LastRetry
-from raftstate.models.queue.waits.cancelling import cancel_links
-from raftstate.models.queue.waits.history import Call, History, Written
-from raftstate.models.queue.waits.timeline import ROW_OF, TimelineRow
+from raftstate.models.queue.timeline.events import ROW_OF, TimelineRow
+from raftstate.models.queue.timeline.history import Call, History, Written
 from raftstate.protocol.operations import Delete, Put
 
 _OPERATIONS_MAX, _BYTES_MAX = 100, 500_000

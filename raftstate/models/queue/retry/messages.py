@@ -22,7 +22,7 @@ from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
 from raftstate.models.queue.stored.wait_record import Sent, WaitRecord
-from raftstate.models.queue.waits.timeline import TimelineRow
+from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.protocol.operations import Delete, Put
 
 

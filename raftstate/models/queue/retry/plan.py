@@ -16,13 +16,13 @@ from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import scan
 from raftstate.models.base.tuples import unpack
 from raftstate.models.queue.retry.messages import unread_messages
+from raftstate.models.queue.retry.remedy import remedy_for
 from raftstate.models.queue.stored.parents import link_in, outcome_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
 from raftstate.models.queue.stored.wait_record import JobLink
-from raftstate.models.queue.waits.history import NAMES_SHOWN, NEVER, Call, History, Moment, format_names
-from raftstate.models.queue.waits.retrying import remedy_for
+from raftstate.models.queue.timeline.history import NAMES_SHOWN, NEVER, Call, History, Moment, format_names
 
 
 class RetryPlan(msgspec.Struct, frozen=True):

@@ -14,12 +14,12 @@ from raftstate.models.base.merging import Commit
 from raftstate.models.codec import codec
 from raftstate.models.queue.retry import dropping
 from raftstate.models.queue.retry.plan import Drop, RetryPlan, drop_from, plan_for
+from raftstate.models.queue.retry.remedy import remedy_for
 from raftstate.models.queue.stored.record import ENDED, JobRecord, queued_us
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_record import JobLink, LastRetry
 from raftstate.models.queue.stream.rows import stream_of
-from raftstate.models.queue.waits.history import NEVER, History
-from raftstate.models.queue.waits.retrying import remedy_for
+from raftstate.models.queue.timeline.history import NEVER, History
 from raftstate.protocol.operations import Delete
 
 Read = Callable[[], Awaitable[JobRecord]]

@@ -1,0 +1,136 @@
+"""Cancels a job and all its descendants. A *tidy* cancel lets their functions undo their work first.
+
+    ("queue", name, "cancelling", id)    the children of this job are still to be cancelled
+
+The commit that cancels a parent writes that row. If the canceller dies before it has reached all children,
+a worker of the queue or `upkeep` finds the row, and does the rest.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+
+from raftstate.errors import DataLossError, PermissionDeniedError
+from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.names import gather_in_batches
+from raftstate.models.base.outages import OUTAGES
+from raftstate.models.base.records import id_component
+from raftstate.models.base.scan import has_keys, scan
+from raftstate.models.base.store import Row
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.inbox import return_waking_message, warn_of_unread
+from raftstate.models.queue.stored.parents import link_in
+from raftstate.models.queue.stored.record import JobRecord
+from raftstate.models.queue.stored.retention import keep_of
+from raftstate.models.queue.stored.rows import JobRows, log
+from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_record import JobLink
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Put
+
+_AT_ONCE = 50
+
+
+class _Cancel(msgspec.Struct, frozen=True):
+    """The cancel of a job whose children are still to be cancelled."""
+
+    id: str
+    generation: int
+    tidy: bool
+    keep_s: float
+
+
+async def cancel(
+    rows: JobRows, job: JobRecord, tidy: bool, keep_s: float, timeout: float | None
+) -> JobRecord | None:
+    """Cancel a job that has not ended. Return it as it is then; None: it has moved, so read it again."""
+    keys, key = rows.keys_of(job), rows.key("cancelling", id_component(job.id, "job"))
+    if tidy and (job.started_ms or job.attempts):  # a job that has never begun has nothing to undo
+        if await rows.store.get(keys.tidy, timeout=timeout) is not None:
+            # Only finish the earlier cancel: newer children may be the ones that undo its work.
+            await _finish_pending(rows, key, timeout)
+            return job
+        after = job.as_ready() if job.status == "waiting" and job.due_ms else job
+        change = Change((rows.unmoved(job),)) if after is job else rows.change(job, after)
+        change += Change((unmoved(keys.tidy, None),), (Put(keys.tidy, b"", owner=job.sealed_for),))
+    else:
+        job_keep_s = await keep_of(rows, job, keep_s, timeout)
+        after = job.with_outcome("cancelled") if job.status == "running" else job
+        after = after.ended("cancelled", job_keep_s)
+        change = await rows.prepare(job, after, timeout) + rows.taken_from_worker(job)
+        with suppress(DataLossError):  # a damaged wait must not keep the job from being cancelled
+            change += await return_waking_message(rows, job, timeout)
+    start, end = keys.children
+    has_children = await has_keys(rows.store, start, end, timeout)
+    if has_children:
+        request = msgspec.msgpack.encode(_Cancel(job.id, job.generation, tidy, keep_s))
+        change += Change((), (Put(key, request, owner=job.sealed_for),))
+    else:
+        change += Change((where(start, range_end=end).missing(),))
+    if not await rows.commit(change, timeout):
+        return None
+    if has_children:
+        await _finish_pending(rows, key, timeout)
+    if not after.is_under_way:
+        with suppress(*OUTAGES):  # the job is cancelled, and its timeline shows these messages, too
+            await warn_of_unread(rows, after, timeout)
+    return after
+
+
+async def finish_cancels(rows: JobRows, timeout: float | None = None) -> None:
+    """Finish the cancels that were interrupted before they had reached all children."""
+    async for listed in scan(rows.store, *rows.span("cancelling"), keys_only=True, timeout=timeout):
+        try:
+            await _finish_pending(rows, listed.key, timeout)
+        except (DataLossError, PermissionDeniedError) as error:
+            log.error("queue %r: children of a cancelled job are left: %s", rows.name, error)
+
+
+async def _finish_pending(rows: JobRows, key: bytes, timeout: float | None) -> None:
+    """Cancel the children that the row with this key names, if it is still there."""
+    if (row := await rows.store.get(key, timeout=timeout)) is None:
+        return
+    request = decode_row(row.value, _Cancel, "the cancel of a job")
+    await _cancel_children(rows, request, row.mod_revision, timeout)
+    await rows.commit(Change((unmoved(row.key, row),), (Delete(row.key),)), timeout)
+
+
+async def cancel_links(rows: JobRows, links: list[JobLink], keep_s: float, timeout: float | None) -> None:
+    """Cancel some children of a job, and all jobs below them."""
+    cancel_child = partial(_cancel_child, rows, tidy=False, keep_s=keep_s, before=math.inf, timeout=timeout)
+    await gather_in_batches(cancel_child, links, _AT_ONCE)
+
+
+async def _cancel_child(
+    rows: JobRows, link: JobLink, tidy: bool, keep_s: float, before: float, timeout: float | None
+) -> None:
+    queue = rows.of_queue(link.queue)
+    while (child := await queue.stored(link.id, timeout=timeout)) is not None and child.parent is not None:
+        if not child.is_under_way:  # its own children may still run
+            await _cancel_children(queue, _Cancel(child.id, child.generation, tidy, keep_s), before, timeout)
+            return
+        if await cancel(queue, child, tidy, keep_s, timeout) is not None:
+            return
+
+
+async def _cancel_children(rows: JobRows, request: _Cancel, before: float, timeout: float | None) -> None:
+    """Cancel the children that a job has started before a revision. Later ones undo its work."""
+
+    async def cancel_child(row: Row) -> None:
+        await _cancel_child(rows, link_in(row), request.tidy, request.keep_s, before, timeout)
+
+    keys, seen = rows.keys_of(request), set[bytes]()
+    children, descendants = below(keys.of_run("step child")), below(keys.of_run("step children"))
+    links = scan(rows.store, *children, timeout=timeout)
+    found = [row async for row in links if row.create_revision <= before]
+    while True:
+        await gather_in_batches(cancel_child, found, _AT_ONCE)
+        # These come last, because a job that expires meanwhile hands its children over.
+        found = [row async for row in scan(rows.store, *descendants, timeout=timeout) if row.key not in seen]
+        if not found:
+            return
+        seen.update(row.key for row in found)

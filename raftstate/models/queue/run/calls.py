@@ -1,0 +1,354 @@
+"""The methods of `AsyncJob` that only the job's own function may call: logging, steps, waits and children.
+
+A *step* is a function call whose result is stored. A *wait* (`sleep`, `receive`, `join`) can free the worker.
+The function then runs again from its start, and finished calls return their stored results: a *replay*.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Awaitable, Callable, Iterable
+from datetime import datetime, timedelta
+from typing import Any, NoReturn, ParamSpec, Protocol, Self
+
+from msgspec.structs import replace
+
+from raftstate.errors import InvalidArgumentError, WaitTimeoutError
+from raftstate.models.base.arguments import plain_name
+from raftstate.models.base.filters import ms_of
+from raftstate.models.base.records import now_ms
+from raftstate.models.base.steps.options import ErrorClasses, Options, RetryOn, RetryWait
+from raftstate.models.codec import codec
+from raftstate.models.queue.definition import Definition
+from raftstate.models.queue.run import children as child_calls
+from raftstate.models.queue.run.state import JobRun
+from raftstate.models.queue.run.steps import JobSteps
+from raftstate.models.queue.run.waits import PollForEnd, PollResult, oldest_message, poll_sleep, wait
+from raftstate.models.queue.stored import adding
+from raftstate.models.queue.stored.log import encode_line
+from raftstate.models.queue.stored.record import JobRecord, Rules
+from raftstate.models.queue.stored.rows import JobRows
+from raftstate.models.queue.stored.wait_keys import check_name
+from raftstate.models.queue.stored.wait_record import NEVER_MS, Again, Tidied, WaitKind, WaitRecord
+from raftstate.protocol.limits import as_seconds, check_flag
+from raftstate.protocol.operations import Put
+
+P = ParamSpec("P")
+
+Time = float | timedelta | datetime
+"""Seconds from now, or a moment with a time zone."""
+
+QUESTION_BYTES_MAX = 10_000
+
+
+class _NoDefault:
+    def __repr__(self) -> str:
+        return "<raise>"
+
+
+NO_DEFAULT: Any = _NoDefault()
+
+
+class Named(Protocol):
+    """A queue, for asyncio or for threads."""
+
+    name: str
+
+
+def _time_left(time: Any) -> Any:
+    """Return 0 for a negative time. `deadline - now` can be negative in a replay, or with a late worker."""
+    seconds = as_seconds(time)
+    return 0 if isinstance(seconds, int | float) and seconds < 0 else time
+
+
+def _new_wait(kind: WaitKind, name: str, time: Time | None, field: str) -> WaitRecord:
+    name, now = plain_name(name), now_ms()
+    if time is None and kind != "sleep":
+        return WaitRecord(kind, name, now, NEVER_MS)
+    if not isinstance(time, datetime):
+        return WaitRecord(kind, name, now, now + int(adding.seconds(_time_left(time), field) * 1_000))
+    if time.utcoffset() is None:
+        raise InvalidArgumentError(
+            f"{field} needs a time zone, as in datetime.now(UTC); got {time}", field=field
+        )
+    return WaitRecord(kind, name, now, max(now, ms_of(time)), is_datetime=True)
+
+
+class WorkerCalls:
+    """The part of `AsyncJob` for its worker. Copies with other options share the run."""
+
+    def __init__(self, rows: JobRows, rules: Rules, record: JobRecord, data: bytes) -> None:
+        self._rows = rows
+        self._rules = rules
+        self._record = record
+        self._data = data
+        self._run = JobRun(rows, record)
+        self._lazy_steps: list[JobSteps] = []
+        """Holds the steps once the first named call creates them. If threads race, the first item wins."""
+
+    @property
+    def _steps(self) -> JobSteps:
+        if not self._lazy_steps:
+            self._lazy_steps.append(JobSteps(self._run, self._rules))
+        return self._lazy_steps[0]
+
+    async def log(self, message: str, *, level: str = "info", type: str = "") -> None:
+        """Add a line to the job's log. `level` and `type` are yours to choose.
+
+        The replay after a wait does not write its lines again. A retry after a failure does.
+        """
+        run = self._run
+        key = self._rows.key_in(run.record.id, "log", run.token, next(run.numbers))
+        await run.report(Put(key, encode_line(message, level, type, self._record.tries)))
+
+    async def progress(self, value: object) -> None:
+        """Store how far the job has come: plain data, such as 0.4. See `last_progress`."""
+        key = self._rows.key_in(self._record.id, "progress")
+        await self._run.report(Put(key, codec.encode(value, "value")))
+
+    # ---- steps
+
+    def with_options(
+        self,
+        *,
+        retries: int = 0,
+        wait: RetryWait = 1.0,
+        timeout: float | timedelta | None = None,
+        keep_errors: ErrorClasses = (),
+        retry_on: RetryOn = Exception,
+        suspend_after: float | timedelta | None = None,
+    ) -> Self:
+        """Return this job with other options for its steps; see `AsyncWorkflowRun.with_options`.
+
+        Each try of the job gives a step its retries anew. Only the attempts before a wait that has freed the
+        worker stay used up, until `retry`. If a try ends during a wait that your `wait` function has chosen,
+        the next try doesn't come earlier. After a step's last attempt, only the queue's `wait` counts.
+
+        A step within a step always keeps its worker. `cancel(tidy=True)` ends a step's retries only in a wait
+        that has freed the worker. After a timeout on a thread, the step is not retried, and a late result is
+        still stored.
+
+        Args:
+            retries, wait, keep_errors, retry_on: as for a workflow's steps.
+            timeout: seconds for each attempt of a step; None: no limit.
+            suspend_after: a wait between attempts that is at least this long frees the worker, as `sleep`
+                does. The waits then double up to an hour. None: the job keeps its worker.
+        """
+        changed, steps = copy.copy(self), copy.copy(self._steps)
+        steps.options = Options.of(retries, wait, timeout, keep_errors, retry_on, suspend_after=suspend_after)
+        changed._lazy_steps = [steps]
+        return changed
+
+    async def step(self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any:
+        """Call a function once for this job, and return its result. Later runs get the stored result.
+
+        If the worker dies before the result is stored, the next run calls the function again; see
+        `raftstate.idempotency_key`. So it does after an error, unless the job has caught that and gone on to
+        a wait: then it gets the error again.
+
+        Args:
+            name: the step's name. A run may use it once, for a step, a wait or a child.
+            function: a coroutine function or a plain one. It must return plain data. A plain one blocks the
+                event loop, and no timeout can end it; call a slow one with `asyncio.to_thread`.
+            args: its arguments.
+            kwargs: its keyword arguments.
+
+        Returns:
+            The result as plain data, also in the first run. So a dataclass comes back as a dict.
+        """
+        return await self._steps.step(name, function, *args, **kwargs)
+
+    async def begin_step(self, name: str) -> list[Any]:
+        """Return a list with the stored result of a step; empty: it is still to be done."""
+        with self._run.calling():
+            if (kept := await self._steps.begin_step(name, self.end_step)) is None:
+                await self._run.end_replay(name)
+        return [] if kept is None else [kept.result()]
+
+    async def end_step(self, name: str, result: object) -> Any:
+        """Store the result of a step, and return it as later tries get it."""
+        return (await self._steps.end_step(name, result)).result()
+
+    def forget_step(self, name: str) -> None:
+        """Let this try use the name of a step again, because the step has failed."""
+        self._steps.forget_step(name)
+
+    # ---- waits
+
+    async def sleep(self, name: str, time: Time) -> None:
+        """Go on after some time. Meanwhile the job holds no worker.
+
+        Like every wait, this leaves the function by a `BaseException`, so `finally` and `with` blocks end.
+        Later a worker runs the function again from its start, and each named call returns its stored result.
+
+        Args:
+            name: the wait's name.
+            time: seconds, a `timedelta`, or a `datetime` with a time zone. A time that is over counts as 0.
+        """
+        await self._wait(_new_wait("sleep", name, time, "time"), poll_sleep)
+
+    async def _wait(self, new: WaitRecord, poll: PollForEnd) -> WaitRecord:
+        with self._steps.named_call(new.name, "wait"):
+            caught = self._run.caught
+            await self._run.replay(new.name)
+            return await wait(self._run, new, poll, caught)
+
+    async def receive(
+        self,
+        name: str,
+        *,
+        topic: str | None = None,
+        timeout: Time | None = None,
+        default: Any = NO_DEFAULT,
+        question: object = None,
+    ) -> Any:
+        """Take the oldest message of a topic and return its data. Wait for one, as `sleep` does; see `send`.
+
+        Args:
+            name: the wait's name.
+            topic: what the sender names; None: the wait's name.
+            timeout: how long to wait, as for `sleep`; None: for ever.
+            default: what to return after the timeout.
+            question: for a person who is to answer: plain data of up to 10 kB. See `waiting_for`.
+
+        Raises:
+            WaitTimeoutError: no message came in time, and there is no `default`.
+        """
+        topic = name if topic is None else topic
+        raw = await self._receive(name, topic, timeout, question)
+        if raw is None and default is NO_DEFAULT:
+            raise self._timed_out(name, topic)
+        return default if raw is None else codec.decode(raw)
+
+    async def _receive(
+        self,
+        name: str,
+        topic: str,
+        timeout: Time | None,
+        question: object,
+        schema: str = "",
+        on_begin: Callable[[], Awaitable[None]] | None = None,
+    ) -> bytes | None:
+        """Return an encoded message; None: none came in time. `on_begin`: is called if the wait is new."""
+        check_name(name, "wait")
+        topic = plain_name(topic)
+        check_name(topic, "message", "topic")
+        encoded_question = b"" if question is None else codec.encode(question, "question")
+        if len(encoded_question) > QUESTION_BYTES_MAX:
+            raise InvalidArgumentError(
+                f"the question takes {len(encoded_question):,} bytes; the limit is {QUESTION_BYTES_MAX:,}",
+                field="question",
+            )
+
+        async def poll(is_new: bool) -> PollResult:
+            nonlocal on_begin
+            if is_new and on_begin is not None:
+                await on_begin()
+                on_begin = None
+            return await oldest_message(self._run, topic, is_new)
+
+        new = _new_wait("message", name, timeout, "timeout")
+        new = replace(new, topic=topic, question=encoded_question, schema=schema)
+        return (await self._wait(new, poll)).value
+
+    def _timed_out(self, name: str, topic: str) -> WaitTimeoutError:
+        error = WaitTimeoutError(f"{self._run.what} has got no message {plain_name(topic)!r:.80} in time")
+        self._run.note_error(plain_name(name), error)
+        return error
+
+    async def start(
+        self,
+        name: str,
+        queue: str | Named,
+        data: object = None,
+        *,
+        delay: float | timedelta = 0,
+        priority: int = 0,
+        group: str | None = None,
+        key: str | None = None,
+    ) -> Self:
+        """Add a child once, and return it as it was added. It has this job's owner; see `join`.
+
+        Args:
+            name: the call's name.
+            queue: the child's queue, its name or its definition.
+            data: see `AsyncQueue.add`.
+            delay, priority, group, key: see `AsyncQueue.add`. The group must not be that of this job.
+        """
+        rules = self._rules_of(queue)
+        child = self._new_child(name, rules, data, delay, priority, group, key)
+        [child] = await child_calls.start(self._steps, child.name, [child])
+        child_rules = rules._replace(name=child.queue)
+        return type(self)(self._rows.of_queue(child.queue), child_rules, child.record, child.data)
+
+    def _rules_of(self, queue: str | Named) -> Rules:
+        """Return the rules for a child in a queue: this job's, with that queue's name and types."""
+        if isinstance(queue, Definition):
+            return self._rules._replace(name=queue._checked().rules.name, types=queue)
+        name = adding.queue_name(queue if isinstance(queue, str) else getattr(queue, "name", queue))
+        rules = getattr(getattr(queue, "_async", queue), "_rules", None)
+        return self._rules._replace(name=name, types=rules.types if isinstance(rules, Rules) else None)
+
+    @staticmethod
+    def _new_child(
+        name: str,
+        rules: Rules,
+        data: object,
+        delay: float | timedelta,
+        priority: int,
+        group: str | None,
+        key: str | None,
+    ) -> child_calls.Child:
+        encoded = adding.encode_data(data, rules.data_shape)
+        record = adding.new_job(encoded, None, _time_left(delay), priority, group, key)
+        return child_calls.Child(plain_name(name), rules.name, record, encoded)
+
+    async def join(
+        self, name: str, children: Iterable[WorkerCalls], *, first: bool = False, timeout: Time | None = None
+    ) -> Any:
+        """Wait until children have ended, as `sleep` does, and return the list of their results.
+
+        Args:
+            name: the wait's name.
+            children: what `start` has returned.
+            first: return only the result of the child that ends first. The others go on.
+            timeout: how long to wait, as for `sleep`; None: for ever.
+
+        Raises:
+            Exception: what `result` raises for the first child in the list that has no result.
+            WaitTimeoutError: they have not ended in time, and go on.
+        """
+        check_flag(first, "first")
+        listed = list(children) if isinstance(children, Iterable) else [None]
+        jobs = [each for each in listed if isinstance(each, WorkerCalls)]
+        if len(jobs) < len(listed):
+            raise InvalidArgumentError(
+                f"children must be a list of what `start` has returned, got {children!r:.80}",
+                field="children",
+            )
+        new = _new_wait("children", name, timeout, "timeout")
+        ended = await child_calls.join(self._steps, new, [each._record for each in jobs], first)
+        what = f"a result of {name!r:.80}"
+        results = [jobs[index]._rules.result_shape.decode(raw, what) for index, raw in ended]
+        return results[0] if first else results
+
+    async def _call(self, name: str, children: list[child_calls.Child], timeout: Time | None) -> list[bytes]:
+        """Start children and join them, under one name. Return their encoded results."""
+        new = _new_wait("children", name, timeout, "timeout")
+        self._steps.refuse_wait_in_step(name)
+        started = await child_calls.start(self._steps, new.name, children, is_joined=True)
+        ended = await child_calls.join(self._steps, new, [child.record for child in started], False)
+        return [raw for _, raw in ended]
+
+    async def again(self, data: object = None) -> NoReturn:
+        """Leave the function, and begin anew with these data and without steps. Use it for endless loops.
+
+        The id, the log and unread messages stay. Children that still run are no longer this job's.
+        """
+        encoded, run = adding.encode_data(data, self._rules.data_shape), self._run
+        with self._steps.named_call("again()", "wait"):
+            await run.replay("again()")
+            await run.end_replay("again()")
+            await run.check_cancel("again()")
+            await run.until_quiet()
+        run.suspend(Tidied() if run.is_cancelled else Again(encoded))

@@ -1,0 +1,190 @@
+"""The reads and writes of a running job. Requests are retried during an outage of the store.
+
+A worker *claims* a job by writing its record, and the revision of that write is the fencing `token`. The
+job's writes compare it, so they are refused once the job was cancelled or taken from the worker.
+
+A *run* is one call of the job's function, under one claim.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import cached_property
+from itertools import count
+
+import msgspec
+
+from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError, RaftstateError
+from raftstate.models.base.change import Change
+from raftstate.models.base.outages import OutageProofStore
+from raftstate.models.base.records import now_ms
+from raftstate.models.base.steps.stored import StoredRows
+from raftstate.models.base.store import Row
+from raftstate.models.queue.stored.record import JobRecord
+from raftstate.models.queue.stored.rows import JobRows, log
+from raftstate.models.queue.stored.wait_keys import JobKeys
+from raftstate.models.queue.timeline.events import TimelineRow
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Put
+
+
+class Suspended(BaseException):
+    """Unwinds the function of a job that continues later. `except Exception` does not catch it."""
+
+    outcome = "suspended"
+    """The outcome that telemetry reports on the function's span."""
+
+
+class JobClaim:
+    """A job's access to its own rows. Without a `token`, this process has no claim, and must not write."""
+
+    token = 0
+    is_stopped = False
+    """Whether this run has ended, was told to stop, or has lost its claim."""
+    knows_of_stop = False
+    """Whether the function may have ended early, because it has seen `is_stopped`."""
+    has_lost_lease = False
+    """Whether the worker could not renew its lease in time."""
+    _has_met_outage = False
+    """Whether a request has met an outage since the last write."""
+
+    def __init__(self, rows: JobRows, record: JobRecord) -> None:
+        self._plain_rows = rows
+        self.record = record
+        self.numbers = count(1)
+        """Sequence numbers for this run's log lines and timeline entries."""
+
+    @property
+    def queue_name(self) -> str:
+        """The name of the job's queue."""
+        return str(self._plain_rows.name)
+
+    @property
+    def what(self) -> str:
+        """The job's name in messages."""
+        return self._plain_rows.name_of(self.record.id)
+
+    @cached_property
+    def rows(self) -> JobRows:
+        """The queue's rows. Requests are retried during an outage, until the run is stopped."""
+        return self._plain_rows.on(OutageProofStore(self._plain_rows.store, self._leave_if_stopped))
+
+    @cached_property
+    def _lasting_rows(self) -> JobRows:
+        """Like `rows`, but requests are retried even after the run is stopped."""
+        return self._plain_rows.on(OutageProofStore(self._plain_rows.store, self._note_outage))
+
+    @cached_property
+    def keys(self) -> JobKeys:
+        """The keys of the job's rows."""
+        return self._plain_rows.keys_of(self.record)
+
+    @cached_property
+    def _stored(self) -> StoredRows:
+        return StoredRows(self.keys.steps, is_only_writer=True)
+
+    # ---- writing
+
+    def require_claim(self) -> None:
+        """Raise unless this run may still write. This does not ask the store.
+
+        Raises:
+            FailedPreconditionError: this process has not claimed the job.
+            Suspended: the run was stopped after an outage or a lost lease.
+            ConflictError: the run was stopped for another reason.
+        """
+        if not self.token:
+            raise FailedPreconditionError(f"only the worker that runs {self.what} can write to it")
+        if self.is_stopped:
+            self.knows_of_stop = True
+            if self._has_met_outage or self.has_lost_lease:  # the job's `except` must not see an outage
+                raise Suspended
+            raise ConflictError(f"{self.what} is no longer with this worker; nothing was written")
+
+    def _note_outage(self, error: RaftstateError) -> None:
+        if not self._has_met_outage:
+            log.warning("%s waits for the store: %s", self.what, error)
+        self._has_met_outage = True
+
+    def _leave_if_stopped(self, error: RaftstateError) -> None:
+        self._note_outage(error)
+        self.require_claim()
+
+    def _fenced(self, change: Change) -> Change:
+        held = where(self._plain_rows.key_of(self.record.id)).mod_revision == self.token
+        return Change((held,)) + change.owned_by(self.record.sealed_for)
+
+    async def commit(self, change: Change) -> bool:
+        """Apply a change under the claim. Return False if one of its own compares has failed.
+
+        False doesn't prove that nothing was written: after a lost reply, the retry can fail its compares
+        because the first request was applied. A lost claim raises; see `require_claim`.
+        """
+        self.require_claim()
+        if await self.rows.commit(self._fenced(change)):
+            self._has_met_outage = False
+            return True
+        # Find out whether the fence failed. If the change has no compares of its own, it must have.
+        row = await self.rows.store.get(self.rows.key_of(self.record.id)) if change.compares else None
+        self.is_stopped |= row is None or row.mod_revision != self.token
+        self.require_claim()
+        return False
+
+    async def commit_once(self, change: Change) -> bool:
+        """Apply a change under the claim, and return whether that worked. An outage raises its error."""
+        return bool(await self._plain_rows.commit(self._fenced(change)))
+
+    async def write(self, *puts: Put | Delete) -> None:
+        """Store rows under the claim."""
+        await self.commit(Change((), puts))
+
+    async def write_result(self, *puts: Put | Delete) -> None:
+        """Store the result of a step, however long an outage lasts.
+
+        This works even after the try has ended, until the next try begins, so that the step is not repeated.
+        A stopped run still raises afterwards; see `require_claim`.
+        """
+        if not self.token:
+            self.require_claim()
+        claimed = self.record
+        if not await self._lasting_rows.commit(self._fenced(Change((), puts))):
+            self.is_stopped = True
+            await self._write_after_lost_claim(claimed, puts)
+        elif not self.is_stopped:  # a stopped run keeps the flag, so that `require_claim` raises `Suspended`
+            self._has_met_outage = False
+        self.require_claim()
+
+    async def _write_after_lost_claim(self, claimed: JobRecord, puts: tuple[Put | Delete, ...]) -> None:
+        """Store rows if the job has not started again. The record's current revision is the fence."""
+        rows, tried_revision = self._lasting_rows, 0
+        while True:
+            current = await rows.stored(claimed.id)
+            if current is None or current.revision == tried_revision or not current.follows(claimed):
+                return
+            tried_revision = current.revision
+            change = Change((rows.unmoved(current),), puts)
+            if await rows.commit(change.owned_by(claimed.sealed_for)):
+                return
+
+    async def send_again(self, commits: list[Change]) -> None:
+        """Finish the commits of a child process that was killed in an outage, such as a step's result."""
+        held = self._fenced(Change()).compares[0]
+        for change in commits:
+            if held in change.compares:  # a commit without the fence may not be safe to repeat
+                with suppress(InvalidArgumentError):  # the child has got this refusal already
+                    await self._lasting_rows.commit(change)
+
+    def entry(self, entry: TimelineRow) -> Put:
+        """Return the put that adds an entry to the timeline."""
+        key = self.keys.of_run("timeline", now_ms(), self.token, next(self.numbers))
+        return Put(key, msgspec.msgpack.encode(entry))
+
+    # ---- what earlier runs have stored
+
+    async def stored(self, key: bytes) -> Row | None:
+        """Return a step's row, or None. It may be cached, so use this only for rows with no other writer."""
+        return await self._stored.get(self.rows.store, key)
+
+    async def read_ahead(self) -> dict[bytes, Row]:
+        """Return the cached step rows that `stored` has not taken yet. The cache may be incomplete."""
+        return await self._stored.ahead(self.rows.store)

@@ -1,0 +1,110 @@
+"""Publishes which steps of a job are running, for its timeline.
+
+An attempt gets a row once it has run for `SLOW_S`, so short steps write nothing. The commit that stores its
+result or its failure deletes that row. The key has the try's token, so nobody reads the rows of another try.
+
+The job never waits for these writes. One that fails is repeated at the next tick.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from itertools import count
+
+import msgspec
+
+from raftstate.errors import RaftstateError
+from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.records import now_ms
+from raftstate.models.queue.run.claim import JobClaim
+from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX
+from raftstate.models.queue.stored.wait_record import RUNNING_MAX, RunningRecord
+from raftstate.protocol.operations import Delete, Put
+
+SLOW_S = 0.5
+
+
+@dataclass(eq=False, slots=True)
+class _Attempt:
+    name: str
+    begun_s: float
+    key: bytes = b""
+    """Is set once its row may exist."""
+    is_stored: bool = False
+
+
+class SlowSteps:
+    """The attempts that run in one try. Threads may call `drop`; all else happens on the event loop."""
+
+    def __init__(self, claim: JobClaim) -> None:
+        self._claim = claim
+        self._running: dict[str, _Attempt] = {}
+        self._shown: list[_Attempt] = []
+        """The attempts that may have a row, even if they have ended."""
+        self._numbers = count()
+        self._next: asyncio.TimerHandle | asyncio.Task[None] | None = None
+
+    def begin(self, name: str) -> None:
+        """Take note that a step's function is called now."""
+        self._running[name] = _Attempt(name, time.monotonic())
+        if self._next is None:
+            self._tick_after(SLOW_S)
+
+    @contextmanager
+    def ending(self, name: str) -> Iterator[tuple[Delete, ...]]:
+        """Wrap the commit of an attempt's outcome. Yield the deletes that the commit must include."""
+        attempt = self._running.pop(name, None)
+        if attempt is None or not attempt.key:
+            yield ()
+            return
+        was_stored = attempt.is_stored
+        yield (Delete(attempt.key),)
+        if was_stored and attempt in self._shown:  # otherwise its put may come later, so a tick deletes again
+            self._shown.remove(attempt)
+
+    def drop(self, name: str) -> None:
+        """Take note that an attempt has ended without an outcome. The next tick deletes its row."""
+        self._running.pop(name, None)
+
+    def close(self) -> None:
+        """Write no more."""
+        if self._next is not None:
+            self._next.cancel()
+
+    def _tick_after(self, seconds: float) -> None:
+        self._next = asyncio.get_running_loop().call_later(seconds, self._tick)
+
+    def _tick(self) -> None:
+        running, self._next = self._running.copy(), None
+        if self._claim.is_stopped or not (running or self._shown):
+            return
+        ended = [each for each in self._shown if running.get(each.name) is not each]
+        slow = [each for each in running.values() if time.monotonic() - each.begun_s >= SLOW_S]
+        new = [each for each in slow if not each.key][: RUNNING_MAX - len(self._shown)]
+        for each in new:
+            each.key = self._claim.keys.running(self._claim.token, next(self._numbers))
+        self._shown += new
+        unstored = [each for each in slow if each.key and not each.is_stored]
+        if unstored or ended:
+            self._next = asyncio.create_task(self._write(unstored, ended), name="raftstate-step")
+        else:
+            self._tick_after(SLOW_S / 2)
+
+    async def _write(self, unstored: list[_Attempt], ended: list[_Attempt]) -> None:
+        keys = self._claim.keys
+        of_earlier_tries = Delete(keys.running(), range_end=keys.running(self._claim.token))
+        change = Change((), (of_earlier_tries, *(Delete(each.key) for each in ended)))
+        for each in unstored:
+            since_ms = now_ms() - int((time.monotonic() - each.begun_s) * 1_000)
+            row = msgspec.msgpack.encode(RunningRecord(each.name[:NAME_LENGTH_MAX], since_ms))
+            change += Change((unmoved(keys.named("step", each.name), None),), (Put(each.key, row),))
+        with suppress(RaftstateError):  # the job's own writes report an outage
+            if await self._claim.commit_once(change):
+                for each in unstored:
+                    each.is_stored = True
+                self._shown = [each for each in self._shown if each not in ended]
+        self._tick_after(SLOW_S / 2)

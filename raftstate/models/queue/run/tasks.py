@@ -1,0 +1,206 @@
+"""Tracks the tasks and threads in which a job's function makes calls: steps, waits and starts of children.
+
+A job may only *park* (give up its worker during a wait) when none of them can make progress. To find that
+out, this module inspects what each task awaits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Collection, Generator, Iterable, Iterator
+from types import FrameType
+from typing import Any
+
+from raftstate.models.base.steps.blocks import block
+from raftstate.models.queue.run.escaping import unwrap_error
+
+LINGER_S = 0.02
+"""Tasks or threads that share a job count as idle when none of them has made a call for this long."""
+_HANDLER_S = 60.0
+"""After one of its tasks has failed, the function has this long to get to its next call or its end."""
+_LOCK_S = 1.0
+"""Replaces `_HANDLER_S` for a task that awaits a lock, an event or a queue. Usually it is blocked by another
+task that is in a wait.
+"""
+_STILL_S = 1.0
+"""The limit of `until_still`. A task that reports its progress in a loop is never still."""
+_CANCEL_S = 1.0
+"""How long the end of a try waits for the tasks that it has cancelled."""
+
+Task = asyncio.Task[Any]
+
+
+class JobTasks:
+    """The tasks and threads that make the calls of one run. `main`: the task of the function; None: it has a
+    thread.
+    """
+
+    def __init__(self, main: Task | None) -> None:
+        self._main = main
+        self.is_shared = False
+        """Whether the function has made calls concurrently, or from a task other than its own."""
+        self.changes = 0
+        """Grows whenever a call begins or ends."""
+        self.calls: list[None] = []
+        """One item for each call that is under way. Threads can change a list without a lock."""
+        self.others: set[Task] = set()
+        """The function's other tasks that have made a call, and have not ended."""
+        self.errors: list[Exception] = []
+        """The errors with which such tasks have ended."""
+        self.grouped: set[asyncio.Future[Any]] = set()
+        """The tasks that a task group was waiting for when they were cancelled."""
+        self._idle: set[Task | None] = set()
+        self._siblings: set[Task] = set()
+        """The tasks that were there when another one failed."""
+        self._last_active_s = 0.0
+
+    def current(self) -> Task | None:
+        """Return the current task, if a coroutine function has started it."""
+        task = None if self._main is None else asyncio.current_task(self._main.get_loop())
+        return None if task is self._main else task
+
+    @block
+    def calling(self, is_in_step: bool) -> Generator[None]:
+        """Return the block around a call."""
+        if not is_in_step:
+            self.is_shared |= bool(self.calls)
+            if (task := self.current()) is not None and task not in self.others:
+                self.is_shared = True
+                self.others.add(task)
+                task.add_done_callback(self._ended)
+        self.calls.append(None)
+        self.changes += 1
+        try:
+            yield
+        finally:
+            self.calls.pop()
+            self.changes += 1
+            self._last_active_s = time.monotonic()
+
+    @block
+    def idle(self) -> Generator[None]:
+        """Return a block within a call, in which that call has nothing to do but wait."""
+        task = asyncio.current_task()
+        self._idle.add(task)
+        self.calls.pop()
+        try:
+            yield
+        finally:
+            self.calls.append(None)
+            self._idle.discard(task)
+
+    def _ended(self, task: Task) -> None:
+        self.others.discard(task)
+        raised = None if task.cancelled() else task.exception()
+        if raised is not None and isinstance(error := unwrap_error(raised), Exception):
+            self.errors.append(error)
+            self._siblings = set(self.others)
+            self._last_active_s = time.monotonic()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a call is under way, or the function handles an error."""
+        if self.calls:
+            return True
+        # `gather` raises one task's error and lets the others run. The function may be handling that error
+        # while they wait.
+        if self._main is None or self._siblings.isdisjoint(self._idle):
+            return False
+        return time.monotonic() < self._last_active_s + self._grace_s(self._main)
+
+    def _grace_s(self, awaited: asyncio.Future[Any]) -> float:
+        """Return how long a task or future gets to make progress; 0: it is done, or blocked only by waits."""
+        if awaited.done() or awaited in self._idle:
+            return 0
+        if isinstance(awaited, asyncio.Task) and _awaits_lock(awaited):
+            return _LOCK_S
+        if (parts := _parts_of(awaited)) is not None:
+            return max(map(self._grace_s, parts), default=0)
+        return _HANDLER_S
+
+    def all_wait(self, callers: Collection[object]) -> bool:
+        """Return whether no part of the function can go on, except the tasks of some calls."""
+
+        def waits(awaited: asyncio.Future[Any]) -> bool:
+            if awaited.done() or awaited in self._idle or awaited in callers:
+                return True
+            return (parts := _parts_of(awaited)) is not None and all(map(waits, parts))
+
+        if self._main is None:
+            return not self.is_shared or len(self.calls) <= len(callers)
+        return all(map(waits, [self._main, *self.others]))
+
+    def errors_after(self, error: BaseException, known: int) -> list[Exception]:
+        """Return the errors of tasks that came too late for the function, which has ended with `error`.
+
+        `known`: how many there were at its end.
+        """
+        start = next((at + 1 for at, each in enumerate(self.errors) if each is error), known)
+        return self.errors[start:]
+
+    async def until_still(self) -> None:
+        """Wait until the other tasks have got as far as they can without a new step or wait."""
+        await asyncio.sleep(0)  # lets tasks begin that the function has just made
+        seen, end_s = None, time.monotonic() + _STILL_S
+        while self.is_shared and seen != self.changes and time.monotonic() < end_s:
+            seen = self.changes
+            await asyncio.sleep(LINGER_S)
+
+    async def cancel(self) -> None:
+        """Cancel the other tasks, and give them a moment to end."""
+        if tasks := list(self.others):
+            self.grouped = tasks_in_groups()
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks, timeout=_CANCEL_S)
+
+
+def tasks_in_groups() -> set[asyncio.Future[Any]]:
+    """Return the tasks that groups wait for. If one is cancelled, its group goes on as if it were done."""
+    found: set[asyncio.Future[Any]] = set()
+    pending: list[asyncio.Future[Any]] = [
+        task
+        for task in asyncio.all_tasks()
+        if any(frame.f_globals.get("__name__") == "asyncio.taskgroups" for frame in frames_of(task))
+    ]
+    while pending:
+        parts = set(_parts_of(pending.pop()) or ()) - found
+        found |= parts
+        pending += parts
+    return found
+
+
+def _parts_of(awaited: asyncio.Future[Any]) -> Iterable[asyncio.Future[Any]] | None:
+    """Return the futures that a task or a `gather` awaits; None: it awaits something else, such as a socket.
+
+    asyncio has an API for this only since Python 3.14, so this reads private attributes. If they are removed,
+    jobs still park, but `_HANDLER_S` later.
+    """
+    if not isinstance(awaited, asyncio.Task):
+        return getattr(awaited, "_children", None)
+    for frame in frames_of(awaited):
+        module = frame.f_globals.get("__name__")
+        if module == "asyncio.taskgroups":
+            return getattr(frame.f_locals.get("self"), "_tasks", None)
+        if module == "asyncio.tasks" and frame.f_code.co_name == "_wait":
+            return frame.f_locals.get("fs")
+        if module == "asyncio.tasks" and asyncio.isfuture(limited := frame.f_locals.get("fut")):
+            return [limited]  # `wait_for`
+    inner = getattr(awaited, "_fut_waiter", None)
+    return None if inner is None else [inner]
+
+
+def _awaits_lock(task: Task) -> bool:
+    """Return whether a task waits for a lock, an event or a queue. anyio does so for sockets, too."""
+    modules = [frame.f_globals.get("__name__", "") for frame in frames_of(task)]
+    is_anyio = any(each.startswith("anyio.") for each in modules)
+    return not is_anyio and bool({"asyncio.locks", "asyncio.queues"} & set(modules[-1:]))
+
+
+def frames_of(task: Task) -> Iterator[FrameType]:
+    """Yield the frames of a task that waits, the outermost first."""
+    coroutine: object = task.get_coro()
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        yield frame
+        coroutine = getattr(coroutine, "cr_await", None)

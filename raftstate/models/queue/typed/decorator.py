@@ -1,0 +1,162 @@
+"""`raftstate.job`, which makes a definition of a function."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from typing import Any, Protocol, TypeVar, overload
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.records import now_ms
+from raftstate.models.queue.definition import Definition, Schedule
+from raftstate.models.queue.settings import Rate, Settings, given_limits
+from raftstate.models.queue.stored.cron import next_ms
+from raftstate.models.queue.typed.context import AsyncJobContext
+from raftstate.models.queue.typed.sync import JobContext
+from raftstate.protocol.limits import check_flag
+
+In = TypeVar("In")
+Out = TypeVar("Out")
+
+
+class Decorator(Protocol):
+    """Makes a definition of a function that takes a context, and the job's data unless it has none."""
+
+    @overload
+    def __call__(
+        self, function: Callable[[AsyncJobContext, In], Awaitable[Out]], /
+    ) -> Definition[In, Out]: ...
+    @overload
+    def __call__(self, function: Callable[[JobContext, In], Out], /) -> Definition[In, Out]: ...
+    @overload
+    def __call__(self, function: Callable[[AsyncJobContext], Awaitable[Out]], /) -> Definition[None, Out]: ...
+    @overload
+    def __call__(self, function: Callable[[JobContext], Out], /) -> Definition[None, Out]: ...
+
+
+@overload
+def job(function: Callable[[AsyncJobContext, In], Awaitable[Out]], /) -> Definition[In, Out]: ...
+@overload
+def job(function: Callable[[JobContext, In], Out], /) -> Definition[In, Out]: ...
+@overload
+def job(function: Callable[[AsyncJobContext], Awaitable[Out]], /) -> Definition[None, Out]: ...
+@overload
+def job(function: Callable[[JobContext], Out], /) -> Definition[None, Out]: ...
+@overload
+def job(
+    *,
+    name: str | None = None,
+    retries: int = 4,
+    wait: float | timedelta = 1.0,
+    timeout: float | timedelta | None = None,
+    keep: float | timedelta = 86_400,
+    keep_dead: float | timedelta = 30 * 86_400,
+    limit: int | None = None,
+    rate: Rate | None = None,
+    limit_per_key: int | None = None,
+    rate_per_key: Rate | None = None,
+    fair: bool | None = None,
+    strict: bool = False,
+    schedule: str | Schedule | None = None,
+    show_arguments: bool = False,
+) -> Decorator: ...
+def job(
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    name: str | None = None,
+    retries: int = 4,
+    wait: float | timedelta = 1.0,
+    timeout: float | timedelta | None = None,
+    keep: float | timedelta = 86_400,
+    keep_dead: float | timedelta = 30 * 86_400,
+    limit: int | None = None,
+    rate: Rate | None = None,
+    limit_per_key: int | None = None,
+    rate_per_key: Rate | None = None,
+    fair: bool | None = None,
+    strict: bool = False,
+    schedule: str | Schedule | None = None,
+    show_arguments: bool = False,
+) -> Definition | Decorator:
+    """Define a job: `@raftstate.job`, or `@raftstate.job(retries=5)`, above a plain or a coroutine function.
+
+    The function takes a `JobContext` or an `AsyncJobContext`, and the job's data. Its annotations say how the
+    data and the result come back from the store. `AsyncClient.queue` adds its jobs, and `AsyncClient.work`
+    runs them.
+
+    For a method, give the bound one: `send = raftstate.job(mailer.send)`. Either kind of client can add jobs
+    for either kind of function. A worker stores `schedule` under the id `@schedule`, and deletes that if the
+    definition has none.
+
+    These rules hold for the types of data, results and messages:
+
+    - An annotation that can't come back is refused before the function runs. Examples are an HTTP client's
+      response, and a union whose members are stored alike: `str | Decimal`, `Hit | dict`, or two classes with
+      the same fields.
+    - A value that would come back changed is refused. Examples are an instance of a subclass, and a model
+      whose validator changes a valid value again.
+    - Without an annotation, as for a lambda, the value must be plain data. An enum then comes back as its
+      value.
+    - A type variable must be known: from the class of a method, as in `Table[Hit]`, or from a class that you
+      pass by position for `kind: type[T]`. Its bound and its default don't count, so write `Page[Hit]`, not
+      `Page`.
+
+    Args:
+        name: the queue's name; None: the function's. Stored jobs know only this name.
+        retries, wait, timeout, keep, keep_dead, strict: see `AsyncClient.queue`.
+        limit, rate, limit_per_key, rate_per_key, fair: see `AsyncClient.queue`. Workers store them when they
+            start.
+        schedule: when to add a job: a text for `cron`, such as "0 3 * * *", or a `Schedule` with data.
+        show_arguments: store the arguments of a step's failed attempts, for the timeline and the pages.
+
+    Raises:
+        InvalidArgumentError: a setting is wrong, or the function has other parameters.
+    """
+    limits = given_limits(limit, rate, limit_per_key, rate_per_key, fair)
+    check_flag(show_arguments, "show_arguments")
+    timed = schedule if schedule is None or isinstance(schedule, Schedule) else Schedule(schedule)
+    if timed is not None:
+        next_ms(timed.cron, timed.zone, now_ms())
+
+    def define(function: Callable[..., Any]) -> Definition:
+        _check_function(function)
+        named = getattr(function, "__name__", None) if name is None else name
+        if named is None:
+            raise InvalidArgumentError(
+                f'{function!r:.80} has no name; give it one, as in raftstate.job(name="mail")(function)',
+                field="name",
+            )
+        settings = Settings.of(named, retries, wait, timeout, keep, keep_dead, strict, limits)
+        rules = settings.rules._replace(shows_arguments=show_arguments)
+        definition: Definition = Definition(function, settings._replace(rules=rules), timed)
+        if isinstance(schedule, str) and definition._parameter is not None:
+            raise InvalidArgumentError(
+                f"job {named!r} takes data, so its schedule needs them: raftstate.Schedule({schedule!r},"
+                " data)",
+                field="schedule",
+            )
+        return definition
+
+    return define if function is None else define(function)
+
+
+def _check_function(function: object) -> None:
+    if not callable(function) or isinstance(function, Definition):
+        raise InvalidArgumentError(
+            f'@raftstate.job stands above a function, and takes settings by name, as in name="mail"; got'
+            f" {function!r:.80}",
+            field="function",
+        )
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise InvalidArgumentError(
+            "a job's function can't yield; use job.emit() or job.stream(), and return a result",
+            field="function",
+        )
+    names = getattr(getattr(inspect.unwrap(function), "__code__", None), "co_names", ())
+    if "JobCancelledError" in names and "JobCancelled" not in names:  # its handler would silently never run
+        raise InvalidArgumentError(
+            "a typed job gets raftstate.JobCancelled at a tidy cancel, not JobCancelledError; catch that",
+            field="function",
+        )

@@ -1,0 +1,9 @@
+"""A worker: it finds jobs, claims them, calls their functions, and records how each try has ended.
+
+`lifecycle` starts and stops it. Under one `lease`, each queue has a `queue_loop`. That gets jobs from the
+`finder`, runs each `job_try` in one of the `pools`, and gives its outcome to the `recorder`.
+"""
+
+from raftstate._util.lazy import offer_lazily
+
+offer_lazily(__name__, {"lifecycle": "AsyncWorker"})  # its path in earlier releases

@@ -1,0 +1,150 @@
+"""`AsyncWorker`: starts and stops the work on one or more queues, and resumes it after a lost lease."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from types import TracebackType
+from typing import Self
+
+from raftstate.errors import FailedPreconditionError, LeaseNotFoundError, WrongClusterError
+from raftstate.models.base.outages import AGAIN_S, OUTAGES
+from raftstate.models.base.sigterm import Sigterm, listeners
+from raftstate.models.queue.stored.rows import log
+from raftstate.models.queue.worker.lease import Runners
+from raftstate.models.queue.worker.pools.pool import Pool
+
+
+class AsyncWorker:
+    """Runs jobs in the background, within `async with`. `AsyncQueue.worker` and `AsyncClient.worker` make it.
+
+    It outlasts outages of the store. Leaving the block ends it tidily: it takes no more jobs, gives those
+    that run some time, and puts the rest back without counting their try. SIGTERM, Ctrl-C and a cancel also
+    `stop` it, so that no new step begins.
+
+    Args:
+        name: the names of its queues.
+        prepare: stores their limits and schedules.
+        finish: is called after its end.
+        pool: runs the jobs.
+        new_runners: returns the runners for a new lease.
+        grace_s: how long jobs may still run when the worker ends, in seconds.
+        until_empty: end when no job waits or runs.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        prepare: Callable[[], Awaitable[None]],
+        finish: Callable[[], Awaitable[None]] | None,
+        pool: Pool,
+        new_runners: Callable[[], Runners],
+        grace_s: float,
+        until_empty: bool,
+    ) -> None:
+        self._name = name
+        self._prepare = prepare
+        self._finish = finish
+        self._pool = pool
+        self._new_runners = new_runners
+        self._grace_s = grace_s
+        self._until_empty = until_empty
+        self._sigterm = Sigterm()
+        self._runners: Runners | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._has_reported_error = False
+        self._stopped_s: float | None = None
+
+    async def __aenter__(self) -> Self:
+        if self._runners is not None:
+            raise FailedPreconditionError("this worker has begun before; make a new one")
+        runners = self._runners = self._new_runners()
+        self._sigterm.begin(asyncio.current_task())
+        listeners.add(self.stop)
+        try:
+            # No retries: a wrong URL or a missing right should show at once.
+            await self._prepare()
+            await self._pool.start()
+            await runners.begin(self._until_empty)
+        except BaseException:
+            async with self._sigterm.closing_task():
+                await self._end(runners, 0)
+                raise
+        self._task = asyncio.create_task(self._work(runners), name="raftstate-worker")
+        if self._stopped_s is not None:
+            self._task.cancel()
+        return self
+
+    def stop(self) -> None:
+        """Take no more jobs, and let no new step begin. Steps that run have `grace` seconds to finish.
+
+        `wait` then returns; leave the block to end the worker. SIGTERM does this to all workers of a process.
+        Call it yourself if your program has its own handler. Any thread or signal handler may call it.
+        """
+        if self._stopped_s is None:
+            self._stopped_s, self._pool.is_stopping = time.monotonic(), True
+            if (task := self._task) is not None:
+                with suppress(RuntimeError):  # its loop is closed, so it has ended
+                    task.get_loop().call_soon_threadsafe(task.cancel)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        async with self._sigterm.closing_task():
+            if self._task is None or self._runners is None:
+                return
+            task, self._task = self._task, None
+            if kind is not None and not issubclass(kind, Exception):
+                self.stop()
+            task.cancel()
+            await asyncio.wait([task])
+            used_s = 0 if self._stopped_s is None else time.monotonic() - self._stopped_s
+            await self._end(self._runners, max(0, self._grace_s - used_s))
+            failure = None if task.cancelled() else task.exception()
+            if failure is not None and error is None and not self._has_reported_error:
+                raise failure
+
+    async def _end(self, runners: Runners, grace_s: float) -> None:
+        try:
+            await runners.end(grace_s)
+        finally:
+            listeners.discard(self.stop)
+            try:
+                await self._pool.close()
+            finally:
+                if self._finish is not None:
+                    await self._finish()
+
+    async def wait(self) -> None:
+        """Wait until the worker ends by itself: with `until_empty`, by `stop`, or by an error that waiting
+        can't fix, such as a missing right. That error is raised.
+        """
+        if (task := self._task) is None:
+            raise FailedPreconditionError("this worker does not run; use it in a `with` block")
+        await asyncio.wait([task])
+        if not task.cancelled():
+            self._has_reported_error = True
+            task.result()
+
+    async def _work(self, runners: Runners) -> None:
+        while (error := await asyncio.shield(runners.over)) is not None:
+            await runners.end(0)
+            is_reconnected = isinstance(error, WrongClusterError) and error.detail.get("reconnected")
+            if not isinstance(error, LeaseNotFoundError) and not is_reconnected:
+                log.error("queue %r: the worker has ended: %s", self._name, error)
+                raise error
+            log.warning("queue %r: the worker has lost its lease, and its jobs: %s", self._name, error)
+            runners = await self._restart()
+
+    async def _restart(self) -> Runners:
+        while True:
+            runners = self._runners = self._new_runners()
+            try:
+                await runners.begin(self._until_empty)
+            except (LeaseNotFoundError, *OUTAGES):
+                await runners.end(0)
+                await asyncio.sleep(AGAIN_S)
+            else:
+                return runners

@@ -1,0 +1,496 @@
+"""A worker's main loop for one queue and one lease: it claims jobs, runs them, and records the outcomes.
+
+To *claim* a job is to mark it in the store as running under this worker's lease. A *try* is one execution of
+a claimed job, and its *outcome* is a result, a failure, or a suspension such as a wait.
+
+Claims and outcomes that are ready together share a transaction (see `base.merging`). Losing the race for one
+job doesn't affect the others. While more jobs wait, an outcome is held back until the next poll, and is
+committed together with that poll's claims.
+
+If the store lists a job under this worker, but the job is not running here, it goes back to the queue without
+using up a try. This happens if the reply to a claim was lost, or the job was stopped.
+
+A bad row never ends a worker. A job or a schedule that this worker can't take is logged and left to others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from raftstate.errors import (
+    DataLossError,
+    InvalidArgumentError,
+    LeaseNotFoundError,
+    OutOfRangeError,
+    RaftstateError,
+)
+from raftstate.models.base.change import Change
+from raftstate.models.base.claim import this_worker
+from raftstate.models.base.failures import Failure, failure_of
+from raftstate.models.base.merging import Merger
+from raftstate.models.base.outages import AGAIN_S, through_outages
+from raftstate.models.base.records import id_component, now_ms
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Lease, Row
+from raftstate.models.queue.cancelling import finish_cancels
+from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.stored.limits import admit, is_counted
+from raftstate.models.queue.stored.record import JobRecord, Rules, lists_of
+from raftstate.models.queue.stored.retention import announce_keep, chosen_keep_s
+from raftstate.models.queue.stored.rows import RUNNING, JobRows, log
+from raftstate.models.queue.stored.wait_record import Ending
+from raftstate.models.queue.worker import outcomes
+from raftstate.models.queue.worker.finder import JobFinder
+from raftstate.models.queue.worker.job_try import RunningJob, stop_unless_among, until_ended
+from raftstate.models.queue.worker.places import Places
+from raftstate.models.queue.worker.recorder import Recorder
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Put
+
+T = TypeVar("T")
+IsDone = Callable[[], Awaitable[bool]]
+
+_EMPTY_S = 0.1
+"""How often a worker with `until_empty=True` checks whether the queue is empty."""
+_FORGOTTEN_S = 0.5
+"""How often a worker checks whether the owners of its jobs were forgotten. A forget can't notify it."""
+_REFUSALS_MAX = 5
+_SET_ASIDE_S = 60.0
+"""How long a worker skips a job that it has failed to take."""
+
+
+class JobRunner:
+    """Runs the jobs of one queue until `end` is called or the lease ends.
+
+    Args:
+        rows: the queue.
+        rules: how to treat its jobs.
+        places: the capacity of the pool that runs the jobs.
+        lease: the worker's lease.
+        ttl_s: its time to live.
+        over: gets the error after which the runner can't continue; None: there is no more work.
+    """
+
+    def __init__(
+        self,
+        rows: JobRows,
+        rules: Rules,
+        places: Places,
+        lease: Lease,
+        ttl_s: float,
+        over: asyncio.Future[Exception | None],
+    ) -> None:
+        self._rows = rows
+        self._rules = rules
+        self._places = places
+        self._pool = pool = places.pool
+        self._merger = Merger(rows.commit)
+        self._recorder = Recorder(rows, rules, pool, self._merger)
+        self._name = this_worker()
+        self._refusals: Counter[tuple[str, int]] = Counter()
+        """How often the claim of a job was refused, by its id and revision."""
+        self._set_aside: dict[str, float] = {}
+        """The ids of the jobs that this worker skips, each with the loop time at which that ends."""
+        self._ttl_s = ttl_s
+        self._lease = lease
+        self._loop = asyncio.get_running_loop()
+        self._tries: dict[str, RunningJob] = {}
+        self._fatal_ids: set[str] = set()
+        """The ids of the jobs that were running when a signal handler raised `SystemExit`.
+
+        They must use up a try. Otherwise a job that causes the exit would end one worker after another.
+        """
+        self._try_ended = asyncio.Event()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._taking: asyncio.Task[None] | None = None
+        self._is_in_outage = False
+        self._keep_s = chosen_keep_s(rules)
+        self._check_count = 0
+        """How often `_check_workers` has begun to look for jobs that were taken from this worker."""
+        self._stopped = over
+
+    async def join(self) -> None:
+        """Join the queue's workers. The lease must be granted."""
+        self._id = self._lease.id
+        self._key = self._rows.key("workers", self._id)
+        self._is_alive = where(self._key).exists()
+        self._finder = JobFinder(self._rows, self._id)
+        await self._register()
+        await self._read_limits()
+
+    def begin(self, is_done: IsDone | None, *chores: Callable[[], Awaitable[None]]) -> None:
+        """Start claiming jobs, and start the background tasks.
+
+        `is_done`: returns whether an idle worker should end. `chores`: additional background tasks.
+        """
+        self._taking = self._spawn(self._retrying(lambda: self._take_jobs(is_done)))
+        for work in (self._follow_workers, self._clean_up_periodically, self._stop_forgotten, *chores):
+            self._spawn(self._retrying(work))
+        self._spawn(self._monitor_lease(self._taking))
+
+    async def _register(self) -> None:
+        alive = Change((), (Put(self._key, self._name.encode(), lease=self._id),))
+        await self._rows.commit(alive + announce_keep(self._rows, self._rules, self._id))
+
+    def wake(self) -> None:
+        """Look for jobs again, because the pool has changed."""
+        self._finder.wake()
+
+    async def _read_limits(self) -> None:
+        await self._rows.read_limits()
+        self._finder.wake()
+
+    async def end(self, grace_s: float) -> None:
+        """Take no more jobs, give those that run `grace_s` seconds, and put the rest back."""
+        if self._taking is None:
+            return
+        self._taking.cancel()
+        await asyncio.wait([self._taking])
+        await until_ended(self._tries.values(), grace_s)
+        ids = [id for id, each in self._tries.items() if each.may_interrupt]
+        if grace_s and ids:
+            log.warning("queue %r: `grace` is over, so these jobs go back: %.200s", self._rules.name, ids)
+        for each in self._tries.values():
+            each.stop()
+        await until_ended(self._tries.values(), self._ttl_s)
+        with suppress(RaftstateError):  # then others put them back, when the lease has ended
+            await self._requeue_all()
+
+    def cancel(self) -> None:
+        """Cancel whatever still runs."""
+        for task in self._tasks:
+            task.cancel()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self._loop.create_task(work, name="raftstate-worker")
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+        return task
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if isinstance(error, Exception) and not self._stopped.done():
+            self._stopped.set_result(error)
+
+    async def _retrying(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Do some work, and retry it during an outage of the store."""
+        result = await through_outages(work, self._log_outage)
+        self._is_in_outage = False
+        return result
+
+    def _log_outage(self, error: RaftstateError) -> None:
+        if not self._is_in_outage:
+            log.warning("queue %r: waiting for the store: %s", self._rules.name, error)
+        self._is_in_outage = True
+
+    # ---- taking jobs
+
+    async def _take_jobs(self, is_done: IsDone | None) -> None:
+        """Claim jobs whenever there is room. After an outage, this begins again."""
+        requeue_at_s, places, pool = 0.0, self._places, self._pool
+        while not pool.is_stopping:
+            if self._loop.time() >= requeue_at_s:
+                requeue_at_s = self._loop.time() + self._ttl_s
+                await self._requeue()
+            if pool.error is not None:
+                raise pool.error
+            now_s = self._loop.time()
+            self._set_aside = {id: until_s for id, until_s in self._set_aside.items() if until_s > now_s}
+            if (room := places.room(self._try_ended)) <= 0:
+                if now_s < self._finder.schedules_s:
+                    await self._until_try_ends(min(requeue_at_s, self._finder.schedules_s))
+                else:
+                    for schedule in await self._finder.due_schedules(self._set_aside):
+                        await self._take(schedule)
+                continue
+            # A job waits for the thread of its earlier try, which may still run here.
+            abandoned = [id for queue, id in pool.abandoned_calls if queue == self._rules.name]
+            hung = {id: self._gives_up_at_s(id) for id in abandoned if self._gives_up_at_s(id) > now_s}
+            jobs = await self._finder.poll(room, [*self._set_aside, *hung])
+            if not jobs:
+                places.end_turn(self._try_ended)
+                if is_done is not None and not places.tries and await is_done():
+                    if not self._stopped.done():
+                        self._stopped.set_result(None)
+                    return
+                self._merger.flush()
+                until_s = requeue_at_s if is_done is None else self._loop.time() + _EMPTY_S
+                jobs = await self._finder.wait(min((until_s, *hung.values())))
+            if jobs and places.room(self._try_ended) > 0:
+                await self._claim_all(jobs)
+
+    def _gives_up_at_s(self, id: str) -> float:
+        """Return when a job stops waiting for the thread of its earlier try: never, without a timeout."""
+        timeout_s, abandoned_at_s = self._rules.timeout_s, self._pool.abandoned_at_s[self._rules.name, id]
+        return math.inf if timeout_s is None else abandoned_at_s + max(timeout_s, self._ttl_s)
+
+    async def _until_try_ends(self, until_s: float) -> None:
+        self._merger.flush()
+        self._try_ended.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(until_s):
+                await self._try_ended.wait()
+
+    async def _claim_all(self, jobs: list[JobRecord]) -> None:
+        if any(map(outcomes.must_run_alone, jobs)):
+            self._finder.stop_looking_ahead()
+        if jobs and outcomes.must_run_alone(jobs[0]):
+            if self._places.tries:  # wait until the worker is idle; other claims would keep it busy
+                await self._until_try_ends(self._loop.time() + AGAIN_S)
+                return
+            jobs = jobs[:1]
+        else:
+            jobs = [job for job in jobs if not outcomes.must_run_alone(job)]
+        if is_counted(self._rows.limits):  # concurrent claims would compete for the same slot or rate row
+            for job in jobs:
+                await self._take(job)
+        else:  # all claims must have ended before an error leads to `_requeue`
+            for outcome in await asyncio.gather(*map(self._take, jobs), return_exceptions=True):
+                if outcome is not None:
+                    raise outcome
+        self._places.end_turn(self._try_ended)
+
+    async def _take(self, job: JobRecord) -> None:
+        """Claim a job, or add the job of a schedule."""
+        rows, version = self._rows, (job.id, job.revision)
+        if job.id in self._set_aside:
+            return
+        try:
+            if version in self._refusals:  # refused before, and not by a lost race: the job is unchanged
+                await self._read_limits()
+                if await rows.repair(rows.key(*row, id_component(job.id, "job")) for row in lists_of(job)):
+                    return
+            if await (rows.fire(job) if job.status == "scheduled" else self._claim(job)):
+                return
+        except (InvalidArgumentError, DataLossError) as error:
+            self._set_job_aside(job, error.message)
+            return
+        if self._finder.still_next.compares:  # a prefetched job: one with a higher priority may be the cause
+            self._finder.stop_looking_ahead()
+            return
+        if len(self._refusals) > 1_000:
+            self._refusals.clear()
+        self._refusals[version] += 1
+        has_contention = is_counted(rows.limits) or (job.cron is not None and job.group is not None)
+        if self._refusals[version] >= _REFUSALS_MAX and not has_contention:
+            self._set_job_aside(job, "the store refuses its claim each time")
+
+    def _set_job_aside(self, job: JobRecord, why: str) -> None:
+        self._set_aside[job.id] = self._loop.time() + _SET_ASIDE_S
+        details = self._rules.name, job.id, _SET_ASIDE_S, why
+        log.error("queue %r: this worker can't take job %.200r, and leaves it for %g s: %s", *details)
+
+    async def _claim(self, job: JobRecord) -> bool:
+        """Claim a job and begin it, unless it has to wait. Return False if the store has refused that."""
+        rows = self._rows
+        if (earlier := self._tries.get(job.id)) is not None:  # it is still being stopped or recorded
+            earlier.stop()
+            await asyncio.wait([earlier.task], timeout=AGAIN_S)
+        limits, extra = rows.limits, rows.same_limits + self._finder.still_next
+        if job.id in self._tries or limits.paused or self._pool.is_stopping:
+            return True
+        if (self._rules.name, job.id) in self._pool.abandoned_calls:
+            return self._loop.time() < self._gives_up_at_s(job.id) or await self._fail_hung(job)
+        try:
+            if (data := await rows.data_of(job)) is None:
+                raise DataLossError("the row with the job's data is missing")
+        except DataLossError as error:
+            dead = replace(job, failure=failure_of(error)).ended("dead", self._rules.keep_dead_s)
+            if is_moved := await rows.move(job, dead):  # refused if the job was deleted meanwhile
+                outcomes.log_failure(self._rules, dead)
+            return is_moved
+        claimed = replace(
+            job.without_waits(),
+            status="running",
+            worker=self._id,
+            worker_name=self._name,
+            tries=job.tries + 1,
+            started_ms=now_ms(),
+            is_shared=self._pool.size > 1 and not outcomes.must_run_alone(job),
+            slot=0,
+            key_slot=0,
+            keep_s=self._keep_s,
+        )
+        if is_counted(limits):
+            if (admitted := await admit(rows, limits, claimed)) is None:
+                return True
+            claimed, admission = admitted
+            extra += admission
+        check_count = self._check_count
+        revision = await self._move_while_alive(job, claimed, extra)
+        if revision and self._has_lease():
+            claimed = replace(claimed, revision=revision)
+            running = self._tries[job.id] = RunningJob(AsyncJob(rows, self._rules, claimed, data))
+            running.job.token, running.job._run.worker = revision, self._pool
+            self._places.tries.add(running)
+            running.task = self._spawn(self._run(running, claimed))
+            running.task.add_done_callback(lambda _: self._forget(job.id))
+            if self._check_count != check_count:  # `_check_workers` began during the claim and missed it
+                self._spawn(self._retrying(lambda: self._stop_if_taken(running)))
+        return bool(revision)
+
+    async def _fail_hung(self, job: JobRecord) -> bool:
+        """Fail a try of a job whose earlier thread still runs here, and that no other worker has taken.
+
+        This worker can't start the job, because it would then run twice at once.
+        """
+        why = Failure("the thread of an earlier try still runs, and no other worker has taken the job")
+        after = outcomes.after_try(self._rules, replace(job.without_waits(), tries=job.tries + 1), why)
+        self._pool.abandoned_at_s[self._rules.name, job.id] = self._loop.time()
+        if is_moved := await self._rows.move(job, after):
+            await self._report_failure(after)
+        return is_moved
+
+    async def _report_failure(self, job: JobRecord) -> None:
+        outcomes.log_failure(self._rules, job)
+        if job.status == "dead" and (data := await self._rows.data_of(job)):
+            self._pool.in_background(self._recorder.report_end(job, data))
+
+    def _has_lease(self) -> bool:
+        """Return False if the lease may have ended, as after a pause of this process."""
+        try:
+            self._lease.check()
+        except LeaseNotFoundError:
+            return False
+        return True
+
+    async def _stop_if_taken(self, *tries: RunningJob) -> None:
+        stop_unless_among(tries, await self._claims(self._id))
+
+    async def _move_while_alive(self, old: JobRecord, new: JobRecord, extra: Change) -> int:
+        """Take a job or give it back, unless this worker's lease has ended. Return the revision, or 0."""
+        alive = Change((self._is_alive, *extra.compares), extra.operations)
+        return await self._merger.commit(self._rows.change(old, new) + alive)
+
+    def _forget(self, id: str) -> None:
+        self._places.forget(self._tries.pop(id))
+
+    async def _requeue(self) -> None:
+        """Put back the jobs that the store lists with this worker, and that don't run here."""
+        # Collect the ids before the read, so that the read sees the outcome of every try not among them.
+        running = {*self._tries, *self._fatal_ids}
+        for job in await self._rows.of(await self._claims(self._id)):
+            if job.id not in running:
+                await self._move_while_alive(job, outcomes.after_requeue(job), Change())
+
+    async def _claims(self, *worker: int) -> list[Row]:
+        """Return the rows that list the running jobs of a worker, or of all."""
+        rows = self._rows
+        spans = [rows.span(name, *worker) for name in RUNNING]
+        return [row for span in spans async for row in scan(rows.store, *span, keys_only=True)]
+
+    async def _requeue_all(self) -> None:
+        # A cancelled claim may still be in flight. It can't be applied after a later write, so write first.
+        await self._merger.settle()
+        await self._register()
+        await self._requeue()
+
+    # ---- running a job
+
+    async def _run(self, each: RunningJob, job: JobRecord) -> None:
+        async def record_late(result: bytes) -> None:
+            await self._retrying(partial(self._recorder.record_late, job, result, each.job._data))
+
+        try:
+            outcome = await each.run(self._pool, self._rules.timeout_s, record_late)
+        except SystemExit:  # a signal handler raised it, so it must propagate
+            self._fatal_ids.add(job.id)
+            raise
+        if outcome is None:
+            return
+        if isinstance(outcome, Ending):
+            await self._retrying(partial(self._recorder.record_ending, job, outcome, each.job._data))
+            return
+        if isinstance(outcome, Failure):
+            job = await self._retrying(partial(self._recorder.as_counted, job))
+        after = outcomes.after_try(self._rules, job, outcome)
+        outcomes.log_failure(self._rules, after)
+        if after.status == "done" and not (after.group or job.slot or job.key_slot or self._pool.has_on_end):
+            # This end can't change which job is next, so the next claim need not wait for it.
+            self._places.only_to_record.add(each)
+            self._places.wake()
+        may_wait = each in self._places.only_to_record and self._finder.has_more
+        # Retry until it is stored: no other worker takes over the job of a live worker.
+        await self._retrying(partial(self._recorder.record, job, after, each.job._data, may_wait))
+
+    # ---- in the background
+
+    async def _follow_workers(self) -> None:
+        """Put back the jobs of dead workers, and stop jobs that were taken from this one."""
+        rows = self._rows
+        while True:
+            with suppress(OutOfRangeError):  # after a compaction, start over
+                async with rows.store.watch(prefix=rows.key("workers")) as watch:
+                    while True:
+                        await self._check_workers()
+                        await anext(watch)
+
+    async def _check_workers(self) -> None:
+        rows, tries = self._rows, list(self._tries.values())
+        self._check_count += 1
+        listed = [rows.elements(row.key)[1] async for row in scan(rows.store, *rows.span("workers"))]
+        workers = [worker for worker in listed if isinstance(worker, int)]
+        if self._id not in workers:
+            raise LeaseNotFoundError(
+                f"it was not renewed within {self._ttl_s:g} s: the process stood still, a job has blocked its"
+                " event loop, or the store was out of reach"
+            )
+        self._finder.workers = workers
+        if rows.limits_revision or "limits" in listed:
+            await self._read_limits()
+        running = await self._claims()
+        # Check only the tries from before these reads. A later claim may be missing from `running`.
+        stop_unless_among(tries, [row for row in running if rows.elements(row.key)[1] == self._id])
+        dead_claims = [row for row in running if rows.elements(row.key)[1] not in workers]
+        orphans = await rows.of(dead_claims)
+        await asyncio.gather(*map(self._recover_job, orphans))
+        if len(orphans) < len(dead_claims):
+            await rows.repair(row.key for row in dead_claims)
+
+    async def _recover_job(self, job: JobRecord) -> None:
+        """Let the job of a dead worker run again at once, unless that was its last try."""
+        rows = self._rows
+        # The worker may have begun after the list of workers was read. One that is gone never comes back.
+        if await rows.store.get(rows.key("workers", job.worker)) is None:
+            after = outcomes.after_loss(self._rules, await self._recorder.as_counted(job))
+            if await rows.move(job, after):  # all workers race for this, and the winner reports it
+                await self._report_failure(after)
+
+    async def _stop_forgotten(self) -> None:
+        """Periodically stop the running jobs whose owners were forgotten, which removes their claims."""
+        while True:
+            await asyncio.sleep(_FORGOTTEN_S)
+            if owned := [each for each in self._tries.values() if each.job._record.owner_key_id]:
+                await self._stop_if_taken(*owned)
+
+    async def _monitor_lease(self, taking: asyncio.Task[None]) -> None:
+        """Stop the runner as soon as the lease may have ended, because it is not renewed after that.
+
+        Jobs with a group or a limit are stopped, since the next ones may begin. The others go on: if the
+        whole cluster is out, nobody takes them.
+        """
+        error = await self._lease.wait_ended()
+        taking.cancel()
+        for each in self._tries.values():
+            each.job._run.has_lost_lease = True
+            if outcomes.holds_others_back(each.job._record):
+                each.stop()
+        await until_ended(self._places.tries, None)  # also those of other queues, which the error would stop
+        await self._retrying(self._requeue_all)
+        raise error
+
+    async def _clean_up_periodically(self) -> None:
+        while True:
+            await finish_cancels(self._rows)
+            await self._rows.clear()
+            await asyncio.sleep(self._ttl_s)
+            await self._check_workers()  # a restore silently brings claims of dead workers back

@@ -1,0 +1,127 @@
+"""Writes the outcome of a job's try to the store: done, failed, parked in a wait, or put back."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from raftstate.errors import DataLossError, InvalidArgumentError
+from raftstate.models.base.change import Change
+from raftstate.models.base.failures import Failure
+from raftstate.models.base.merging import Merger
+from raftstate.models.base.outages import OUTAGES
+from raftstate.models.base.scan import read_keys
+from raftstate.models.queue.inbox import warn_of_unread
+from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.stored import adding
+from raftstate.models.queue.stored.record import ENDED, JobRecord, Rules
+from raftstate.models.queue.stored.rows import INLINE_BYTES_MAX, JobRows, log
+from raftstate.models.queue.stored.wait_record import Again, Ending, Parked, Requeued, Tidied
+from raftstate.models.queue.worker import outcomes
+from raftstate.models.queue.worker.pools.pool import Pool
+from raftstate.protocol.operations import Delete
+
+
+class Recorder:
+    """Records the ends of a worker's tries, and calls its `on_end`. Calls may be repeated after an outage."""
+
+    def __init__(self, rows: JobRows, rules: Rules, pool: Pool, merger: Merger) -> None:
+        self._rows = rows
+        self._rules = rules
+        self._pool = pool
+        self._merger = merger
+
+    async def as_counted(self, job: JobRecord) -> JobRecord:
+        """Return a job whose try has failed or was lost, with its retries reset if it completed a wait."""
+        if job.tries > 1:
+            key = self._rows.keys_of(job).of_run("step waited")
+            found = await read_keys(self._rows.store, key, key + b"\x00", 1)
+            if any(row.mod_revision > job.revision for row in found.kvs):
+                return outcomes.reset_retries(job)
+        return job
+
+    async def record_ending(self, job: JobRecord, ending: Ending, data: bytes) -> None:
+        """Park a job, give it back, let it begin anew, or end it as cancelled; unless it was taken."""
+        if isinstance(ending, Requeued):
+            requeued = replace(outcomes.after_requeue(job), resumes_after=ending.calls)
+            await self._rows.move(job, outcomes.delay_until(requeued, ending.not_before_ms))
+        elif isinstance(ending, Tidied):
+            await self.record(job, job.with_outcome("cancelled").ended("cancelled", self._rules.keep_s), data)
+        else:
+            await self._fail_if_unstorable(job, self._suspend(job, ending), data)
+
+    async def _suspend(self, job: JobRecord, ending: Parked | Again) -> None:
+        rows = self._rows
+        ready = outcomes.after_suspend(await adding.restrict(rows, job, None))
+        if isinstance(ending, Again):
+            inline = ending.data if len(ending.data) <= INLINE_BYTES_MAX else None
+            ready = replace(ready, data=inline, generation=job.generation + 1, attempts=(), trace="")
+            stale = Change((), (Delete(rows.key_in(job.id, "data")),))
+            await rows.move(job, ready, rows.put_data(ready, ending.data) if inline is None else stale)
+            return
+        parked = replace(ready, waits=ending.waits, due_ms=min(each.until_ms for each in ending.waits))
+        if not await rows.commit(rows.change(job, parked) + Change(ending.unchanged)):
+            await rows.move(job, replace(parked.without_waits(), due_ms=0))  # a wait can end already
+
+    async def record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
+        """Replace the claimed record `job` by `after`, unless it was taken from this worker.
+
+        `may_wait`: claims will follow in a moment, so this write may wait to share their transaction.
+        """
+        await self._fail_if_unstorable(job, self._record(job, after, data, may_wait), data)
+
+    async def _fail_if_unstorable(self, job: JobRecord, recording: Awaitable[None], data: bytes) -> None:
+        try:
+            await recording
+        except InvalidArgumentError as error:  # too large for the store
+            failure = Failure(f"its end can't be stored: {error}", is_final=True)
+            dead = outcomes.after_try(self._rules, job, failure)
+            outcomes.log_failure(self._rules, dead)
+            await self._record(job, dead, data)
+        except DataLossError as error:
+            log.error(
+                "queue %r: the end of job %.200r can't be recorded: %s", self._rules.name, job.id, error
+            )
+
+    async def _record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
+        rows, commit = self._rows, partial(self._merger.commit, may_wait=may_wait)
+        # Jobs that have never waited rarely get a message. A compare checks that more cheaply than a read.
+        if job.resumes_after is None:
+            change = await rows.prepare(job, after)
+            if await commit(Change((*change.compares, rows.has_no_message(job)), change.operations)):
+                if self._pool.has_on_end:
+                    await self._call_on_end(after, data)
+                return
+        is_recorded = await rows.move(job, after, commit=commit)
+        if not is_recorded:  # an earlier write may have succeeded, with its reply lost
+            stored = await rows.stored(job.id)
+            is_recorded = stored is not None and replace(stored, revision=after.revision) == after
+        if is_recorded:
+            await self.report_end(after, data)
+        elif after.status == "done":
+            await self.record_late(job, after.result, data)
+
+    async def record_late(self, job: JobRecord, result: bytes, data: bytes) -> None:
+        """Record the result of a try whose lease was lost, if it still counts."""
+        rows = self._rows
+        while (stored := await rows.stored(job.id)) is not None:
+            if not outcomes.counts_late(job, stored, rows.limits):
+                return
+            done = outcomes.after_late_result(self._rules, job, stored, result)
+            if await rows.move(stored, done, rows.taken_from_worker(stored)):
+                await self.report_end(done, data)
+                return
+
+    async def report_end(self, job: JobRecord, data: bytes) -> None:
+        """If the job has ended, log the messages that it has not read, and call `on_end`."""
+        if job.status in ENDED:
+            with suppress(*OUTAGES):  # the job is recorded, and its timeline shows these messages, too
+                await warn_of_unread(self._rows, job)
+        await self._call_on_end(job, data)
+
+    async def _call_on_end(self, job: JobRecord, data: bytes) -> None:
+        if job.status in ENDED and self._pool.has_on_end:
+            await self._pool.report_end(AsyncJob(self._rows, self._rules, job, data), self._rules.timeout_s)
