@@ -19,10 +19,11 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.tuples import Element
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.calls import QUESTION_BYTES_MAX
-from raftstate.models.queue.run.raised import Causes
+from raftstate.models.queue.run.order import Entry
 from raftstate.models.queue.stored.caught import Caught
 from raftstate.models.queue.stored.log import line_of
 from raftstate.models.queue.stored.wait_record import (
+    Causes,
     ChildOutcome,
     JobLink,
     LastRetry,
@@ -44,6 +45,7 @@ _TYPES: dict[Element, Any] = {
     "step outcome": ChildOutcome,
     "step caught": Caught,
     "step causes": Causes,
+    "step order": list[Entry],
     "step pause": StepPause,
     "step children": JobLink,
     "step retry": LastRetry,

@@ -80,7 +80,7 @@ class Serving:
             return pool
         if len(coroutines) == len(self._definitions):
             return TaskPool(self._calls, size)
-        return MixedPool(self._calls, size, lambda job: Job(job, self._run_on_loop))
+        return MixedPool(self._calls, size, lambda job: Job._for_worker(job, self._run_on_loop))
 
     def worker(
         self, pool: Pool, ttl: float | timedelta, grace: float | timedelta, until_empty: bool

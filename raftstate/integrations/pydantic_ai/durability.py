@@ -17,7 +17,6 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import copy
-from functools import partial
 from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
 
@@ -42,7 +41,6 @@ from raftstate.integrations.pydantic_ai.events import JobWaiter, Waiter, wait_na
 from raftstate.models import AsyncJob, AsyncWorkflowRun
 from raftstate.models.base.steps.runner import StepRunner, last_step
 from raftstate.models.base.steps.running import FINISH_S, open_steps
-from raftstate.models.queue.typed.base import TypedRun
 from raftstate.models.queue.typed.context import AsyncJobContext
 from raftstate.models.workflow.run import with_store
 
@@ -59,8 +57,6 @@ class _Journal:
 
     run: StepRunner
     claim: object
-    typed: TypedRun | None = None
-    """Is set if the block was given the context of a typed job."""
 
     def __init__(self, run: AsyncWorkflowRun | AsyncJob, compare_prompts: bool) -> None:
         if isinstance(run, AsyncJob):
@@ -275,7 +271,6 @@ def durable(
             field="run",
         )
     outer, inner = _journal.get(), _Journal(run, compare_prompts)
-    inner.typed = typed
     is_same = outer is not None and outer.claim is inner.claim
     scope = _scope.set(_scope.get() if is_same else "")
     journal = _journal.set(inner)
@@ -370,9 +365,8 @@ class RaftDurability(BaseDurabilityCapability[Any]):
         if journal is None:
             return await super().wrap_run(ctx, handler=handler)
         token = _scope.set(journal.scope(ctx.run_id))
-        run = partial(super().wrap_run, ctx, handler=handler)
         try:
-            return await (run() if journal.typed is None else journal.typed.as_one_call(run))
+            return await super().wrap_run(ctx, handler=handler)
         finally:
             _scope.reset(token)
 

@@ -3,7 +3,8 @@
     ("queue", name, "cancelling", id)    the children of this job are still to be cancelled
 
 The commit that cancels a parent writes that row. If the canceller dies before it has reached all children,
-a worker of the queue or `upkeep` finds the row, and does the rest.
+a worker of the queue or `upkeep` finds the row, and does the rest. Meanwhile a job below looks for that row
+before its try and its calls begin.
 """
 
 from __future__ import annotations
@@ -28,11 +29,13 @@ from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.retention import keep_of
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import below
-from raftstate.models.queue.stored.wait_record import JobLink
+from raftstate.models.queue.stored.wait_record import JobLink, Parent
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
 _AT_ONCE = 50
+_ANCESTORS_MAX = 10
+"""How far up a job looks for a cancel. A chain of jobs that start each other can be of any length."""
 
 
 class _Cancel(msgspec.Struct, frozen=True):
@@ -48,7 +51,7 @@ async def cancel(
     rows: JobRows, job: JobRecord, tidy: bool, keep_s: float, timeout: float | None
 ) -> JobRecord | None:
     """Cancel a job that has not ended. Return it as it is then; None: it has moved, so read it again."""
-    keys, key = rows.keys_of(job), rows.key("cancelling", id_component(job.id, "job"))
+    keys, key = rows.keys_of(job), _key_of(rows, job.id)
     if tidy and (job.started_ms or job.attempts):  # a job that has never begun has nothing to undo
         if await rows.store.get(keys.tidy, timeout=timeout) is not None:
             # Only finish the earlier cancel: newer children may be the ones that undo its work.
@@ -79,6 +82,36 @@ async def cancel(
         with suppress(*OUTAGES):  # the job is cancelled, and its timeline shows these messages, too
             await warn_of_unread(rows, after, timeout)
     return after
+
+
+def _key_of(rows: JobRows, id: str) -> bytes:
+    return rows.key("cancelling", id_component(id, "job"))
+
+
+async def follow_ancestors(rows: JobRows, job: JobRecord) -> tuple[bool, list[bytes]]:
+    """Cancel a job if a hard cancel from above is on its way to it.
+
+    Return whether that is so, and the keys that such a cancel would write.
+    """
+    keys, queue, below_it, link = list[bytes](), rows, job, job.parent
+    with suppress(DataLossError, PermissionDeniedError):  # the canceller reaches the job anyway
+        while link is not None and len(keys) < _ANCESTORS_MAX:
+            above = await rows.of_queue(link.queue).stored(link.id)
+            if above is None:  # the job was handed over to another ancestor, or has none
+                row = await rows.store.get(queue.keys_of(below_it).ancestor)
+                heir = None if row is None else decode_row(row.value, Parent, "the ancestor of a job")
+                link = None if heir == link else heir
+                continue
+            if above.generation != link.generation:
+                break
+            queue, below_it, link = rows.of_queue(link.queue), above, above.parent
+            keys.append(_key_of(queue, above.id))
+            if above.status == "cancelled" and (row := await rows.store.get(keys[-1])) is not None:
+                request = decode_row(row.value, _Cancel, "the cancel of a job")
+                if not request.tidy:
+                    await cancel(rows, job, False, request.keep_s, None)
+                    return True, keys
+    return False, keys
 
 
 async def finish_cancels(rows: JobRows, timeout: float | None = None) -> None:

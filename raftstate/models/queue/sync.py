@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextvars
 import inspect
-from collections.abc import Callable, Iterable, Iterator
+import sys
+import threading
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from datetime import datetime, timedelta
 from typing import Any, ParamSpec, TypeVar, overload
 
@@ -18,6 +20,7 @@ from raftstate.models.queue.definition import Definition, In, Out, Topic
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.queue import GRACE_S, TTL_S, AsyncQueue, process_pool
 from raftstate.models.queue.run.calls import Time
+from raftstate.models.queue.run.raised import calling_thread
 from raftstate.models.queue.stored.record import Status
 from raftstate.models.queue.stored.wait_record import JobLink, Wait
 from raftstate.models.queue.stream.follow import StreamEvent
@@ -63,6 +66,19 @@ class Job(SyncWrapper[AsyncJob[In, Out]]):
 
     def __repr__(self) -> str:
         return repr(self._async)
+
+    @staticmethod
+    def _for_worker(job: AsyncJob, run: Run) -> Job:
+        """Return a job as its function gets it. Its calls know which thread has made them."""
+
+        def run_for_thread(coroutine: Coroutine[Any, Any, T], /) -> T:
+            token = calling_thread.set((threading.current_thread(), sys.exception()))
+            try:
+                return run(coroutine)
+            finally:
+                calling_thread.reset(token)
+
+        return Job(job, run_for_thread)
 
     refresh = blocking(AsyncJob.refresh)
     cancel = blocking(AsyncJob.cancel)
@@ -252,7 +268,7 @@ def pool_for_threads(
     for each in calls:
         if each is not None:
             _require_plain(each)
-    return ThreadPool(calls, threads, lambda job: Job(job, run), contextvars.copy_context())
+    return ThreadPool(calls, threads, lambda job: Job._for_worker(job, run), contextvars.copy_context())
 
 
 def _require_plain(function: Callable[..., object]) -> None:

@@ -10,20 +10,22 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
-from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Generator, Hashable
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, ParamSpec
+from typing import Any, NoReturn, ParamSpec
 
 from raftstate.errors import ConflictError, InvalidArgumentError, JobCancelledError, RaftstateError
 from raftstate.models.base import telemetry
-from raftstate.models.base.arguments import plain_name, unwrap_partial
+from raftstate.models.base.arguments import plain_name
 from raftstate.models.base.failures import Failure, failure_of, message_of
 from raftstate.models.base.steps.blocks import block
 from raftstate.models.base.steps.kept import UNSTORABLE, StepResult
 from raftstate.models.base.steps.options import Options
 from raftstate.models.base.steps.running import FINISH_S, OpenStep, RunningSteps, log, open_steps
+from raftstate.models.base.steps.threads import TO_THREAD, Args, ThreadCall, code_of, split_to_thread
 from raftstate.models.codec import codec
 
 P = ParamSpec("P")
@@ -62,7 +64,7 @@ class StepRunner:
         self._active: set[str] = set()
         """The steps that have begun and not ended, also between their attempts."""
         self._code: dict[str, object] = {}
-        """Step -> its function (see `_code_of`), for steps that this run has called without a result."""
+        """Step -> its function (see `code_of`), for steps that this run has called without a result."""
 
     # ---- what a subclass provides
 
@@ -100,6 +102,13 @@ class StepRunner:
     async def _pause(self, name: str, attempt: int, pause_s: float) -> None:
         """Wait after a failed attempt."""
         await asyncio.sleep(pause_s)
+
+    def _call_function(self, name: str, function: Callable[[], Any]) -> Any:
+        """Call a step's function for one attempt, in the task or on the thread that runs it."""
+        return function()
+
+    async def _end_with_error(self, name: str, error: Exception) -> None:
+        """Take note that a step is about to raise an error."""
 
     def _result_of(self, stored: StepResult) -> Any:
         if stored.error == UNSTORABLE:
@@ -140,10 +149,14 @@ class StepRunner:
         with self._calling(name):
             found = await self._begin(name, function)
             if not isinstance(found, StepResult):
-                attempting = self._attempting(name, (args, kwargs))
-                with attempting, telemetry.trace_step(name, function):
-                    result = await self._attempt(name, found, partial(function, *args, **kwargs))
-                    found = await self.end_step(name, result)
+                with self._attempting(name, (args, kwargs)):
+                    try:
+                        with telemetry.trace_step(name, function):
+                            result = await self._attempt(name, found, function, args, kwargs)
+                            found = await self.end_step(name, result)
+                    except Exception as error:
+                        await self._end_with_error(name, error)
+                        raise
             if asyncio.current_task() is not self.task:
                 last_step.set(name)
             return self._result_of(found)
@@ -155,7 +168,7 @@ class StepRunner:
             return stored
         # A program that has caught the error of an unstorable result may try another function under the name.
         # So the run's first function gets the stored error, and a different one is called.
-        code = _code_of(function)
+        code = code_of(function)
         is_other_function = name in self._code and self._code[name] != code
         self._code[name] = code
         if stored is not None and not is_other_function:
@@ -201,17 +214,52 @@ class StepRunner:
             self._running.attempts.pop(name, None)
             self._attempt_started_s.pop(name, None)
 
-    async def _attempt(self, name: str, attempt: int, function: Callable[[], Any]) -> Any:
+    async def _attempt(
+        self, name: str, attempt: int, function: Callable[..., Any], args: Args, kwargs: dict[str, Any]
+    ) -> Any:
         """Call a function, with retries, and return its result. `attempt`: how many came before."""
+        (function, args), thread = split_to_thread(function, args), None
+        if args and code_of(function) is TO_THREAD:
+            thread = self._on_thread(name, partial(args[0], *args[1:], **kwargs))
+            args, kwargs = (thread,), {}
         while True:
             attempt += 1
             limit = asyncio.timeout(self.options.timeout_s)
             try:
                 async with limit:
-                    result = function()
+                    if thread is not None:
+                        thread.outcome = None
+                    result = self._call_function(name, partial(function, *args, **kwargs))
                     return await result if inspect.isawaitable(result) else result
             except Exception as error:  # noqa: BLE001 - raised again after the last attempt
+                if limit.expired() and thread is not None and thread.outcome is not None:
+                    if not self.options.keeps_timeouts:
+                        self._running.in_background(self._end_late_thread(name, function, thread.outcome))
+                    await self._give_up_thread(name, attempt, thread)
                 await self._retry(name, attempt, self.options.overdue(name) if limit.expired() else error)
+
+    def _on_thread(self, name: str, function: Callable[[], Any]) -> ThreadCall:
+        """Return a step's function as a thread calls it."""
+        return ThreadCall((self._identity, name, self._running.dropped_by.get(name)), function)
+
+    @property
+    def _identity(self) -> Hashable:
+        """The same for all runs that may take over each other's threads."""
+        return self._running
+
+    async def _give_up_thread(self, name: str, attempt: int, thread: ThreadCall) -> NoReturn:
+        """Raise the error of a timeout. The thread may still be running, so there is no retry."""
+        self._running.overdue.append(thread)
+        overdue = self.options.overdue(name)
+        await (self.next_attempt if self.options.keeps_timeouts else self._note_attempt)(
+            name, attempt, overdue
+        )
+        raise overdue
+
+    async def _end_late_thread(self, name: str, to_thread: Callable[..., Any], outcome: Future[Any]) -> None:
+        with suppress(Exception):  # the step has failed already, by its timeout
+            await asyncio.shield(asyncio.wrap_future(outcome))
+            await self._end_late(name, await to_thread(outcome.result))  # a typed job adds its shape
 
     async def _retry(self, name: str, attempt: int, error: Exception) -> None:
         """Wait, and begin the next attempt of a failed step. Raise the error if there is no retry."""
@@ -306,6 +354,8 @@ class StepRunner:
 
     async def _end_late(self, name: str, result: object) -> None:
         """Store what a thread has returned after its timeout, unless the step has begun again."""
+        while name in self._active:  # noqa: ASYNC110 - its error comes first, and may end on a thread
+            await asyncio.sleep(0.01)
         if name in self._begun:
             return
         try:
@@ -336,9 +386,3 @@ class StepRunner:
     async def _store_error(self, name: str, message: str, kind: str, seconds: float | None) -> StepResult:
         await self._store_result(name, codec.encode(message, "result"), kind, seconds)
         return StepResult(name, message, kind)
-
-
-def _code_of(function: object) -> object:
-    """Return a value that identifies a function. Its closures and `partial`s give the same value."""
-    function = unwrap_partial(function)
-    return getattr(function, "__code__", None) or getattr(function, "__qualname__", type(function))

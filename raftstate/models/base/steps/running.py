@@ -8,13 +8,13 @@ import logging
 import time
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
-from threading import Thread
 from typing import Any, NamedTuple
 from uuid import UUID
 
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.base.outages import OUTAGES
 from raftstate.models.base.steps.kept import StepResult
+from raftstate.models.base.steps.threads import ThreadCall
 from raftstate.models.base.tuples import Element, pack
 
 log = logging.getLogger("raftstate.models.steps")
@@ -35,6 +35,15 @@ class OpenStep(NamedTuple):
 
 open_steps: ContextVar[tuple[OpenStep, ...]] = ContextVar("raftstate_open_steps", default=())
 """The steps that the current code runs in, the outermost first."""
+
+
+_background: set[asyncio.Task[object]] = set()
+
+
+def _end_in_background(task: asyncio.Task[object]) -> None:
+    _background.discard(task)
+    if not task.cancelled() and isinstance(error := task.exception(), Exception):
+        log.warning("a step's result may be lost: %s", error)
 
 
 def idempotency_key() -> str:
@@ -79,7 +88,7 @@ class RunningSteps:
         """Whether the run's own code has ended. Then only steps within others may begin."""
         self.attempts: dict[str, bool] = {}
         """The steps whose functions run, and whether each has a timeout. Threads remove their own."""
-        self.overdue: list[Thread] = []
+        self.overdue: list[ThreadCall] = []
         """The threads of steps that have passed their timeouts."""
         self._unstored: dict[str, Storing] = {}
         self._storing: dict[str, asyncio.Task[StepResult]] = {}
@@ -95,7 +104,7 @@ class RunningSteps:
     @property
     def has_any(self) -> bool:
         """Whether a function still runs."""
-        return bool(self.attempts) or any(each.is_alive() for each in self.overdue)
+        return bool(self.attempts) or any(each.is_running for each in self.overdue)
 
     # ---- results
 
@@ -118,6 +127,12 @@ class RunningSteps:
             self._storing[name] = asyncio.create_task(self._unstored[name](), name="raftstate-step")
             self._storing[name].add_done_callback(ended)
         return self._storing[name]
+
+    @staticmethod
+    def in_background(storing: Coroutine[Any, Any, object]) -> None:
+        """Store a result that nobody waits for. That may outlast the run."""
+        _background.add(task := asyncio.create_task(storing, name="raftstate-step"))
+        task.add_done_callback(_end_in_background)
 
     # ---- the end of the run
 

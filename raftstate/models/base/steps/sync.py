@@ -29,18 +29,26 @@ def run_step(
     with steps._calling(name):
         found = run(steps._begin(name, function))
         if not isinstance(found, StepResult):
-            attempting = steps._attempting(name, (args, kwargs))
-            with attempting, telemetry.trace_step(name, function):
-                result = _attempt(steps, run, name, found, partial(function, *args, **kwargs))
-                if inspect.iscoroutine(result):
-                    result.close()  # nobody awaits it
-                    raise InvalidArgumentError(
-                        f"step {name!r} got a coroutine function; only workflows and jobs of"
-                        " `raftstate.connect_async` take those. Here it must be a plain function",
-                        field="function",
-                    )
-                found = run(steps.end_step(name, result))
+            with steps._attempting(name, (args, kwargs)):
+                try:
+                    with telemetry.trace_step(name, function):
+                        result = _attempt(steps, run, name, found, partial(function, *args, **kwargs))
+                        found = run(steps.end_step(name, _require_plain(name, result)))
+                except Exception as error:
+                    run(steps._end_with_error(name, error))
+                    raise
         return steps._result_of(found)
+
+
+def _require_plain(name: str, result: object) -> object:
+    if inspect.iscoroutine(result):
+        result.close()  # nobody awaits it
+        raise InvalidArgumentError(
+            f"step {name!r} got a coroutine function; only workflows and jobs of `raftstate.connect_async`"
+            " take those. Here it must be a plain function",
+            field="function",
+        )
+    return result
 
 
 def _run_unwrapping_stop_iteration(run: Run, coroutine: Coroutine[Any, Any, T], /) -> T:
@@ -60,14 +68,14 @@ def _attempt(steps: StepRunner, run: Run, name: str, attempt: int, function: Cal
     while True:
         attempt += 1
         if limit_s is None:
-            outcome = _call(function)
+            outcome = _call(partial(steps._call_function, name, function))
         else:
-            outcome = _call_with_timeout(limit_s, steps, run, name, function)
-        if outcome.is_late:  # the old call may still be running, so there is no retry
-            overdue = steps.options.overdue(name)
-            record_failure = steps.next_attempt if steps.options.keeps_timeouts else steps._note_attempt
-            run(record_failure(name, attempt, overdue))
-            raise overdue
+            thread = steps._on_thread(name, function)
+            outcome = _call_with_timeout(
+                limit_s, steps, run, name, partial(steps._call_function, name, thread)
+            )
+            if outcome.is_late:
+                run(steps._give_up_thread(name, attempt, thread))
         if outcome.error is None:
             return outcome.result
         if not isinstance(outcome.error, Exception):
@@ -101,15 +109,12 @@ def _call_with_timeout(
             # The job or the client may have ended, and nobody waits for this thread.
             _call(lambda: run(steps._end_late(name, outcome.result)))
 
-    thread = threading.Thread(target=contextvars.copy_context().run, args=(call,), daemon=True)
-    thread.start()
+    threading.Thread(target=contextvars.copy_context().run, args=(call,), daemon=True).start()
     is_late = False
     try:
         return ended.get(timeout=limit_s)
     except Empty:
         is_late = True
-        steps._running.overdue.append(thread)
-        steps.forget_step(name)
     finally:
         should_store_late.put(is_late and not steps.options.keeps_timeouts)
     return _Outcome(None, None, is_late=True)

@@ -1,6 +1,6 @@
 """Finds the stored error or timeout that a job has died of, so that `retry()` can clear it.
 
-The try that fails records which calls have caused its failure; see `raised`. An error is not cleared if a
+The try that fails records which calls have caused its failure; see `run.failing`. An error is not cleared if a
 step or a child came after it, because that may have undone something. Neither is an error of `keep_errors`.
 """
 
@@ -13,12 +13,11 @@ from raftstate.models.base.change import Change
 from raftstate.models.base.scan import has_keys, scan
 from raftstate.models.base.steps.kept import UNSTORABLE
 from raftstate.models.codec import codec
-from raftstate.models.queue.run.raised import Cause, Causes
 from raftstate.models.queue.stored.parents import link_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
-from raftstate.models.queue.stored.wait_record import ChildOutcome, JobLink, WaitRecord
+from raftstate.models.queue.stored.wait_record import Cause, Causes, ChildOutcome, JobLink, WaitRecord
 from raftstate.protocol.operations import Delete
 
 _CAUSES_MAX = 20
@@ -58,12 +57,15 @@ async def remedy_for(
     """Return what it takes for an ended job to get past its last failure, once some calls are `dropped`."""
     keys = rows.keys_of(job)
     start, end = below(keys.of_run("step pause"))
-    remedy = Remedy([], [], [], set())
+    remedy, is_same_error = Remedy([Delete(keys.of_run("step causes"))], [], [], set()), False
     if await has_keys(rows.store, start, end, timeout):
         remedy.deletes.append(Delete(start, range_end=end))  # so steps get all their attempts back
     for cause in (await causes_of(rows, job, timeout))[:_CAUSES_MAX]:
         if cause.name not in dropped:
+            if not is_same_error:  # this error came while the job handled those, and a retry may get past it
+                remedy.obstacles.clear()
             await _add_cause(remedy, rows, job, cause, timeout)
+            is_same_error = cause.is_inner
     return remedy
 
 
@@ -71,7 +73,6 @@ async def _add_cause(
     remedy: Remedy, rows: JobRows, job: JobRecord, cause: Cause, timeout: float | None
 ) -> None:
     keys, name, get = rows.keys_of(job), cause.name, rows.store.get
-    remedy.obstacles.clear()  # a later error came while the job handled these, and a retry may get past that
     stored = []
     if cause.number is not None:
         stored.append(await get(keys.named("step caught", name, cause.number), timeout=timeout))
@@ -92,7 +93,7 @@ async def _add_cause(
         remedy.deletes.extend(Delete(each.key) for each in stored if each is not None)
         remedy.children.extend(children)
         remedy.names.update([name, *(link.name for link in children)])
-    elif children or any(each is not None for each in stored):
+    elif children or cause.is_inner or any(each is not None for each in stored):
         remedy.obstacles.append(
             f"it has run another step after the error of {name!r:.80}, which may have undone its work"
         )

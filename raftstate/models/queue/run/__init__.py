@@ -1,12 +1,9 @@
-"""Jobs with steps, and jobs that wait: for a time, a message or their children.
+"""One run of a job's function, with its steps, waits and children.
 
-A wait that can't end yet suspends the job's function, and the worker parks the job: it becomes a delayed job
+A wait that can't end yet suspends the function, and the worker parks the job: it becomes a delayed job
 without a thread or a lease. Later the function runs again, and each named call returns its stored result.
 
-`calls` has the methods that the function calls, and `run` the state of one run. `steps`, `waiting` and
-`children` do the work. Other programs reach a job through `inbox` and `cancelling`. A run notes the `order`
-of its calls in the `timeline`. `history` reads that order, for a retry and for `strict`, which notices a
-renamed step.
-
-This package builds on `stored` and on `definition`. Queues, jobs and workers build on it.
+`calls` has the methods that the function calls, and `state` what they share. `steps`, `waits` and `children`
+do the work. The `journal` stores each outcome and delivers it, in the same `order` in every run. `raised`
+decides which errors a failed try forgets.
 """

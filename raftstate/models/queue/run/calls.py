@@ -6,14 +6,16 @@ The function then runs again from its start, and finished calls return their sto
 
 from __future__ import annotations
 
+import asyncio
 import copy
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime, timedelta
-from typing import Any, NoReturn, ParamSpec, Protocol, Self
+from functools import partial
+from typing import Any, NoReturn, ParamSpec, Protocol, Self, TypeVar
 
 from msgspec.structs import replace
 
-from raftstate.errors import InvalidArgumentError, WaitTimeoutError
+from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.arguments import plain_name
 from raftstate.models.base.filters import ms_of
 from raftstate.models.base.records import now_ms
@@ -23,7 +25,7 @@ from raftstate.models.queue.definition import Definition
 from raftstate.models.queue.run import children as child_calls
 from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.run.steps import JobSteps
-from raftstate.models.queue.run.waits import PollForEnd, PollResult, oldest_message, poll_sleep, wait
+from raftstate.models.queue.run.waits import Receiving, Waiting
 from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.log import encode_line
 from raftstate.models.queue.stored.record import JobRecord, Rules
@@ -34,6 +36,7 @@ from raftstate.protocol.limits import as_seconds, check_flag
 from raftstate.protocol.operations import Put
 
 P = ParamSpec("P")
+W = TypeVar("W", bound=Waiting)
 
 Time = float | timedelta | datetime
 """Seconds from now, or a moment with a time zone."""
@@ -82,14 +85,14 @@ class WorkerCalls:
         self._rules = rules
         self._record = record
         self._data = data
-        self._run = JobRun(rows, record)
+        self._run = JobRun(rows, rules, record)
         self._lazy_steps: list[JobSteps] = []
         """Holds the steps once the first named call creates them. If threads race, the first item wins."""
 
     @property
     def _steps(self) -> JobSteps:
         if not self._lazy_steps:
-            self._lazy_steps.append(JobSteps(self._run, self._rules))
+            self._lazy_steps.append(JobSteps(self._run))
         return self._lazy_steps[0]
 
     async def log(self, message: str, *, level: str = "info", type: str = "") -> None:
@@ -163,6 +166,7 @@ class WorkerCalls:
         with self._run.calling():
             if (kept := await self._steps.begin_step(name, self.end_step)) is None:
                 await self._run.end_replay(name)
+                self._steps.leave(name)
         return [] if kept is None else [kept.result()]
 
     async def end_step(self, name: str, result: object) -> Any:
@@ -185,13 +189,13 @@ class WorkerCalls:
             name: the wait's name.
             time: seconds, a `timedelta`, or a `datetime` with a time zone. A time that is over counts as 0.
         """
-        await self._wait(_new_wait("sleep", name, time, "time"), poll_sleep)
+        await self._wait(Waiting, _new_wait("sleep", name, time, "time"))
 
-    async def _wait(self, new: WaitRecord, poll: PollForEnd) -> WaitRecord:
+    async def _wait(self, kind: Callable[..., W], new: WaitRecord, *more: Any) -> W:
         with self._steps.named_call(new.name, "wait"):
-            caught = self._run.caught
-            await self._run.replay(new.name)
-            return await wait(self._run, new, poll, caught)
+            wait = kind(self._run, new, *more)
+            await wait.until_ended()
+            return wait
 
     async def receive(
         self,
@@ -215,10 +219,10 @@ class WorkerCalls:
             WaitTimeoutError: no message came in time, and there is no `default`.
         """
         topic = name if topic is None else topic
-        raw = await self._receive(name, topic, timeout, question)
-        if raw is None and default is NO_DEFAULT:
-            raise self._timed_out(name, topic)
-        return default if raw is None else codec.decode(raw)
+        wait = await self._receive(name, topic, timeout, question)
+        if wait.value is None and default is NO_DEFAULT:
+            raise wait.timed_out()
+        return default if wait.value is None else codec.decode(wait.value)
 
     async def _receive(
         self,
@@ -228,8 +232,8 @@ class WorkerCalls:
         question: object,
         schema: str = "",
         on_begin: Callable[[], Awaitable[None]] | None = None,
-    ) -> bytes | None:
-        """Return an encoded message; None: none came in time. `on_begin`: is called if the wait is new."""
+    ) -> Receiving:
+        """Return a wait for a message, once it has ended. `on_begin`: is called if the wait is new."""
         check_name(name, "wait")
         topic = plain_name(topic)
         check_name(topic, "message", "topic")
@@ -239,22 +243,9 @@ class WorkerCalls:
                 f"the question takes {len(encoded_question):,} bytes; the limit is {QUESTION_BYTES_MAX:,}",
                 field="question",
             )
-
-        async def poll(is_new: bool) -> PollResult:
-            nonlocal on_begin
-            if is_new and on_begin is not None:
-                await on_begin()
-                on_begin = None
-            return await oldest_message(self._run, topic, is_new)
-
         new = _new_wait("message", name, timeout, "timeout")
         new = replace(new, topic=topic, question=encoded_question, schema=schema)
-        return (await self._wait(new, poll)).value
-
-    def _timed_out(self, name: str, topic: str) -> WaitTimeoutError:
-        error = WaitTimeoutError(f"{self._run.what} has got no message {plain_name(topic)!r:.80} in time")
-        self._run.note_error(plain_name(name), error)
-        return error
+        return await self._wait(Receiving, new, on_begin)
 
     async def start(
         self,
@@ -277,7 +268,8 @@ class WorkerCalls:
         """
         rules = self._rules_of(queue)
         child = self._new_child(name, rules, data, delay, priority, group, key)
-        [child] = await child_calls.start(self._steps, child.name, [child])
+        with self._steps.named_call(child.name, "child"):
+            child = await child_calls.start(self._run, child)
         child_rules = rules._replace(name=child.queue)
         return type(self)(self._rows.of_queue(child.queue), child_rules, child.record, child.data)
 
@@ -327,7 +319,8 @@ class WorkerCalls:
                 field="children",
             )
         new = _new_wait("children", name, timeout, "timeout")
-        ended = await child_calls.join(self._steps, new, [each._record for each in jobs], first)
+        names = tuple(child_calls.name_of(self._run, each._record) for each in jobs)
+        ended = (await self._wait(child_calls.Joining, new, names, first)).results()
         what = f"a result of {name!r:.80}"
         results = [jobs[index]._rules.result_shape.decode(raw, what) for index, raw in ended]
         return results[0] if first else results
@@ -335,10 +328,10 @@ class WorkerCalls:
     async def _call(self, name: str, children: list[child_calls.Child], timeout: Time | None) -> list[bytes]:
         """Start children and join them, under one name. Return their encoded results."""
         new = _new_wait("children", name, timeout, "timeout")
-        self._steps.refuse_wait_in_step(name)
-        started = await child_calls.start(self._steps, new.name, children, is_joined=True)
-        ended = await child_calls.join(self._steps, new, [child.record for child in started], False)
-        return [raw for _, raw in ended]
+        wait = await self._wait(
+            child_calls.Joining, new, tuple(each.name for each in children), False, children
+        )
+        return [raw for _, raw in wait.results()]
 
     async def again(self, data: object = None) -> NoReturn:
         """Leave the function, and begin anew with these data and without steps. Use it for endless loops.
@@ -347,8 +340,9 @@ class WorkerCalls:
         """
         encoded, run = adding.encode_data(data, self._rules.data_shape), self._run
         with self._steps.named_call("again()", "wait"):
-            await run.replay("again()")
-            await run.end_replay("again()")
-            await run.check_cancel("again()")
-            await run.until_quiet()
-        run.suspend(Tidied() if run.is_cancelled else Again(encoded))
+            call, _ = await run.begin_call("again()", "again", partial(asyncio.sleep, 0))
+            with call:
+                await run.end_replay(call.name)
+                await run.check_cancel(call)
+                await run.until_quiet()
+        run.suspend(Tidied() if run.calls.cancels.is_told else Again(encoded))

@@ -15,18 +15,18 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from raftstate.errors import InvalidArgumentError, JobFailedError, WaitTimeoutError
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError, JobFailedError
 from raftstate.models.base import telemetry
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
+from raftstate.models.queue.run.journal import Call
 from raftstate.models.queue.run.state import JobRun
-from raftstate.models.queue.run.steps import JobSteps
-from raftstate.models.queue.run.waits import PollResult, wait
+from raftstate.models.queue.run.waits import PollResult, Waiting
 from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.failures import exception_of
-from raftstate.models.queue.stored.parents import link_in
+from raftstate.models.queue.stored.parents import link_in, outcome_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
@@ -49,35 +49,64 @@ class Child(NamedTuple):
     data: bytes
 
 
-async def start(steps: JobSteps, name: str, children: list[Child], *, is_joined: bool = False) -> list[Child]:
-    """Add the children of one call and one queue, except those that an earlier run has. Return them as added.
+class _Adding:
+    """The children of one call and one queue, while they are added."""
 
-    `is_joined`: the call goes on with a `join` under the same name.
-    """
-    run, started = steps.run, dict[str, Child]()
-    children = [each._replace(record=_as_child(run, each)) for each in children]
+    def __init__(self, run: JobRun, children: Sequence[Child]) -> None:
+        self._run = run
+        self.missing = deque(each._replace(record=_as_child(run, each)) for each in children)
+        self.started: dict[str, Child] = {}
+        """The children as they were added."""
 
-    async def is_missing(child: Child) -> bool:
-        if (row := await run.stored(run.keys.named("step child", child.name))) is not None:
-            link = link_in(row)
-            started[child.name] = child._replace(queue=link.queue, record=replace(child.record, id=link.id))
-        return row is None
+    async def read(self) -> None:
+        """Find the children that are there already."""
+        for child in self.missing:
+            if (row := await self._run.stored(self._run.keys.named("step child", child.name))) is not None:
+                link = link_in(row)
+                self.started[child.name] = child._replace(
+                    queue=link.queue, record=replace(child.record, id=link.id)
+                )
+        self.missing = deque(each for each in self.missing if each.name not in self.started)
 
-    with steps.named_call(name, "child"):
-        await run.replay(name, tuple(each.name for each in children) if is_joined else ())
-        missing = deque([each for each in children if await is_missing(each)])
-        if missing:
-            await steps.check_order(name)
-            run.calls.order.note_children(name, [each.name for each in missing])
-        while missing:
-            batch = _take_batch(missing)
-            if added := await _add(run, name, batch):
-                started |= {each.name: each for each in added}
-            else:
-                missing.extendleft(reversed([each for each in batch if await is_missing(each)]))
-    if is_joined:
-        steps.forget_step(name)
-    return [started[each.name] for each in children]
+    async def add_some(self, call: Call) -> None:
+        """Add the next children in one commit, unless that is refused."""
+        run, rest = self._run, self.missing
+        batch = self.missing = deque(_take_batch(rest))
+        run.calls.order.note_children(call.name, [each.name for each in batch])
+        if added := await _add(run, call.name, list(batch)):
+            self.started |= {each.name: each for each in added}
+        else:
+            await self.read()
+            rest.extendleft(reversed(self.missing))
+        self.missing = rest
+
+
+async def start(run: JobRun, child: Child) -> Child:
+    """Add a child, unless an earlier run has. Return it as it was added."""
+    adding = _Adding(run, [child])
+
+    async def find() -> Child | None:
+        await adding.read()
+        if adding.missing:
+            await _refuse_stored_step(run, child.name)
+        return adding.started.get(child.name)
+
+    call, _ = await run.begin_call(child.name, "child", find)
+    with call:
+        while adding.missing:
+            await run.check_cancel(call)
+            await adding.add_some(call)
+        if not call.is_over:
+            await run.end_call(call, Change())
+    return adding.started[child.name]
+
+
+async def _refuse_stored_step(run: JobRun, name: str) -> None:
+    if await run.stored(run.keys.named("step", name)) is not None:
+        raise FailedPreconditionError(
+            f"{run.what} has done {name!r:.80} as a step, and a child would do that work again. Only `call`"
+            " can take over a step's result; to repeat the work, give the child another name"
+        )
 
 
 def _as_child(run: JobRun, child: Child) -> JobRecord:
@@ -108,7 +137,7 @@ async def _add(run: JobRun, name: str, batch: list[Child]) -> list[Child]:
     await run.end_replay(name)
     if not run.calls.steps.is_in_step():
         await run.require_function()
-    change = await run.check_cancel(name)
+    change = run.calls.cancels.no_request
     await _refuse_held_group(run, rows, batch[0].record)
     with telemetry.trace_add(batch[0].queue, batch[0].record.id):
         for each in batch:
@@ -144,40 +173,136 @@ async def _refuse_held_group(run: JobRun, rows: JobRows, child: JobRecord) -> No
         ancestor = await rows.of_queue(queue).get(ancestor.parent.id)
 
 
-async def join(
-    steps: JobSteps, new: WaitRecord, children: Sequence[JobRecord], first: bool
-) -> list[tuple[int, bytes]]:
-    """Return the index and the encoded result of all children, or of the first; see `AsyncJob.join`."""
-    run = steps.run
-    names = tuple(_name_of(run, child) for child in children)
-    if first and not names:
-        raise InvalidArgumentError("first=True needs at least one child", field="children")
-    outcomes: dict[str, Row] = {}
-    poll = partial(_poll_first if first else _poll_all, run, names, outcomes)
-    with steps.named_call(new.name, "wait"):
-        caught = run.caught
+class Joining(Waiting):
+    """A wait for children; see `AsyncJob.join`. After a tidy cancel, it waits for those that have begun.
+
+    Args:
+        run: the parent.
+        new: the wait, if it begins now.
+        names: those of the children.
+        first: wait only for the first one.
+        to_add: the children, if this call also starts them.
+    """
+
+    def __init__(
+        self, run: JobRun, new: WaitRecord, names: tuple[str, ...], first: bool, to_add: Sequence[Child] = ()
+    ) -> None:
+        super().__init__(run, new)
+        if first and not names:
+            raise InvalidArgumentError("first=True needs at least one child", field="children")
+        self.children, self._first = names, first
+        self.kind = "child" if to_add else "children"
+        self._adding = _Adding(run, to_add)
+        self._outcomes: dict[str, tuple[int, ChildOutcome]] = {}
+        """How the children have ended, each with the revision of its end."""
+        self._is_cancel_due = False
         run.calls.order.note_join(new.name, names)
-        await run.replay(new.name, names)
-        while (ended := await wait(run, new, poll, caught)).value is not None:
-            winner = codec.decode(ended.value)
-            wanted = names if winner is None else (winner,)
-            await _read_outcomes(run, wanted, outcomes)
-            if all(name in outcomes for name in wanted):
-                break
-            # A child was retried since an earlier run has completed this join. So the wait begins again.
-            await run.write(Put(run.keys.named("step wait", new.name), msgspec.msgpack.encode(new)))
-    try:
-        if ended.value is None:
-            raise WaitTimeoutError(f"the children of {run.what} have not ended in time for {new.name!r:.80}")
-        results = [_result(run, name, outcomes[name]) for name in wanted]
-    except Exception as error:
-        run.note_error(new.name, error, names)  # the child may be retried, and end in another way
-        raise
-    first_index = names.index(winner) if winner in names else 0
-    return list(enumerate(results, first_index))
+
+    def results(self) -> list[tuple[int, bytes]]:
+        """Return the index and the encoded result of all children, or of the first."""
+        if self.value is None:
+            raise self.timed_out(
+                f"the children of {self._run.what} have not ended in time for {self._new.name!r:.80}"
+            )
+        wanted = self._wanted(self.value)
+        start = self.children.index(wanted[0]) if wanted and wanted[0] in self.children else 0
+        return list(enumerate((self._outcomes[name][1].result for name in wanted), start))
+
+    def _wanted(self, value: bytes) -> tuple[str, ...]:
+        return self.children if (winner := codec.decode(value)) is None else (winner,)
+
+    async def find(self) -> WaitRecord | None:
+        """See `Waiting.find`. A join with an error has only ended if that error is stored."""
+        run, adding, ended = self._run, self._adding, await super().find()
+        await adding.read()
+        if adding.missing and self.children != (self._new.name,):
+            await _refuse_stored_step(run, self._new.name)
+        for child in adding.missing:  # a deploy may have turned a step into this child
+            if (row := await run.stored(run.keys.named("step", child.name))) is not None:
+                self._outcomes[child.name] = 0, ChildOutcome("done", row.value)
+        adding.missing = deque(each for each in adding.missing if each.name not in self._outcomes)
+        if ended is None and self._outcomes and len(self._outcomes) == len(self.children):
+            return replace(self._new, ended_ms=1, value=codec.encode(None))
+        if ended is None or ended.value is None:
+            return ended
+        wanted = self._wanted(ended.value)
+        await self._read_outcomes(wanted)
+        if any(
+            name not in self._outcomes for name in wanted
+        ):  # a child was retried, so the wait begins again
+            await run.write(Put(self._key, msgspec.msgpack.encode(self._new)))
+            self._row = await run.rows.store.get(self._key)
+            return None
+        return None if self._failed(wanted) else ended
+
+    def _failed(self, names: Sequence[str]) -> tuple[str, ...]:
+        return tuple(
+            name for name in names if name not in self._outcomes or self._outcomes[name][1].status != "done"
+        )
+
+    async def _read_outcomes(self, names: Sequence[str]) -> None:
+        """Add the outcomes of those children that have ended."""
+        run = self._run
+        keys = {run.keys.named("step outcome", name): name for name in names if name not in self._outcomes}
+        ahead, store = await run.read_ahead(), run.rows.store
+        rows: list[Row | None] = [ahead[key] for key in keys if key in ahead]
+        missing = [key for key in keys if key not in ahead]
+        if len(missing) > _READ_ALONE_MAX:
+            rows += [row async for row in scan(store, *below(run.keys.of_run("step outcome")))]
+        elif missing:
+            rows += await asyncio.gather(*map(store.get, missing))
+        found = (row for row in rows if row is not None and row.key in keys)
+        self._outcomes |= {keys[row.key]: (row.create_revision, outcome_in(row)) for row in found}
+
+    async def _poll(self) -> PollResult:
+        """Add the missing children, and check whether all have ended, or the first.
+
+        Parking on one child means that the ends of the others neither wake the job nor contend for a counter.
+        The last child usually ends last. If not, a random one halves the rest on average.
+        """
+        run, adding, outcomes = self._run, self._adding, self._outcomes
+        is_due = partial(run.calls.cancels.is_due, self.call, self._row)
+        while adding.missing and not await is_due():
+            await adding.add_some(self.call)
+        key, unstarted = run.keys.of_run("step outcomes"), {each.name for each in adding.missing}
+        same = Change((unmoved(key, await run.rows.store.get(key)),)) if self._first else None
+        names = [name for name in self.children if name not in unstarted]
+        await self._read_outcomes(names)
+        self._is_cancel_due = await is_due()
+        pending = [name for name in names if name not in outcomes]
+        if same is not None:
+            ended = sorted(outcomes, key=lambda name: outcomes[name][0])
+            not_cancelled = [name for name in ended if outcomes[name][1].status != "cancelled"]
+            ended = not_cancelled if self._is_cancel_due and (pending or not_cancelled) else ended
+            return PollResult(codec.encode(ended[0])) if ended else PollResult(None, same)
+        if not pending:
+            return PollResult(codec.encode(None))
+        child = pending[-1] if self._row is None else random.choice(pending)
+        return PollResult(None, Change((unmoved(run.keys.named("step outcome", child), None),)), child)
+
+    async def _end(self, ended: WaitRecord, change: Change) -> bool:
+        run, wanted = self._run, () if ended.value is None else self._wanted(ended.value)
+        await self._read_outcomes(wanted)
+        if not (failed := self._failed(wanted)):
+            return await super()._end(ended, change)
+        statuses = [self._outcomes[name][1].status if name in self._outcomes else None for name in failed]
+        if self._is_cancel_due and (None in statuses or "cancelled" in statuses):
+            await run.raise_cancel(self.call)
+            return False
+        if None in statuses:  # another call has got the cancel, so the rest of the children begin
+            return False
+        what, outcome = f"child {failed[0]!r:.80} of {run.what}", self._outcomes[failed[0]][1]
+        error: Exception = JobFailedError(f"{what} was {outcome.status}")
+        if outcome.status == "dead" and outcome.failure is not None:
+            error = exception_of(outcome.failure, what)
+        if not await run.fail_call(self.call, error, change, self.children, failed):
+            return False
+        self._report(ended)
+        raise error
 
 
-def _name_of(run: JobRun, child: JobRecord) -> str:
+def name_of(run: JobRun, child: JobRecord) -> str:
+    """Return the name under which this run has started a child. Raises InvalidArgumentError."""
     job, parent = run.record, child.parent
     if parent is None or parent != Parent(str(run.rows.name), job.id, job.generation, parent.name):
         raise InvalidArgumentError(
@@ -185,50 +310,3 @@ def _name_of(run: JobRun, child: JobRecord) -> str:
             field="children",
         )
     return parent.name
-
-
-async def _read_outcomes(run: JobRun, names: Sequence[str], outcomes: dict[str, Row]) -> None:
-    """Add the outcomes of those children that have ended."""
-    keys = {run.keys.named("step outcome", name): name for name in names if name not in outcomes}
-    ahead, store = await run.read_ahead(), run.rows.store
-    rows: list[Row | None] = [ahead[key] for key in keys if key in ahead]
-    missing = [key for key in keys if key not in ahead]
-    if len(missing) <= _READ_ALONE_MAX:
-        rows += await asyncio.gather(*map(store.get, missing))
-    else:
-        rows += [row async for row in scan(store, *below(run.keys.of_run("step outcome")))]
-    outcomes |= {keys[row.key]: row for row in rows if row is not None and row.key in keys}
-
-
-async def _poll_all(run: JobRun, names: Sequence[str], outcomes: dict[str, Row], is_new: bool) -> PollResult:
-    """Check whether all children have ended. If not, choose one to park on.
-
-    Parking on one child means that the ends of the others neither wake the job nor contend for a counter. The
-    last child usually ends last. If not, a random one halves the rest on average, whatever their order.
-    """
-    await _read_outcomes(run, names, outcomes)
-    if not (pending := [name for name in names if name not in outcomes]):
-        return PollResult(codec.encode(None))
-    child = pending[-1] if is_new else random.choice(pending)
-    return PollResult(None, Change((unmoved(run.keys.named("step outcome", child), None),)), child)
-
-
-async def _poll_first(
-    run: JobRun, names: Sequence[str], outcomes: dict[str, Row], is_new: bool
-) -> PollResult:
-    key = run.keys.of_run("step outcomes")
-    same = Change((unmoved(key, await run.rows.store.get(key)),))
-    await _read_outcomes(run, names, outcomes)
-    if not outcomes:
-        return PollResult(None, same)
-    return PollResult(codec.encode(min(outcomes, key=lambda name: outcomes[name].create_revision)))
-
-
-def _result(run: JobRun, name: str, row: Row) -> bytes:
-    what = f"child {name!r:.80} of {run.what}"
-    outcome = codec.decode_row(row.value, ChildOutcome, f"the end of {what}")
-    if outcome.status == "done":
-        return outcome.result
-    if outcome.status == "dead" and outcome.failure is not None:
-        raise exception_of(outcome.failure, what)
-    raise JobFailedError(f"{what} was {outcome.status}")

@@ -20,11 +20,11 @@ from raftstate.models.base.outages import OutageProofStore
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.steps.stored import StoredRows
 from raftstate.models.base.store import Row
-from raftstate.models.queue.stored.record import JobRecord
+from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import JobKeys
 from raftstate.models.queue.timeline.events import TimelineRow
-from raftstate.protocol.compare import where
+from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Delete, Put
 
 
@@ -39,6 +39,8 @@ class JobClaim:
     """A job's access to its own rows. Without a `token`, this process has no claim, and must not write."""
 
     token = 0
+    is_typed = False
+    """Whether its function has the context of a typed job."""
     is_stopped = False
     """Whether this run has ended, was told to stop, or has lost its claim."""
     knows_of_stop = False
@@ -48,7 +50,8 @@ class JobClaim:
     _has_met_outage = False
     """Whether a request has met an outage since the last write."""
 
-    def __init__(self, rows: JobRows, record: JobRecord) -> None:
+    def __init__(self, rows: JobRows, rules: Rules, record: JobRecord) -> None:
+        self.rules = rules
         self._plain_rows = rows
         self.record = record
         self.numbers = count(1)
@@ -138,21 +141,21 @@ class JobClaim:
         """Store rows under the claim."""
         await self.commit(Change((), puts))
 
-    async def write_result(self, *puts: Put | Delete) -> None:
-        """Store the result of a step, however long an outage lasts.
+    async def write_lasting(self, *puts: Put | Delete, hoping: tuple[Compare, ...] = ()) -> bool:
+        """Store rows such as a step's result, however long an outage lasts. Return whether `hoping` held.
 
         This works even after the try has ended, until the next try begins, so that the step is not repeated.
-        A stopped run still raises afterwards; see `require_claim`.
         """
         if not self.token:
             self.require_claim()
-        claimed = self.record
-        if not await self._lasting_rows.commit(self._fenced(Change((), puts))):
+        claimed, commit = self.record, self._lasting_rows.commit
+        has_held = bool(await commit(self._fenced(Change(hoping, puts))))
+        if not has_held and not (hoping and await commit(self._fenced(Change((), puts)))):
             self.is_stopped = True
             await self._write_after_lost_claim(claimed, puts)
         elif not self.is_stopped:  # a stopped run keeps the flag, so that `require_claim` raises `Suspended`
             self._has_met_outage = False
-        self.require_claim()
+        return has_held
 
     async def _write_after_lost_claim(self, claimed: JobRecord, puts: tuple[Put | Delete, ...]) -> None:
         """Store rows if the job has not started again. The record's current revision is the fence."""

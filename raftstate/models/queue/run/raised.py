@@ -1,186 +1,200 @@
-"""Tracks the errors that the steps, waits and children of one run have raised.
+"""Decides which errors a failed try forgets, so that their calls run again.
 
-A job's function runs again from the top after it has been parked, so its errors matter in two ways:
+An error is stored before the function gets it, and a replay raises it again. Suppose that a handler refunds
+an order because its shipment has failed. If that error were forgotten, the next try could ship the refunded
+order. So a failed try forgets only these errors:
 
-- Replay. If the function reaches a wait after an error, it must have caught that error. So the wait stores
-  the error, and later runs raise the stored errors again, in their original order.
-- Retry. If the function fails, `causes_of` finds the calls whose errors led to the failure. `retrying` clears
-  their stored errors, except where a step or a child came after the error and may have undone something.
+- One after which no call began.
+- One that has escaped the function, unless a task on its way out made a call afterwards.
+- In a plain job, also one that no wait has followed.
 
-A *call* is a step, a wait or the start of a child, and is identified by its name.
+A new call under the same name doesn't count if its own error is forgotten. A step with inner steps follows
+the same rules after each failed attempt.
+
+Whether a task was on the error's way out is the only thing that a job infers; see `followers`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Collection, Iterator
-from contextlib import suppress
+import math
+import sys
+from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from threading import Thread
+from types import TracebackType
+from typing import Any, Literal
+from weakref import WeakKeyDictionary
 
-import msgspec
+Task = asyncio.Task[Any]
+Caller = Task | Thread
+Kind = Literal["step", "child", "sleep", "message", "children", "again"]
 
-from raftstate.models.queue.stored.caught import Caught
-
-_REPLAY_WAIT_S = 2.0
-"""How long a replayed error waits for an earlier one. Changed code may never make the earlier call."""
-_UNWIND_LOOP_TURNS = 20
-"""Turns of the event loop in which an earlier error can propagate. It takes two to pass each `gather`."""
-
-
-class Cause(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A call whose error has ended a try.
-
-    Attributes:
-        name: the name of the call.
-        number: which error of this call it was, from 0. It is part of the stored error's key. None: waits
-            don't store this error, because it came from a nested step or from a step's stored failure.
-        is_followed: whether the function went on to a step or a child after the error.
-        children: if the call is a join, the names of the children that it waited for.
-    """
-
-    name: str
-    number: int | None = None
-    is_followed: bool = False
-    children: tuple[str, ...] = ()
+_lineage: ContextVar[tuple[Task, ...]] = ContextVar("raftstate_lineage", default=())
+calling_thread: ContextVar[tuple[Thread, BaseException | None]] = ContextVar("raftstate_calling_thread")
+"""For a call that a thread hands to the event loop: that thread, and the error that it is handling."""
 
 
-class Causes(msgspec.Struct, frozen=True):
-    """The calls whose errors have ended the try that began at `started_ms`."""
+def note_task() -> tuple[Task, ...]:
+    """Return the current task, after those that have started it and have called this before."""
+    task, lineage = asyncio.current_task(), _lineage.get()
+    if task is not None and not (lineage and lineage[-1] is task):
+        _lineage.set(lineage := (*lineage, task))
+    return lineage
 
-    started_ms: int
-    causes: list[Cause]
+
+class Made:
+    """Who has made a call, and when."""
+
+    made_at = 0
+    left_at = math.inf
+    is_cut = False
+    """Whether its task was cancelled."""
+    undoing: tuple[Task, ...] = ()
+    """The tasks of its lineage that were being cancelled."""
+
+    def __init__(self, name: str, kind: Kind) -> None:
+        self.name = name
+        self.kind = kind
+        self.waits = kind not in ("step", "child")
+        on_thread = calling_thread.get(None)
+        self.lineage = () if on_thread else note_task()
+        self.caller: Caller
+        self.caller, self.handling = on_thread or (self.lineage[-1], sys.exception())
 
 
 @dataclass(eq=False)
 class Raised:
-    """An error that a call has raised in this run. The fields not listed here are those of `Cause`.
+    """An error that a call has raised in this run.
 
     Attributes:
-        error: the exception.
-        order: its position among the errors of all calls, from 1. A replayed error keeps its stored position.
-        task: the task that made the call. None: the function's own task, or the function is not async.
+        row: the key of the row that stores it as caught; None: it has no such row.
+        number: which error of its call that row holds, from 0.
+        children: if the call is a join, the names of the children that it waited for.
+        is_replayed: an earlier run has stored it.
+        trace: its traceback when its task ended. That changes when another task gets the error.
+        out_at: when it was first seen outside its task.
     """
 
-    name: str
+    call: Made
     error: Exception
-    number: int | None
-    order: int
-    task: asyncio.Task[object] | None
+    row: bytes | None = None
+    number: int | None = None
     children: tuple[str, ...] = ()
-    is_followed: bool = False
-
-    def to_stored(self, is_held: bool) -> Caught:
-        """Return the error in its stored form. See `Caught.is_held` for `is_held`."""
-        return msgspec.structs.replace(Caught.of(self.error), order=self.order, is_held=is_held)
-
-
-_seen_by_task: ContextVar[tuple[Raised, ...]] = ContextVar("raftstate_errors", default=())
-"""The errors raised in the current task, and those inherited from the task that started it. Inheriting them
-matters because an error handler may run its steps in new tasks.
-"""
+    is_replayed: bool = False
+    at: int = 0
+    trace: TracebackType | None = None
+    out_at: float = math.inf
 
 
 class RaisedErrors:
-    """The errors of one run. Threads add to its lists without a lock."""
+    """The calls and errors of a function, or of one attempt of a step. `main`: its task or thread."""
 
-    def __init__(self) -> None:
-        self.counts: Counter[str] = Counter()
-        """The number of counted errors (see `add`) for each call name, which is also the next `number`."""
-        self.unstored: list[Raised] = []
-        """The errors that the next wait must store. `JobRun` adds and removes them."""
-        self._orders_to_replay: set[int] = set()
-        """The `order` of each stored error that this run has yet to replay."""
-        self._error_replayed = asyncio.Event()
-        """Set and replaced at the end of each `take_turn`, to wake the tasks that wait for their turn."""
-        self._errors: list[Raised] = []
-        self._unfollowed: list[Raised] = []
-        """The errors that no step or child has come after yet."""
-        self._last_order = 0
+    def __init__(self, main: Caller | None) -> None:
+        self._main = main
+        self._clock = count(1)
+        self._calls: list[Made] = []
+        self.raised: list[Raised] = []
+        self._in_ended_tasks: list[Raised] = []
+        self._first_seen: WeakKeyDictionary[Task, int] | None = None
+        """For each task, the time of the first error at which it existed."""
 
-    def expect(self, orders: Collection[int]) -> None:
-        """Register the errors that earlier runs have stored, given the `order` of each."""
-        self._orders_to_replay = set(orders) - {0}  # earlier releases stored no order, which reads as 0
-        self._last_order = max(orders, default=0)
+    def note_call(self, call: Made) -> None:
+        """Record that a call is made."""
+        call.made_at = next(self._clock)
+        self._calls.append(call)
+        if self.raised:
+            call.undoing = tuple(task for task in call.lineage if task.cancelling())
+            for each in self._in_ended_tasks:
+                if each.trace is not each.error.__traceback__:
+                    each.out_at = min(each.out_at, call.made_at)
 
-    async def take_turn(self, order: int, is_shared: bool) -> None:
-        """Wait until it is a stored error's turn: other tasks must replay the earlier errors first.
+    def note_end(self, call: Made) -> None:
+        """Record that a call is over."""
+        call.left_at = next(self._clock)
 
-        This gives up if no error is replayed for `_REPLAY_WAIT_S`. Either way, errors up to `order` are no
-        longer expected afterwards.
+    def add(self, raised: Raised) -> None:
+        """Record that a call raises an error now."""
+        raised.at = next(self._clock)
+        self.raised.append(raised)
+        if raised.call.lineage:
+            self._first_seen = self._first_seen or WeakKeyDictionary()
+            for task in asyncio.all_tasks():
+                self._first_seen.setdefault(task, raised.at)
+            for task in raised.call.lineage:
+                if task is not self._main:
+                    task.add_done_callback(partial(self._note_ended_task, raised))
 
-        Args:
-            order: the stored position of the error that the caller is about to raise.
-            is_shared: whether the function makes calls concurrently. If not, this does not wait.
-        """
-        if is_shared and min(self._orders_to_replay, default=order) < order:
-            with suppress(TimeoutError):
-                while min(self._orders_to_replay, default=order) < order:
-                    async with asyncio.timeout(_REPLAY_WAIT_S):
-                        await self._error_replayed.wait()
-            for _ in range(_UNWIND_LOOP_TURNS):
-                await asyncio.sleep(0)
-        self._orders_to_replay = {each for each in self._orders_to_replay if each > order}
-        self._error_replayed.set()
-        self._error_replayed = asyncio.Event()
+    def _note_ended_task(self, raised: Raised, task: Task) -> None:
+        if task is raised.call.caller:
+            raised.trace = raised.error.__traceback__
+            self._in_ended_tasks.append(raised)
+        elif _has_ended_with(task, raised.error):
+            raised.out_at = min(raised.out_at, next(self._clock))
 
-    async def wait_for_stored(self) -> None:
-        """Wait until all stored errors have been replayed. Call this before a new step.
+    def calls_after(self, raised: Raised) -> list[Made]:
+        """Return the calls that were made after an error."""
+        return [call for call in self._calls if call.made_at > raised.at]
 
-        One of those errors may cancel the step, as it did in the first run.
-        """
-        if self._orders_to_replay:
-            await self.take_turn(max(self._orders_to_replay) + 1, is_shared=True)
+    def followers(self, raised: Raised, calls: list[Made]) -> Iterator[Made]:
+        """Yield those of the later calls that were made on an error's way out of the function."""
+        error, own = raised.error, raised.call.caller
+        first_seen: Mapping[Task, int] = self._first_seen or {}
+        # These tasks were in calls of their own, so they were not waiting for the error.
+        busy = {it.caller for it in self._calls if it.made_at < raised.at < it.left_at and not it.is_cut}
+        for call in calls:
+            is_handler = _leads_to(call.handling, error)
+            if not call.lineage:  # a thread of a pool that takes its next item has not handled anything
+                is_follower = is_handler or call.caller is self._main
+            else:
+                # A task that is younger than the error acts for the one that has started it.
+                older = (it for it in reversed(call.lineage) if first_seen.get(it, math.inf) <= raised.at)
+                task = next(older, own)
+                is_on_way = task is own or task is self._main or _has_ended_with(task, error)
+                may_know = task not in busy or raised.out_at <= call.made_at
+                is_follower = is_handler or task in call.undoing or (is_on_way and may_know)
+            if is_follower:
+                yield call
 
-    def add(
-        self, name: str, error: Exception, task: asyncio.Task[object] | None, *, is_counted: bool = True
-    ) -> Raised:
-        """Record an error that the call `name` has raised in `task`, and return the record.
+    def to_keep(self, escaped: BaseException | None, is_typed: bool) -> set[Raised]:
+        """Return the errors that stay stored, after the function has failed with `escaped`."""
+        linked, kept, forgotten = linked_errors(escaped), set[Raised](), set[Made]()
+        for each in reversed(self.raised):
+            name = each.call.name
+            later = [it for it in self.calls_after(each) if it not in forgotten or it.name != name]
+            is_kept = bool(later) and (id(each.error) not in linked or any(self.followers(each, later)))
+            if is_kept and (is_typed or self._has_waited_after(each)):
+                kept.add(each)
+            else:
+                forgotten.add(each.call)
+        return kept
 
-        `is_counted`: whether the error gets a `number`. It needs one if it is stored as caught, or will be at
-        the next wait.
-        """
-        self._last_order += 1
-        raised = Raised(name, error, self.counts[name] if is_counted else None, self._last_order, task)
-        self.counts[name] += is_counted
-        self._errors.append(raised)
-        self._unfollowed.append(raised)
-        if task is not None:
-            _seen_by_task.set((*(each for each in _seen_by_task.get() if not each.is_followed), raised))
-        return raised
-
-    def has(self, error: Exception) -> bool:
-        """Return whether a step, a wait or a child has ended with this error."""
-        return any(each.error is error for each in reversed(self._errors))
-
-    def note_work(self, alive: Collection[object]) -> None:
-        """Record that a step or a child is starting, by setting `is_followed` on the earlier errors.
-
-        `alive`: the tasks of the function that are still running. Their errors are left alone, unless the
-        current task has raised or inherited them.
-        """
-        for each in list(self._unfollowed):
-            if each.task not in alive or each in _seen_by_task.get():
-                each.is_followed = True
-        self._unfollowed = [each for each in self._unfollowed if not each.is_followed]
-
-    def causes_of(self, error: BaseException) -> list[Cause]:
-        """Return the calls whose errors have led to this one."""
-        chain = {id(each) for each in _linked_errors(error)}
-        return [
-            Cause(each.name, each.number, each.is_followed, each.children)
-            for each in self._errors
-            if id(each.error) in chain
-        ]
+    def _has_waited_after(self, raised: Raised) -> bool:
+        waits = (call for call in self._calls if call.waits)
+        return any(
+            it.made_at > raised.at or (raised.at < it.left_at < math.inf and not it.is_cut) for it in waits
+        )
 
 
-def _linked_errors(error: BaseException) -> Iterator[BaseException]:
-    """Yield an error and, recursively, its causes, contexts and group members, each once."""
+def _has_ended_with(task: Caller, error: Exception) -> bool:
+    if isinstance(task, Thread) or not task.done() or task.cancelled():
+        return False
+    return _leads_to(task.exception(), error)
+
+
+def _leads_to(error: BaseException | None, cause: Exception) -> bool:
+    return error is not None and id(cause) in linked_errors(error)
+
+
+def linked_errors(error: BaseException | None) -> set[int]:
+    """Return the ids of an error and, recursively, of its causes, contexts and group members."""
     pending, seen = [error], set()
     while pending:
-        if id(each := pending.pop()) not in seen:
+        if (each := pending.pop()) is not None and id(each) not in seen:
             seen.add(id(each))
-            yield each
-            pending += [cause for cause in (each.__cause__, each.__context__) if cause is not None]
+            pending += each.__cause__, each.__context__
             pending += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+    return seen

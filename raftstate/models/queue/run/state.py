@@ -15,41 +15,56 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cached_property
-from typing import Any, NoReturn, Protocol
+from itertools import count
+from threading import Thread
+from typing import Any, NoReturn, Protocol, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
-from raftstate._util.loop_lock import LoopLock
 from raftstate.errors import ConflictError, DataLossError, JobCancelledError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.failures import Failure
+from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import DELETED_KEYS_MAX, read_keys
 from raftstate.models.base.steps.blocks import block
 from raftstate.models.base.steps.kept import is_final
 from raftstate.models.base.steps.running import RunningSteps
 from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
+from raftstate.models.queue.run.cancel import CancelCheck
 from raftstate.models.queue.run.claim import JobClaim, Suspended
-from raftstate.models.queue.run.raised import Causes, Raised, RaisedErrors
+from raftstate.models.queue.run.failing import end_failed_try, read_failures
+from raftstate.models.queue.run.journal import Call, Journal
+from raftstate.models.queue.run.order import Order
+from raftstate.models.queue.run.raised import Kind, Raised, linked_errors, note_task
 from raftstate.models.queue.run.replay import Replay
 from raftstate.models.queue.run.slow_steps import SlowSteps
+from raftstate.models.queue.run.strict import StrictOrder
 from raftstate.models.queue.run.tasks import LINGER_S, JobTasks, tasks_in_groups
 from raftstate.models.queue.stored.caught import Caught
 from raftstate.models.queue.stored.failures import encode_error
-from raftstate.models.queue.stored.record import JobRecord
+from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX
 from raftstate.models.queue.stored.wait_record import Ending, Parked, Requeued, Tidied
 from raftstate.models.queue.timeline.events import TimelineRow
+from raftstate.models.queue.timeline.history import History
 from raftstate.models.queue.timeline.notes import CallOrder
 from raftstate.protocol.operations import Delete, Put
 
-_ERRORS_AT_ONCE = 3
-"""How many caught errors are stored in one transaction. etcd limits a transaction to 1.5 MB."""
+T = TypeVar("T")
+
+_FAILED_CHILDREN_MAX = 100
+"""How many children a join's stored error names."""
+_WOKEN = 1 << 32
+"""The rank of a wait that has woken the job. All other stored outcomes came before it."""
+_REPLAY_AFTER_S = 1.0
+"""How long a replay that a test has asked for waits for the other steps."""
 _CUT_MARGIN_S = 2.0
 """Extra time in `repeat_cut`. A replay reaches the step sooner, so more of the function's timeout is left."""
 _REFUSED_MAX = 30
@@ -57,10 +72,14 @@ _REFUSED_MAX = 30
 
 _started_by: ContextVar[JobRun | None] = ContextVar("raftstate_job_run", default=None)
 """The run whose coroutine function has started the current task."""
+inner_journal: ContextVar[Journal | None] = ContextVar("raftstate_inner_journal", default=None)
+"""The journal of the step that the current code runs in."""
 
 
 class Worker(Protocol):
     """The part of a worker that a run uses."""
+
+    replays: bool
 
     async def has_stopped(self) -> bool:
         """Return whether no new step may begin."""
@@ -75,7 +94,13 @@ class _Calls:
         self.steps = RunningSteps(run.what, identity)
         self.slow = SlowSteps(run)
         self.tasks = JobTasks(run.task)
-        self.errors = RaisedErrors()
+        self.cancels = CancelCheck(run)
+        self.journal = Journal(run, self.cancels, None, run.thread or run.task)
+        self.orders: dict[str | None, Order] = {}
+        self.raised: list[tuple[Journal, Raised]] = []
+        """The errors of all calls, also of inner ones."""
+        self.error_ranks = count(1)
+        self.failures: dict[str, int] = {}
         self.order = CallOrder(run.numbers)
         self.open_waits: dict[str, Parked] = {}
         """The waits that can't end yet, by their names."""
@@ -85,10 +110,9 @@ class _Calls:
         """The steps that did not begin, because the worker is stopping."""
         self.cut: dict[str, float] = {}
         """The steps that the function has cancelled halfway, and after how many seconds."""
+        self.loading = asyncio.Lock()
         self.storing = asyncio.Lock()
         self.replay = Replay(job.resumes_after)
-        self.cancelled_calls: set[str] = set()
-        """The calls that have raised `JobCancelledError`."""
 
 
 class JobRun(JobClaim):
@@ -99,12 +123,12 @@ class JobRun(JobClaim):
     """The task of the function."""
     ending: Ending | None = None
     """Why the function was suspended; None: it was not."""
-    is_cancelled = False
-    """Whether this run or an earlier one has got `JobCancelledError`."""
     polls_in_flight = 0
     """How many open waits are polling the store."""
-    thread = 0
-    """The id of the function's thread, if it is no coroutine."""
+    thread: Thread | None = None
+    """The function's thread, if it is no coroutine."""
+    may_be_killed = False
+    """Whether it runs in a child process."""
     own_steps = 0
     """How many nested steps the function's thread is currently running."""
     not_before_ms = 0
@@ -114,11 +138,10 @@ class JobRun(JobClaim):
     _error: BaseException | None = None
     _late_failure: Failure | None = None
     _has_finished = False
-    _is_loaded = False
-    _cancelled_at: str | None = None
+    _has_new_outcome = False
 
-    def __init__(self, rows: JobRows, record: JobRecord) -> None:
-        super().__init__(rows, record)
+    def __init__(self, rows: JobRows, rules: Rules, record: JobRecord) -> None:
+        super().__init__(rows, rules, record)
         self._calls: list[_Calls] = []
         """Holds the state once the first named call creates it. If threads race, the first item wins."""
 
@@ -126,6 +149,7 @@ class JobRun(JobClaim):
         """Take note that the function runs in the current task."""
         self.task = asyncio.current_task()
         _started_by.set(self)
+        note_task()
 
     @property
     def has_calls(self) -> bool:
@@ -139,55 +163,164 @@ class JobRun(JobClaim):
             self._calls.append(_Calls(self))
         return self._calls[0]
 
-    @cached_property
-    def _loading(self) -> LoopLock:
-        return LoopLock()
+    @property
+    def journal(self) -> Journal:
+        """The journal for the calls of the current code."""
+        inner = inner_journal.get()
+        return inner if inner is not None and self.calls.steps.is_in_step() else self.calls.journal
 
     def entry(self, entry: TimelineRow) -> Put:
         """Return the row that adds something to the timeline, with notes on the order of the calls."""
         return super().entry(self.calls.order.with_notes(entry))
 
+    # ---- a call, from its stored outcome or its beginning to its delivery
+
+    async def begin_call(
+        self, name: str, kind: Kind, find: Callable[[], Awaitable[T | None]], children: tuple[str, ...] = ()
+    ) -> tuple[Call, T | None]:
+        """Wait for a call's turn. Return its stored outcome, or raise its stored error.
+
+        If it has neither, return None. Then it begins, and its caller must end it or leave it.
+
+        Args:
+            name: its name.
+            kind: what it does.
+            find: returns its outcome, if that is stored.
+            children: for a join, those that it waits for.
+        """
+        journal, calls = self.journal, self.calls
+        if not journal.is_loaded:
+            await self.load()
+        with journal.busy(is_report=False):
+            key = self._caught_key(journal, name)
+            caught = None if (row := await self.stored(key)) is None else await self._caught_in(journal, row)
+            is_cancel = caught is None and name == calls.cancels.first_call
+            found = None if caught or is_cancel else await find()
+            call, rank = Call(journal, name, kind), None
+            if caught or is_cancel or found is not None:
+                rank = caught.order if caught else _WOKEN * calls.replay.was_open(name)
+            journal.add(call, rank)
+        try:
+            await call.wait_for_turn()
+            if rank is None:
+                await self._before_new_call(call)
+                return call, None
+            if calls.replay.was_open(name):
+                await self.end_replay(name)
+        except BaseException as error:
+            journal.leave(call, is_cut=isinstance(error, asyncio.CancelledError))
+            raise
+        journal.leave(call)
+        if caught is not None:
+            raised = Raised(call, caught.for_replay(), key, journal.caught[name], children, is_replayed=True)
+            raise self.note_error(journal, raised)
+        if is_cancel:
+            calls.cancels.first_call = None
+            raise self.note_error(journal, Raised(call, self._cancellation()))
+        return call, found
+
+    async def _before_new_call(self, call: Call) -> None:
+        if call.journal.has_failed and call.journal.scope is not None and call.lineage:
+            raise asyncio.CancelledError  # like a try, a step's failed attempt ends its other tasks
+        should_replay = self.worker is not None and self.worker.replays and self._has_new_outcome
+        if should_replay and call.is_ordered and call.journal.scope is None:
+            await self._give_back(call.name, time.monotonic() + _REPLAY_AFTER_S)
+
+    async def end_call(self, call: Call, change: Change) -> bool:
+        """Store a new outcome, and wait until the function may have it. Return False if it was refused."""
+        if call.rank is None and not await call.journal.store(call, change):
+            return False
+        await self.deliver(call)
+        return True
+
+    async def deliver(self, call: Call) -> None:
+        """Wait until the function may have a new outcome that is stored."""
+        if not call.is_over:
+            await call.wait_for_turn()
+            call.journal.leave(call)
+            self.calls.cancels.note_outcome(call)
+            self._has_new_outcome |= call.journal.scope is None
+
+    async def fail_call(
+        self,
+        call: Call,
+        error: Exception,
+        change: Change = Change(),
+        children: tuple[str, ...] = (),  # noqa: B008
+        failed: tuple[str, ...] = (),
+    ) -> bool:
+        """Like `end_call`, for an error that the caller then raises. `children`, `failed`: those of a join."""
+        journal, raised = call.journal, Raised(call, error, children=children)
+        if call.rank is None and not journal.is_closed and not self.is_stopped:
+            raised.row, raised.number = self._caught_key(journal, call.name), journal.caught[call.name]
+            rank = 0 if journal.scope is not None else next(self.calls.error_ranks)
+            caught = replace(Caught.of(error), order=rank, children=failed[:_FAILED_CHILDREN_MAX])
+            change += Change((), (Put(raised.row, msgspec.msgpack.encode(caught)),))
+            if not isinstance(error, JobCancelledError):
+                journal.error_rows.append(raised.row)
+        if not await self.end_call(call, change):
+            return False
+        self.note_error(journal, raised)
+        return True
+
+    def note_error(self, journal: Journal, raised: Raised) -> Exception:
+        """Record that the function gets an error now, and return that."""
+        journal.note_error(raised)
+        self.calls.raised.append((journal, raised))
+        if isinstance(raised.error, JobCancelledError):
+            self.calls.cancels.raised_in.add(raised.call.name)
+        return raised.error
+
+    def has_raised(self, error: Exception) -> bool:
+        """Return whether a step, a wait or a child has ended with this error."""
+        return any(each.error is error for _, each in reversed(self.calls.raised))
+
     # ---- what earlier runs have stored
 
-    async def replay(self, name: str, children: tuple[str, ...] = ()) -> None:
-        """Raise the error that this call has raised in an earlier run, if the function caught it then."""
-        if not self._is_loaded:
-            await self._load()
-        errors = self.calls.errors
-        key = self.keys.named("step caught", name, errors.counts[name])
-        if (row := await self.stored(key)) is not None:
-            caught = codec.decode_row(row.value, Caught, f"an error of {self.what}")
-            if self.calls.replay.was_open(name):
-                await self.end_replay(name)
-            if caught.is_held:
-                await self.commit(Change((), (Delete(key),)))
-            await errors.take_turn(caught.order, self.calls.tasks.is_shared)
-            raised = errors.add(name, caught.for_replay(), self.calls.tasks.current())
-            raised.children, raised.order = children, caught.order
-            if caught.is_held:
-                errors.unstored.append(raised)
-            if isinstance(raised.error, JobCancelledError):
-                self.calls.cancelled_calls.add(name)
-            raise raised.error
-        if name == self._cancelled_at:
-            self._cancelled_at = None
-            raise self._cancellation(name)
+    def _caught_key(self, journal: Journal, name: str) -> bytes:
+        key, scope = self.keys.named("step caught", name, journal.caught[name]), journal.scope
+        return key if scope is None else key + pack((id_component(scope, "step"),))
 
-    async def _load(self) -> None:
-        async with self._loading.here():
-            if self._is_loaded:
-                return
-            cached_rows, prefix, orders = await self.read_ahead(), self.keys.of_run("step caught"), []
-            if self.record.generation and not cached_rows:
-                await self._delete_earlier()
-            for value in (row.value for key, row in cached_rows.items() if key.startswith(prefix)):
+    async def _caught_in(self, journal: Journal, row: Row) -> Caught | None:
+        caught = codec.decode_row(row.value, Caught, f"an error of {self.what}")
+        journal.old_errors.discard(caught.order)
+        if not caught.is_cancel:
+            journal.error_rows.append(row.key)
+        elif not self.calls.cancels.is_told:  # `retry` has taken the cancel back
+            await self.write(Delete(row.key))
+            return None
+        return caught
+
+    async def load(self) -> None:
+        """Read what the current code needs for its first call."""
+        journal, calls = self.journal, self.calls
+        async with calls.loading:
+            for each in (calls.journal, journal):
+                if not each.is_loaded:
+                    if (order := calls.orders.get(each.scope)) is None:
+                        order = Order(self, 0 if each.scope is None else id_component(each.scope, "step"))
+                        await order.read()
+                    if each.scope is None:
+                        await self._load_run(order)
+                    each.load(calls.orders.setdefault(each.scope, order))
+
+    async def _load_run(self, order: Order) -> None:
+        calls, prefix = self.calls, self.keys.of_run("step caught")
+        if self.record.generation and not order.entries:
+            await self._delete_earlier()
+        for key, row in (await self.read_ahead()).items():
+            if key.startswith(prefix):
                 with suppress(DataLossError):  # the call that needs this row reports that
-                    orders.append(codec.decode_row(value, Caught, "an error").order)
-            self.calls.errors.expect(orders)
-            row = await self.stored(self.keys.of_run("step cancelled"))
-            if row is not None:
-                self.is_cancelled, self._cancelled_at = True, codec.decode(row.value)
-            self._is_loaded = True
+                    calls.journal.old_errors.add(codec.decode_row(row.value, Caught, "an error").order)
+        calls.journal.old_errors.discard(0)
+        calls.error_ranks = count(max(calls.journal.old_errors, default=0) + 1)
+        calls.failures = await read_failures(self)
+        if (told := await self.stored(calls.cancels.key)) is not None:
+            calls.cancels.is_requested = calls.cancels.is_told = True
+            calls.cancels.first_call = codec.decode(told.value)
+        if self.rules.is_strict:
+            history = await History.read(self.rows, self.record, 0, None)
+            calls.journal.check = StrictOrder(history, calls.order.began, self.what).refusal
 
     async def _delete_earlier(self) -> None:
         """Delete the rows from before the last `again`. They may be too many for that call's own commit."""
@@ -210,86 +343,44 @@ class JobRun(JobClaim):
             if self.calls.replay.is_on:
                 self.calls.replay.hold(self.calls.tasks.current(), row)
             else:
-                await self.write(row)
+                with self.journal.busy(is_report=True):
+                    await self.write(row)
 
     async def end_replay(self, name: str) -> None:
-        """Call this when a call gets further than in earlier runs. Other tasks finish their replay first."""
-        replay, tasks = self.calls.replay, self.calls.tasks
+        """Call this when a call gets further than in earlier runs."""
+        replay = self.calls.replay
         if replay.is_on:
-            await tasks.until_still()
             replay.is_on = False
-            for row in replay.rows_before(tasks.current(), name):
+            for row in replay.rows_before(self.calls.tasks.current(), name):
                 await self.write(row)
-
-    # ---- errors that the function catches
-
-    def note_error(self, name: str, error: Exception, children: tuple[str, ...] = ()) -> None:
-        """Remember the error of a call. If the function gets to a wait afterwards, it has caught it."""
-        raised = self.calls.errors.add(name, error, self.calls.tasks.current())
-        raised.children = children
-        self.calls.errors.unstored.append(raised)
-
-    @property
-    def caught(self) -> list[Raised]:
-        """The errors that are not stored yet."""
-        return list(self.calls.errors.unstored)
-
-    async def store_caught(self, caught: list[Raised], *, is_held: bool = False) -> None:
-        """Store those of the errors that are not stored yet. For `is_held`, see `Caught.is_held`."""
-        unstored = self.calls.errors.unstored
-        async with self.calls.storing:  # many waits may want to store the same ones
-            pending = [each for each in caught if each in unstored]
-            for at in range(0, len(pending), _ERRORS_AT_ONCE):
-                batch = pending[at : at + _ERRORS_AT_ONCE]
-                await self.write(*(self._row_of(each, is_held) for each in batch))
-                for each in batch:
-                    unstored.remove(each)
-
-    def _row_of(self, raised: Raised, is_held: bool) -> Put:
-        key = self.keys.named("step caught", raised.name, raised.number or 0)
-        return Put(key, msgspec.msgpack.encode(raised.to_stored(is_held)))
 
     # ---- cancel(tidy=True)
 
-    async def check_cancel(self, name: str) -> Change:
-        """Raise `JobCancelledError` in a new call, if a tidy cancel was requested and no call has raised it.
+    async def check_cancel(self, call: Call, wait: Row | None = None) -> None:
+        """Raise `JobCancelledError` in a new call, if that is due. `wait`: the row of its wait."""
+        while await self.calls.cancels.is_due(call, wait):
+            await self.raise_cancel(call)
 
-        If none was requested, return compares that hold until one is.
-        """
-        if self.is_cancelled:
-            return Change()
-        if await self.rows.store.get(self.keys.tidy) is None:
-            return Change((unmoved(self.keys.tidy, None),))
-        await self.end_replay(name)
-        key, encoded_name = self.keys.of_run("step cancelled"), codec.encode(name)
-        await self.store_caught(self.caught)
-        puts = Put(key, encoded_name), self.entry(TimelineRow("cancel", name))
-        is_first = await self.commit(Change((unmoved(key, None),), puts))
-        if not is_first:
-            row = await self.rows.store.get(key)  # only the answer may have been lost
-            is_first = row is not None and row.value == encoded_name
-        self.is_cancelled = True
-        if is_first:
-            raise self._cancellation(name)
-        return Change()
-
-    async def cancel_earlier_wait(self, name: str, wait: Row) -> None:
-        """Raise `JobCancelledError` in a wait that was already open when another call raised that error.
-
-        Otherwise the wait might never end.
-        """
-        if not self.is_cancelled or name in self.calls.cancelled_calls:
-            return
-        cancel = await self.rows.store.get(self.keys.of_run("step cancelled"))
-        if cancel is not None and wait.create_revision < cancel.create_revision:
-            await self.end_replay(name)
-            error = self._cancellation(name)
-            self.note_error(name, error)
-            await self.store_caught(self.caught)
+    async def raise_cancel(self, call: Call) -> None:
+        """End a call with `JobCancelledError`. Return if another call has just become the first to do so."""
+        cancels, error, name = self.calls.cancels, self._cancellation(), codec.encode(call.name)
+        await self.end_replay(call.name)
+        if call.journal.scope is None:
+            await self.require_function()
+        if cancels.is_told:
+            await self.fail_call(call, error)
             raise error
+        puts = Put(cancels.key, name), self.entry(TimelineRow("cancel", call.name))
+        if not await call.journal.store(call, Change((unmoved(cancels.key, None),), puts)):
+            row = await self.rows.store.get(cancels.key)  # only the answer may have been lost
+            if row is None or row.value != name:
+                cancels.is_told = row is not None
+                return
+        cancels.is_told = True
+        await self.end_call(call, Change())
+        raise self.note_error(call.journal, Raised(call, error))
 
-    def _cancellation(self, name: str) -> JobCancelledError:
-        self.calls.cancelled_calls.add(name)
+    def _cancellation(self) -> JobCancelledError:
         return JobCancelledError(f"{self.what} was cancelled; it may still run steps that undo its work")
 
     # ---- suspending
@@ -347,8 +438,6 @@ class JobRun(JobClaim):
                         return False
                     seen = None if is_busy or self.polls_in_flight else tasks.changes
                     await asyncio.sleep(LINGER_S)
-                elif caught := self.caught:
-                    await self.store_caught(caught, is_held=bool(self.calls.refused))
                 elif self.calls.refused and self.calls.cut:
                     await self._store_cut()
                 else:
@@ -380,9 +469,13 @@ class JobRun(JobClaim):
         Other steps end first, because a task group would cancel them halfway.
         """
         if self.worker is not None and await self.worker.has_stopped():
-            self.calls.refused.append(name)
-            await self.until_quiet()
+            await self._give_back(name, math.inf)
+
+    async def _give_back(self, name: str, due_s: float) -> None:
+        self.calls.refused.append(name)
+        if await self.until_quiet(due_s):
             self.suspend(Requeued())
+        self.calls.refused.remove(name)
 
     def suspend(self, ending: Ending) -> NoReturn:
         """Leave the function by raising `Suspended`. All its later named calls raise that, too."""
@@ -400,42 +493,57 @@ class JobRun(JobClaim):
         if isinstance(self.ending, Parked) and any(error is each for each in self.calls.tasks.errors):
             self.ending = None  # the wait belongs to a task that the function has abandoned
         if isinstance(error, ExceptionGroup) and error.split(JobCancelledError)[1] is None:
+            self._warn_of_group(error)
             return self.left_with(error.exceptions[0])
         self._error = error
         return error
 
-    async def finish(self, has_timeout: bool) -> None:
-        """Let the running steps finish after the function has ended.
+    def _warn_of_group(self, group: Exception) -> None:
+        linked, errors = linked_errors(group), self.calls.journal.errors
+        if any(id(each.error) in linked and not errors.calls_after(each) for each in errors.raised):
+            log.warning(
+                "%s has undone nothing after its cancel. A TaskGroup has wrapped that, so `except` misses it;"
+                " write `except*`",
+                self.what,
+            )
 
-        `has_timeout`: whether the job has a timeout, with which the worker limits this wait.
-        """
+    async def finish(self) -> None:
+        """Let the running steps finish after the function has ended."""
         self._has_finished = True
         if not self.has_calls:
             return
         calls, known = self.calls, len(self.calls.tasks.errors)
-        await calls.steps.finish(lambda: not self.is_stopped, has_timeout=has_timeout)
+        calls.journal.close()
+        await calls.steps.finish(lambda: not self.is_stopped, has_timeout=self.rules.timeout_s is not None)
         if self.ending is not None:
             return
-        rows = calls.replay.last_rows(None)
         if self._error is not None:
             await calls.tasks.until_still()
             # A non-retryable error wins even if another task failed first. Otherwise its step would rerun.
             final = next(filter(is_final, calls.tasks.errors_after(self._error, known)), None)
             if final is not None:
                 self._error, self._late_failure = final, encode_error(final)
-            if causes := calls.errors.causes_of(self._error):
-                row = msgspec.msgpack.encode(Causes(self.record.started_ms, causes))
-                rows.append(Put(self.keys.of_run("step causes"), row))
         with suppress(ConflictError, Suspended):  # the job was taken, so this try does not count
-            for each in rows:
+            for each in calls.replay.last_rows(None):
                 await self.write(each)
 
     async def close(self) -> None:
         """Cancel the function's other tasks, and wait until the results of its steps are stored."""
-        self.calls.steps.is_closed = self.is_stopped = True
-        self.calls.slow.close()
-        await self.calls.tasks.cancel()
-        await self.calls.steps.flush()
+        self.is_stopped = True
+        if self.has_calls:
+            self.calls.steps.is_closed = True
+            self.calls.journal.close()
+            self.calls.slow.close()
+            await self.calls.tasks.cancel()
+            await self.calls.steps.flush()
+
+    async def conclude(self, result: bytes | Failure | Ending) -> bytes | Failure | Ending:
+        """Return the `outcome` of a run that is closed. After a failure, prepare the next try."""
+        outcome = self.outcome(result)
+        if not isinstance(outcome, Failure) or not self.has_calls or not self.calls.journal.is_loaded:
+            return outcome
+        calls = self.calls
+        return await end_failed_try(self, calls.journal, calls.raised, calls.failures, self._error, outcome)
 
     def outcome(self, result: bytes | Failure | Ending) -> bytes | Failure | Ending:
         """Return how the try has ended, given what the function has returned or raised."""
@@ -446,8 +554,8 @@ class JobRun(JobClaim):
                 )
             return self.ending
         ended_by_cancel = isinstance(result, Failure) and result.name == JobCancelledError.__name__
-        if self.is_cancelled and (ended_by_cancel or isinstance(result, bytes)):
+        if self.has_calls and self.calls.cancels.is_told and (ended_by_cancel or isinstance(result, bytes)):
             return Tidied()
         if isinstance(result, Failure) and self.not_before_ms:
-            result = msgspec.structs.replace(result, not_before_ms=self.not_before_ms)
+            result = replace(result, not_before_ms=self.not_before_ms)
         return self._late_failure or result

@@ -7,14 +7,18 @@ which frees the worker. `run` defines the other terms, such as call, replay and 
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator, Hashable
+from contextlib import AbstractContextManager, suppress
+from functools import partial
 from typing import Any
 
 import msgspec
 
-from raftstate.errors import FailedPreconditionError
+from raftstate.errors import ConflictError, FailedPreconditionError
+from raftstate.models.base.change import Change
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.records import id_component, now_ms
 from raftstate.models.base.steps.blocks import block
@@ -22,17 +26,19 @@ from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.steps.runner import Arguments, StepRunner
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.arguments import describe_arguments
-from raftstate.models.queue.run.state import JobRun
-from raftstate.models.queue.run.strict import StrictOrder
-from raftstate.models.queue.run.waits import POLL_S, poll_sleep, wait
-from raftstate.models.queue.stored.record import Rules
+from raftstate.models.queue.run.children import Joining
+from raftstate.models.queue.run.journal import Call, Journal
+from raftstate.models.queue.run.raised import Raised
+from raftstate.models.queue.run.state import JobRun, inner_journal
+from raftstate.models.queue.run.waits import POLL_S, Pausing
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_keys import check_name
 from raftstate.models.queue.stored.wait_record import StepPause, WaitRecord
 from raftstate.models.queue.timeline.events import TimelineRow
-from raftstate.protocol.operations import Put
+from raftstate.protocol.operations import Delete, Put
 
 _MANY_STEPS = 10_000
+_STALLED_S = 0.25
 _PAUSE_S_MAX = 100 * 365 * 86_400
 
 
@@ -41,19 +47,20 @@ class JobSteps(StepRunner):
 
     _TO_REPEAT = "retry() the job"
 
-    def __init__(self, run: JobRun, rules: Rules) -> None:
+    def __init__(self, run: JobRun) -> None:
         super().__init__(run.what, run.calls.steps)
         self.run = run
-        self.rules = rules
         self.task = run.task
         self._arguments: dict[str, Arguments] = {}
         """The arguments of the running steps, if failed attempts are to show them."""
-        self._strict = StrictOrder(run) if rules.is_strict else None
+        self._calls: dict[str, Call] = {}
+        """The last call of each step."""
+        self._inner: dict[str, Journal] = {}
+        """The journals of the attempts that run."""
 
-    async def check_order(self, name: str) -> None:
-        """Call this before a new step or child begins; see `StrictOrder`."""
-        if self._strict is not None and not self._running.is_in_step():
-            await self._strict.check(name)
+    @property
+    def _identity(self) -> Hashable:
+        return self._running.identity
 
     def _check_name(self, name: str) -> None:
         id_component(name, "step", "name")
@@ -61,16 +68,8 @@ class JobSteps(StepRunner):
     def _require_claim(self) -> None:
         self.run.require_claim()
 
-    @block
-    def _calling(self, name: str) -> Generator[None]:
-        with self.run.calling():
-            self._note_work()
-            if self._strict is not None and self.task is None and threading.get_ident() != self.run.thread:
-                self._strict.of_threads.add(name)
-            yield
-
-    def _note_work(self) -> None:
-        self.run.calls.errors.note_work(self.run.calls.tasks.others)
+    def _calling(self, name: str) -> AbstractContextManager[None]:
+        return self.run.calling()
 
     def _use_name(self, name: str) -> None:
         super()._use_name(name)
@@ -84,10 +83,8 @@ class JobSteps(StepRunner):
         """Wrap a wait or a `start`. If the call fails, its name can be used again."""
         with self.run.calling():
             check_name(name, what)
-            if what == "child":
-                self._note_work()
-            else:
-                self.refuse_wait_in_step(name)
+            if what != "child":
+                self._refuse_wait_in_step(name)
             self._use_name(name)
             try:
                 yield
@@ -99,8 +96,7 @@ class JobSteps(StepRunner):
             if what != "child":
                 self.run.calls.order.end_wait(name)
 
-    def refuse_wait_in_step(self, name: str) -> None:
-        """Raise FailedPreconditionError if the current code runs in a step."""
+    def _refuse_wait_in_step(self, name: str) -> None:
         if self._running.is_in_step():
             raise FailedPreconditionError(
                 f"{self._what} can't wait for {name!r:.80} within a step; wait before or after the step"
@@ -108,12 +104,12 @@ class JobSteps(StepRunner):
 
     @block
     def _attempting(self, name: str, arguments: Arguments) -> Generator[None]:
-        if self.rules.shows_arguments:
+        if self.run.rules.shows_arguments:
             self._arguments[name] = arguments
-        is_main_thread = threading.get_ident() == self.run.thread
+        is_main_thread = threading.current_thread() is self.run.thread
         if is_main_thread:
             self.run.own_steps += 1
-        begun_s = time.monotonic()
+        begun_s, outer = time.monotonic(), inner_journal.set(None)
         try:
             with super()._attempting(name, arguments):
                 yield
@@ -121,41 +117,79 @@ class JobSteps(StepRunner):
             if not self._running.is_in_step():
                 self.run.calls.cut[name] = time.monotonic() - begun_s
             raise
-        except Exception as error:
-            # A replay of the outer step's error skips the inner steps, so theirs would come at a wrong time.
-            if self._running.is_in_step():
-                self.run.calls.errors.add(name, error, self.run.calls.tasks.current(), is_counted=False)
-            else:
-                self.run.note_error(name, error)
-            raise
         finally:
+            inner_journal.reset(outer)
             self._arguments.pop(name, None)
             self.run.calls.slow.drop(name)
             if is_main_thread:
                 self.run.own_steps -= 1
 
+    def _call_function(self, name: str, function: Callable[[], Any]) -> Any:
+        main = threading.current_thread() if self.run.thread else asyncio.current_task()
+        self._inner[name] = Journal(self.run, self.run.calls.cancels, name, main)
+        inner_journal.set(self._inner[name])
+        return function()
+
+    def forget_step(self, name: str) -> None:
+        """Allow this run to repeat a failed step."""
+        super().forget_step(name)
+        self.leave(name)
+
+    def leave(self, name: str) -> None:
+        """End the call of a step that has no outcome. Threads may call this."""
+        call, inner = self._calls.get(name), self._inner.pop(name, None)
+        if call is None or call.is_over:
+            return
+
+        def leave(is_cut: bool) -> None:
+            if inner is not None:
+                inner.close()
+            call.journal.leave(call, is_cut=is_cut)
+
+        if call.lineage:
+            leave(isinstance(sys.exception(), asyncio.CancelledError))
+        else:
+            with suppress(RuntimeError):  # the loop is closed, so the run is over
+                call.loop.call_soon_threadsafe(leave, False)
+
     def _result_of(self, kept: StepResult) -> Any:
         if kept.error is None:
             return kept.value
-        error, calls = kept.failure(), self.run.calls
-        calls.errors.add(kept.name, error, calls.tasks.current(), is_counted=False)
+        call = self._calls[kept.name]
+        error = self.run.note_error(call.journal, Raised(call, kept.failure()))
         self.forget_step(kept.name)  # as in the run that has stored it
         raise error
 
     async def _find_result(self, name: str) -> StepResult | None:
+        run, keys = self.run, self.run.keys
+        if not run.journal.is_loaded:
+            await run.load()
+        if await run.stored(keys.named("step child", name)) is not None:
+            return await self._join_child(name)
+        call, found = await run.begin_call(name, "step", partial(self._stored_result, name))
+        self._calls[name] = call
+        if found is None:
+            if (row := await run.stored(keys.named("step dropped", name))) is not None:
+                self._running.dropped_by[name] = codec.decode_row(row.value, int, f"step {name!r:.80}")
+            run.calls.order.note_new_step(name)
+            await run.repeat_cut(name)
+            await run.check_cancel(call)
+        return found
+
+    async def _stored_result(self, name: str) -> StepResult | None:
         run = self.run
-        await run.replay(name)
         if (row := await run.stored(run.keys.named("step", name))) is not None:
             return StepResult(name, codec.decode(row.value), None)
         if (row := await run.stored(run.keys.named("step failed", name))) is not None:
             return StepResult(name, *codec.decode_row(row.value, tuple[str, str], f"step {name!r:.80}"))
-        if (row := await run.stored(run.keys.named("step dropped", name))) is not None:
-            self._running.dropped_by[name] = codec.decode_row(row.value, int, f"step {name!r:.80}")
-        await self.check_order(name)
-        run.calls.order.note_new_step(name)
-        await run.repeat_cut(name)
-        await run.check_cancel(name)
         return None
+
+    async def _join_child(self, name: str) -> StepResult:
+        """Return the result of a child that a deploy has turned into this step."""
+        self._refuse_wait_in_step(name)
+        join = Joining(self.run, WaitRecord("children", name, now_ms()), (name,), first=False)
+        await join.until_ended()
+        return StepResult(name, codec.decode(join.results()[0][1]), None)
 
     async def _begin_attempt(self, name: str) -> None:
         await super()._begin_attempt(name)
@@ -163,8 +197,6 @@ class JobSteps(StepRunner):
 
     async def _before_attempt(self, name: str) -> None:
         run = self.run
-        if run.calls.tasks.is_shared:
-            await run.calls.errors.wait_for_stored()
         await run.end_replay(name)
         # This may be a nested step in a thread pool, which doesn't inherit the outer step's context.
         if not run.own_steps or self._running.is_in_step():
@@ -182,7 +214,43 @@ class JobSteps(StepRunner):
             put = Put(run.keys.named("step failed", name), codec.encode([message, error], "result"))
             entry = TimelineRow("step", name, seconds, failure=Failure(f"{error}: {message}"[:1_000]))
         with run.calls.slow.ending(name) as deletes:
-            await run.write_result(put, run.entry(entry), *deletes)
+            rows: tuple[Put | Delete, ...] = put, run.entry(entry), *deletes
+            if (call := self._calls.get(name)) is None:
+                await run.write_lasting(*rows)
+                return
+            # In an outage, the result waits behind another commit. If this process is killed meanwhile, its
+            # parent finishes only the commits that it has got.
+            copy = lambda: self._running.in_background(run.write_lasting(*rows))  # noqa: E731
+            timer = call.loop.call_later(_STALLED_S, copy) if run.may_be_killed else None
+            try:
+                await call.journal.store(call, Change((), rows))
+            finally:
+                if timer is not None:
+                    timer.cancel()
+
+    async def end_step(self, name: str, result: object) -> StepResult:
+        """See `StepRunner.end_step`."""
+        if (inner := self._inner.pop(name, None)) is not None:
+            inner.close()
+        stored = await super().end_step(name, result)
+        if (call := self._calls.get(name)) is not None:
+            await self.run.deliver(call)
+        return stored
+
+    async def _note_attempt(self, name: str, attempt: int, error: Exception) -> None:
+        if (inner := self._inner.pop(name, None)) is not None:
+            await inner.forget(error)
+        await super()._note_attempt(name, attempt, error)
+
+    async def _end_with_error(self, name: str, error: Exception) -> None:
+        call = self._calls[name]
+        if (inner := self._inner.pop(name, None)) is not None:
+            inner.close()
+        if not call.is_over:
+            with suppress(ConflictError):  # the claim has ended, and the next call says so
+                await self.run.fail_call(call, error)
+        if not self.run.has_raised(error):
+            self.run.note_error(call.journal, Raised(call, error))
 
     async def _store_attempt(self, name: str, number: int, seconds: float, failure: Failure) -> None:
         run, arguments = self.run, self._arguments.get(name)
@@ -194,7 +262,7 @@ class JobSteps(StepRunner):
     # ---- the pauses between attempts
 
     def _pause_key(self, name: str) -> bytes:
-        return self.run.keys.named("step pause", name, self.run.calls.errors.counts[name])
+        return self.run.keys.named("step pause", name, self._calls[name].journal.caught[name])
 
     async def _resume_attempts(self, name: str) -> int:
         """See `StepRunner._resume_attempts`.
@@ -205,7 +273,7 @@ class JobSteps(StepRunner):
         if self._running.is_in_step() or (row := await self.run.stored(self._pause_key(name))) is None:
             return 0
         pause = codec.decode_row(row.value, StepPause, f"the pause of step {name!r:.80}")
-        await self._wait(pause.wait)
+        await self._wait(name, pause.wait)
         return pause.attempt
 
     async def _pause(self, name: str, attempt: int, pause_s: float) -> None:
@@ -221,7 +289,7 @@ class JobSteps(StepRunner):
                 await asyncio.sleep(min(left_s, POLL_S))
         else:
             await run.require_function()
-            call, now = run.calls.errors.counts[name] + 1, now_ms()
+            call, now = self._calls[name].journal.caught[name] + 1, now_ms()
             label = f"{name[:900]}: before attempt {attempt + 1}" + (f" of call {call}" if call > 1 else "")
             new = WaitRecord("sleep", label, now, now + int(min(pause_s, _PAUSE_S_MAX) * 1_000))
             key = run.keys.named("step wait", label)
@@ -231,8 +299,14 @@ class JobSteps(StepRunner):
                 Put(key, msgspec.msgpack.encode(new)),
                 run.entry(TimelineRow("wait", label)),
             )
-            await self._wait(new)
+            await self._wait(name, new)
 
-    async def _wait(self, pause: WaitRecord) -> None:
+    async def _wait(self, name: str, pause: WaitRecord) -> None:
         self.run.calls.pauses.add(pause.name)
-        await wait(self.run, pause, poll_sleep, [])
+        wait = Pausing(self.run, pause)
+        wait.call = self._calls[name]
+        wait.call.waits = True
+        if await wait.find() is None:
+            await wait.go_on()
+        elif self.run.calls.replay.was_open(pause.name):
+            await self.run.end_replay(pause.name)

@@ -1,82 +1,62 @@
-"""Implements `strict=True`, which detects that a job's code no longer matches its stored steps.
+"""Implements `strict=True`, which detects that a job's code no longer matches its stored calls.
 
-A new step or child is refused while the job has stored ones that this run has not asked for. A renamed step
-would otherwise do its work again. Unchanged code must never be refused, so in doubt a call may begin. The
-next new call is checked again.
+A new call is refused while the job has stored ones that this run has not asked for. A renamed step would
+otherwise do its work again. The `journal` first gives other tasks the time to ask.
 """
 
 from __future__ import annotations
 
-import asyncio
+from collections.abc import Container
 
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.base.records import id_component
-from raftstate.models.queue.run.state import JobRun
-from raftstate.models.queue.run.tasks import LINGER_S
+from raftstate.models.queue.run.raised import Made
 from raftstate.models.queue.timeline.history import NEVER, Call, History, Moment, format_names
 
 
 class StrictOrder:
-    """The check for one run."""
+    """The check for one run. `asked`: the names of its calls so far. `what`: the job's name in messages."""
 
-    def __init__(self, run: JobRun) -> None:
-        self._run = run
-        self.of_threads: set[str] = set()
-        """The steps called from threads other than the function's own. Their order is arbitrary."""
-        self._reading = asyncio.Lock()
-        self._history: History | None = None
-        self._unasked: list[Call] = []
-        """The stored calls that this run has not made yet."""
-        self._checking: set[object] = set()
-        """The tasks that wait in `check`."""
-        self._is_refusing = False
+    def __init__(self, history: History, asked: Container[str], what: str) -> None:
+        self._history = history
+        self._asked = asked
+        self._what = what
+        # A replay skips inner steps. And after a retry from a step, the code may go another way.
+        self._unasked = [
+            call
+            for call in history.in_order()
+            if (call.last("step") or not call.is_step)
+            and call.outer is None
+            and (history.retried is None or call.began > history.retried)
+        ]
 
-    async def check(self, name: str) -> None:
-        """Raise FailedPreconditionError if a step or a child without a result must not begin."""
-        history, tasks = await self._read(), self._run.calls.tasks
-        if not self._unasked or id_component(name, "step") in history.calls or name in self.of_threads:
-            return
-        if not self._find_unasked(history):
-            return
-        if not self._is_refusing:
-            task = asyncio.current_task()
-            self._checking.add(task)
-            try:
-                await asyncio.sleep(LINGER_S)
-                await tasks.until_still()  # other branches replay meanwhile
-                if self._find_unasked(history) and tasks.all_wait(self._checking):
-                    self._is_refusing = True
-            finally:
-                self._checking.discard(task)
-        if self._is_refusing and self._unasked:
-            stored = format_names([call.name for call in self._unasked])
-            raise FailedPreconditionError(
-                f"{name!r:.80} of {self._run.what} is new, but this code has not asked for what is stored"
-                f" under {stored}. If a call was renamed or moved, give it its old name or place. If this is"
-                " meant, retry the job from the old name, or run it without strict=True",
-                field="strict",
-            )
+    def refusal(self, new: Made) -> FailedPreconditionError | None:
+        """Return the error for a call without an outcome, if it must not begin."""
+        if not self._unasked or new.kind == "again" or id_component(new.name, "step") in self._history.calls:
+            return None
+        # A polling loop may skip a wait that has got nothing. Only a wait of its kind can be its new name.
+        names = [
+            call.name
+            for call in self._find_unasked()
+            if call.last("child")
+            or call.wait is None
+            or call.wait.value is not None
+            or call.wait.kind == new.kind
+        ]
+        if not names:
+            return None
+        return FailedPreconditionError(
+            f"{new.name!r:.80} of {self._what} is new, but this code has not asked for what is stored under"
+            f" {format_names(names)}. If a call was renamed or moved, give it its old name or place. If this"
+            " is meant, retry the job from the old name, or run it without strict=True",
+            field="strict",
+        )
 
-    async def _read(self) -> History:
-        async with self._reading:
-            if self._history is None:
-                history = await History.read(self._run.rows, self._run.record, 0, None)
-                # A replay skips inner steps. And after a retry from a step, the code may go another way.
-                self._unasked = [
-                    call
-                    for call in history.in_order()
-                    if (call.last("step") or call.last("child"))
-                    and call.outer is None
-                    and (history.retried is None or call.began > history.retried)
-                ]
-                self._history = history
-        return self._history
-
-    def _find_unasked(self, history: History) -> list[Call]:
+    def _find_unasked(self) -> list[Call]:
         """Return the stored calls that this run should have asked for by now."""
-        asked = self._run.calls.order.began
+        asked = self._asked
         left = [call for call in self._unasked if call.name not in asked and call.map_name not in asked]
-        calls = history.calls.values() if left else ()
+        calls = self._history.calls.values() if left else ()
         steps = [call for call in calls if call.name in asked and call.is_step]
         spans = [(step.began, end) for step in steps if (end := _optional_until(step)) is not None]
         self._unasked = [call for call in left if not any(start <= call.began < end for start, end in spans)]

@@ -1,14 +1,15 @@
 """Tracks the tasks and threads in which a job's function makes calls: steps, waits and starts of children.
 
 A job may only *park* (give up its worker during a wait) when none of them can make progress. To find that
-out, this module inspects what each task awaits.
+out, this module inspects what each task awaits. That decides only how soon a job frees its worker, and how the
+tasks that it leaves behind end. No outcome, order or error depends on it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from types import FrameType
 from typing import Any
 
@@ -118,18 +119,6 @@ class JobTasks:
         if (parts := _parts_of(awaited)) is not None:
             return max(map(self._grace_s, parts), default=0)
         return _HANDLER_S
-
-    def all_wait(self, callers: Collection[object]) -> bool:
-        """Return whether no part of the function can go on, except the tasks of some calls."""
-
-        def waits(awaited: asyncio.Future[Any]) -> bool:
-            if awaited.done() or awaited in self._idle or awaited in callers:
-                return True
-            return (parts := _parts_of(awaited)) is not None and all(map(waits, parts))
-
-        if self._main is None:
-            return not self.is_shared or len(self.calls) <= len(callers)
-        return all(map(waits, [self._main, *self.others]))
 
     def errors_after(self, error: BaseException, known: int) -> list[Exception]:
         """Return the errors of tasks that came too late for the function, which has ended with `error`.

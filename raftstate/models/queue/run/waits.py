@@ -18,15 +18,15 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError, WaitTimeoutError
 from raftstate.models.base import telemetry
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
-from raftstate.models.queue.run.raised import Raised
+from raftstate.models.queue.run.journal import Call
+from raftstate.models.queue.run.raised import Kind, Raised
 from raftstate.models.queue.run.state import JobRun
-from raftstate.models.queue.run.tasks import LINGER_S
 from raftstate.models.queue.stored.wait_keys import below
 from raftstate.models.queue.stored.wait_record import NEVER_MS, Parked, WaitRecord
 from raftstate.models.queue.timeline.events import TimelineRow
@@ -55,74 +55,162 @@ class PollResult(NamedTuple):
     child: str | None = None
 
 
-PollForEnd = Callable[[bool], Awaitable[PollResult]]
-"""Checks whether a wait can end. Its argument: whether the wait has just begun."""
+class Waiting:
+    """A `sleep`, and the base of the other waits. `new`: the wait, if it begins now."""
 
+    call: Call
+    children: tuple[str, ...] = ()
+    value: bytes | None = None
+    """What it has ended with; see `WaitRecord`."""
 
-async def poll_sleep(is_new: bool) -> PollResult:
-    """The poll of a `sleep`. It never finds a value, because only the deadline ends a sleep."""
-    return PollResult(None)
+    def __init__(self, run: JobRun, new: WaitRecord) -> None:
+        self._run = run
+        self._new = replace(new, until_ms=NEVER_MS) if new.until_ms >= _LAST_DAY_MS else new
+        self._key = run.keys.named("step wait", new.name)
+        self._row: Row | None = None
+        self.kind: Kind = new.kind
 
+    async def until_ended(self) -> None:
+        """Make the call, and return once it has ended. Or suspend the function."""
+        run = self._run
+        self.call, ended = await run.begin_call(self._new.name, self.kind, self.find, self.children)
+        if ended is None:
+            with self.call:
+                ended = await self.go_on()
+        elif run.record.tries == 1 and 0 < run.record.was_due_ms <= ended.ended_ms:  # it has woken the job
+            self._report(ended)
+        self.value = ended.value
 
-async def oldest_message(run: JobRun, topic: str, is_new: bool) -> PollResult:
-    """The poll of a `receive`. Return the topic's oldest message, if any, and the change that consumes it."""
-    start, end = below(run.keys.message(topic))
-    page = await run.rows.store.range(start, end, limit=1, skip_count=True)
-    if page.kvs:
-        [row] = page.kvs
-        return PollResult(row.value, Change((unmoved(row.key, row),), (Delete(row.key),)))
-    return PollResult(None, Change((where(start, range_end=end).missing(),)))
+    async def find(self) -> WaitRecord | None:
+        """Return the wait, if it has ended before this run."""
+        self._row = await self._run.stored(self._key)
+        wait = self._stored_or_new()
+        return wait if wait.ended_ms else None
 
-
-async def wait(run: JobRun, new: WaitRecord, poll: PollForEnd, caught: list[Raised]) -> WaitRecord:
-    """Within a named call, return a wait that has ended, or suspend the function.
-
-    Args:
-        run: the job.
-        new: the wait, if it begins now.
-        poll: checks whether it can end.
-        caught: the errors before the call, which the function has caught.
-    """
-    name, open_waits = new.name, run.calls.open_waits
-    if new.until_ms >= _LAST_DAY_MS:
-        new = replace(new, until_ms=NEVER_MS)
-    key = run.keys.named("step wait", name)
-    row = await run.stored(key)
-    if row is None:
-        await run.end_replay(name)
-    found = _stored_or_new(run, row, new)
-    if found.ended_ms:
-        if run.calls.replay.was_open(name):
+    async def go_on(self) -> WaitRecord:
+        """Within a call that has begun, return the wait once it has ended, or suspend the function."""
+        run, name, open_waits = self._run, self._new.name, self._run.calls.open_waits
+        self.call.waits = True
+        if self._row is None:
             await run.end_replay(name)
-        has_woken_job = run.record.tries == 1 and 0 < run.record.was_due_ms <= found.ended_ms
-        return _report_end(run, found) if has_woken_job else found
-    if caught and run.calls.tasks.is_shared:
-        await asyncio.sleep(LINGER_S)  # a sibling's error may be on its way out of the function
-        await run.require_function()
-    await run.store_caught(caught)
-    parked = await _poll_until_ended_or_long(run, row, new, poll)
-    try:
-        while isinstance(parked, Parked):
-            if len({*open_waits, name} - run.calls.pauses) > WAITS_MAX:
-                raise InvalidArgumentError(
-                    f"{run.what} has more than {WAITS_MAX} waits at once; wait for one after the other, or"
-                    " start children and join them in one wait, as `map` does"
+        parked = await self._poll_until_ended_or_long()
+        try:
+            while isinstance(parked, Parked):
+                if len({*open_waits, name} - run.calls.pauses) > WAITS_MAX:
+                    raise InvalidArgumentError(
+                        f"{run.what} has more than {WAITS_MAX} waits at once; wait for one after the other,"
+                        " or start children and join them in one wait, as `map` does"
+                    )
+                open_waits[name], now_s = parked, time.monotonic()
+                due_s = now_s + (parked.waits[0].until_ms - now_ms()) / 1_000
+                if await run.until_quiet(due_s, now_s + POLL_S):
+                    run.suspend(_merge_waits(open_waits, run.calls.pauses))
+                # Another task keeps the job at its worker, so nothing else would wake this one.
+                run.polls_in_flight += 1
+                try:
+                    with run.calls.tasks.idle():
+                        self._row = await run.rows.store.get(self._key)
+                        parked = await self._poll_until_ended_or_long()
+                finally:
+                    run.polls_in_flight -= 1
+        finally:
+            open_waits.pop(name, None)
+        self._report(parked)
+        return parked
+
+    def timed_out(self, message: str = "") -> Exception:
+        """Return the error for a wait that has ended without a value."""
+        message = message or f"{self._run.what} has got no message {self._new.topic!r:.80} in time"
+        return self._run.note_error(
+            self.call.journal, Raised(self.call, WaitTimeoutError(message), children=self.children)
+        )
+
+    async def _poll(self) -> PollResult:
+        """Check whether the wait can end before its deadline. Raise if a tidy cancel ends it."""
+        await self._run.check_cancel(self.call, self._row)
+        return PollResult(None)
+
+    async def _end(self, ended: WaitRecord, change: Change) -> bool:
+        """Commit the wait's end. Return False if that was refused."""
+        return await self._run.end_call(self.call, change)
+
+    def _report(self, ended: WaitRecord) -> None:
+        is_late, trace = ended.value is None and ended.kind != "sleep", self._run.record.trace
+        telemetry.report_wait(ended.kind, ended.name, ended.since_ms, ended.ended_ms, is_late, trace)
+
+    def _stored_or_new(self) -> WaitRecord:
+        new = self._new
+        if self._row is None:
+            return new
+        stored = codec.decode_row(self._row.value, WaitRecord, f"wait {new.name!r:.80} of {self._run.what}")
+        if stored.kind != new.kind:
+            raise FailedPreconditionError(
+                f"{self._run.what} has stored {new.name!r:.80} as a wait of the kind {stored.kind!r}, not"
+                f" {new.kind!r}; give the new wait another name"
+            )
+        return replace(stored, topic=new.topic)  # a deploy may have changed it, and `_poll` uses the new one
+
+    async def _poll_until_ended_or_long(self) -> WaitRecord | Parked:
+        """Return the wait once it has ended, or `Parked` if it has so long to go that the job should park."""
+        run, key, now_s, end_s = self._run, self._key, asyncio.get_running_loop().time, math.inf
+        while True:
+            wait, row, change = self._stored_or_new(), self._row, Change()
+            if not wait.ended_ms:
+                left_ms = wait.until_ms - now_ms()  # before the poll, so that a timeout misses no message
+                is_late = left_ms <= 0 or now_s() >= end_s
+                found = await self._poll()
+                await run.require_function()  # a task that was left behind must take no message
+                change = Change(
+                    (unmoved(key, row),), () if row else (run.entry(TimelineRow("wait", wait.name)),)
                 )
-            open_waits[name], now_s = parked, time.monotonic()
-            due_s = now_s + (parked.waits[0].until_ms - now_ms()) / 1_000
-            if await run.until_quiet(due_s, now_s + POLL_S):
-                run.suspend(_merge_waits(open_waits, run.calls.pauses))
-            # Another task keeps the job at its worker, so nothing else would wake this one.
-            run.polls_in_flight += 1
-            try:
-                with run.calls.tasks.idle():
-                    parked = await _poll_until_ended_or_long(run, await run.rows.store.get(key), new, poll)
-            finally:
-                run.polls_in_flight -= 1
-    finally:
-        open_waits.pop(name, None)
-    await run.end_replay(name)
-    return _report_end(run, parked)
+                if found.value is not None or is_late:
+                    wait = wait.ended(found.value)
+                    puts = Put(key, msgspec.msgpack.encode(wait)), Put(run.keys.of_run("step waited"), b"")
+                    change += found.change + Change((), puts)
+            if wait.ended_ms:
+                await run.end_replay(wait.name)
+                if await self._end(wait, change):
+                    return wait
+                self._row = await run.rows.store.get(key)
+                continue
+            if row is None:
+                is_stored = await run.commit(change + Change((), (Put(key, msgspec.msgpack.encode(wait)),)))
+                if not is_stored or left_ms < _IN_PROCESS_MS:
+                    self._row = await run.rows.store.get(key)
+                    continue
+            if left_ms >= _IN_PROCESS_MS:
+                not_woken = Change(() if row is None else (unmoved(key, row),))
+                unchanged = run.calls.cancels.no_request + not_woken + found.change
+                return Parked((replace(wait, child=found.child),), unchanged.compares)
+            end_s = min(end_s, now_s() + left_ms / 1_000)
+            left_s = end_s - now_s()
+            await asyncio.sleep(left_s if wait.kind == "sleep" else min(_SHORT_POLL_S, left_s))
+
+
+class Pausing(Waiting):
+    """The pause between two attempts of a step. Its end is no outcome, because the step goes on."""
+
+    async def _end(self, ended: WaitRecord, change: Change) -> bool:
+        return not change.operations or await self._run.commit(change)
+
+
+class Receiving(Waiting):
+    """A `receive`. `on_begin`: is called if the wait is new."""
+
+    def __init__(self, run: JobRun, new: WaitRecord, on_begin: Callable[[], Awaitable[None]] | None) -> None:
+        super().__init__(run, new)
+        self._on_begin = on_begin
+
+    async def _poll(self) -> PollResult:
+        await super()._poll()
+        if self._row is None and (on_begin := self._on_begin) is not None:
+            self._on_begin = None
+            await on_begin()
+        start, end = below(self._run.keys.message(str(self._new.topic)))
+        page = await self._run.rows.store.range(start, end, limit=1, skip_count=True)
+        for row in page.kvs:
+            return PollResult(row.value, Change((unmoved(row.key, row),), (Delete(row.key),)))
+        return PollResult(None, Change((where(start, range_end=end).missing(),)))
 
 
 def _merge_waits(named: dict[str, Parked], pauses: set[str]) -> Parked:
@@ -132,62 +220,3 @@ def _merge_waits(named: dict[str, Parked], pauses: set[str]) -> Parked:
     waits += timed[: max(1, WAITS_MAX - len(waits))]
     compares = dict.fromkeys(each for parked in waits for each in parked.unchanged)
     return Parked(tuple(each for parked in waits for each in parked.waits), tuple(compares))
-
-
-def _report_end(run: JobRun, ended: WaitRecord) -> WaitRecord:
-    is_late = ended.value is None and ended.kind != "sleep"
-    telemetry.report_wait(ended.kind, ended.name, ended.since_ms, ended.ended_ms, is_late, run.record.trace)
-    return ended
-
-
-def _stored_or_new(run: JobRun, row: Row | None, new: WaitRecord) -> WaitRecord:
-    if row is None:
-        return new
-    stored = codec.decode_row(row.value, WaitRecord, f"wait {new.name!r:.80} of {run.what}")
-    if stored.kind != new.kind:
-        raise FailedPreconditionError(
-            f"{run.what} has stored {new.name!r:.80} as a wait of the kind {stored.kind!r}, not {new.kind!r};"
-            " give the new wait another name"
-        )
-    return replace(stored, topic=new.topic)  # a deploy may have changed it, and `poll` uses the new one
-
-
-async def _poll_until_ended_or_long(
-    run: JobRun, row: Row | None, new: WaitRecord, poll: PollForEnd
-) -> WaitRecord | Parked:
-    """Return the wait once it has ended, or `Parked` if it has so long to go that the job should park.
-
-    `row`: the wait's row; None: it is not stored yet.
-    """
-    key, now_s = run.keys.named("step wait", new.name), asyncio.get_running_loop().time
-    is_new, end_s = row is None, math.inf
-    while not (wait := _stored_or_new(run, row, new)).ended_ms:
-        not_cancelled = await run.check_cancel(new.name)
-        if row is not None:
-            await run.cancel_earlier_wait(new.name, row)
-        left_ms = wait.until_ms - now_ms()  # before the poll, so that a timeout misses no earlier message
-        is_late = left_ms <= 0 or now_s() >= end_s
-        found = await poll(is_new)
-        await run.require_function()  # a task that was left behind must take no message
-        change = Change((unmoved(key, row),), () if row else (run.entry(TimelineRow("wait", new.name)),))
-        if found.value is not None or is_late:
-            ended = wait.ended(found.value)
-            puts = Put(key, msgspec.msgpack.encode(ended)), Put(run.keys.of_run("step waited"), b"")
-            if await run.commit(change + found.change + Change((), puts)):
-                return ended
-            row = await run.rows.store.get(key)
-            continue
-        if row is None:
-            is_stored = await run.commit(change + Change((), (Put(key, msgspec.msgpack.encode(wait)),)))
-            if not is_stored or left_ms < _IN_PROCESS_MS:
-                row = await run.rows.store.get(key)
-                continue
-        if left_ms >= _IN_PROCESS_MS:
-            not_woken = Change(() if row is None else (unmoved(key, row),))
-            unchanged = not_cancelled + not_woken + found.change
-            return Parked((replace(wait, child=found.child),), unchanged.compares)
-        end_s = min(end_s, now_s() + left_ms / 1_000)
-        left_s = end_s - now_s()
-        await asyncio.sleep(left_s if poll is poll_sleep else min(_SHORT_POLL_S, left_s))
-        await run.require_function()
-    return wait

@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from raftstate.errors import JobFailedError
+from raftstate.errors import JobCancelledError, JobFailedError
 from raftstate.models.base.failures import (
     Failure,
     add_note,
@@ -56,9 +56,9 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
     """The exceptions of a group."""
     cause: Caught | None = None
     order: int = 0
-    """Errors come back in this order; 0: an earlier release has stored it."""
-    is_held: bool = False
-    """It was stored by a stopping worker, and not by a wait. So it applies to the next run only."""
+    """Orders the errors for earlier releases, and those that they have stored; 0: it has no place."""
+    children: tuple[str, ...] = ()
+    """For a join, the first of its children that have failed."""
     validation: Validation | None = None
     group_message: str = ""
 
@@ -82,6 +82,11 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         members = error.exceptions[:_MEMBERS_MAX] if isinstance(error, ExceptionGroup) and not depth else ()
         cause = cls.of(error.__cause__, depth + 1) if isinstance(error.__cause__, Exception) else None
         return replace(caught, members=[cls.of(each, _DEPTH_MAX) for each in members], cause=cause)
+
+    @property
+    def is_cancel(self) -> bool:
+        """Whether it is a tidy cancel."""
+        return _path(JobCancelledError) in self.classes
 
     def _add_attribute(self, name: str, value: object) -> None:
         is_plain = type(value) in _PLAIN_TYPES

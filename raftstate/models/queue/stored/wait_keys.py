@@ -12,8 +12,9 @@ comes before them. Those that begin with "step" are read as one interval.
 
     ("step", name)                   a result, as earlier releases store and read it
     ("step failed", name)            an error of `keep_errors`
-    ("step caught", name, number)    an error that the function has caught before a wait
-    ("step causes",)                 the calls whose errors have ended a try; see `retrying`
+    ("step caught", name, number)    an error that a replay raises again. For an inner step, its outer one follows
+    ("step order", scope, page)      the order of the outcomes; see `run.order`
+    ("step causes",)                 the calls whose errors have ended a try; see `retry.remedy`
     ("step cut", name)               when the function has cancelled this step; a stopping worker stores it
     ("step pause", name, number)     the last pause between a step's attempts that has freed the worker
     ("step wait", name)              a wait with its deadline, and then with its result

@@ -151,6 +151,36 @@ class LastRetry(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.ended_ms == ended_ms
 
 
+class Cause(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A call whose error has ended a try.
+
+    Attributes:
+        name: the name of the call.
+        number: which error of this call it was, from 0. It is part of the stored error's key. None: it is not
+            stored under such a key.
+        is_followed: whether the function went on to a step or a child after the error.
+        children: if the call is a join, the names of the children that it waited for.
+        is_inner: whether the call ran within a step.
+    """
+
+    name: str
+    number: int | None = None
+    is_followed: bool = False
+    children: tuple[str, ...] = ()
+    is_inner: bool = False
+
+
+class Causes(msgspec.Struct, frozen=True):
+    """The calls whose errors have ended the try that began at `started_ms`.
+
+    `failures`: how many tries each call has ended. Waits don't reset these, as they do the job's tries.
+    """
+
+    started_ms: int
+    causes: list[Cause]
+    failures: dict[str, int] = {}
+
+
 class Parked(NamedTuple):
     """The function waits. `unchanged`: compares that hold while none of its waits can end early."""
 

@@ -63,7 +63,7 @@ class StreamWriter:
     async def emit(self, kind: str, data: bytes, *extra_puts: Put) -> bool:
         """Add an event, unless an earlier run has. Return whether it was added."""
         run = self._run
-        with run.calling():
+        with run.calling(), run.journal.busy(is_report=True):
             if not run.calls.steps.is_in_step():  # a step is not replayed
                 marker = Marker(kind, blake2b(data, digest_size=16).digest())
                 if await self._take_marker(marker):

@@ -35,8 +35,8 @@ from raftstate.models.queue.stored.wait_record import (
     WaitRecord,
 )
 
-"""An event's sort key, from which its id is made. For a stored row: (time in ms, token, counter)."""
 _Place = tuple[int, ...]
+"""An event's sort key, from which its id is made. For a stored row: (time in ms, token, counter)."""
 
 ROW_OF = {"step": "step", "wait": "step wait", "child": "step outcome"}
 """The kinds of entries whose results have a row of their own, and the kind of that row."""
@@ -48,8 +48,9 @@ class JobEvent(msgspec.Struct, frozen=True):
     Attributes:
         id: give it as `after` for the next page.
         kind: "try", "step", "attempt" (a failed call of a step's function), "wait", "child", "cancel" (the
-            call that has raised `JobCancelledError`), "message" (the job has ended without reading it), or
-            "retry" (from the step that it names).
+            call that has raised `JobCancelledError`), "message" (the job has ended without reading it),
+            "retry" (from the step that it names), or "changed" (a replay has not come to the call that it
+            names, so the code has changed).
         name: that of the call; for a try, its worker; for a message, its topic.
         status: "done" or "failed". A try or a child can also be "running" or "cancelled", a try "lost", a
             child "dead", "deleted" or "replaced", and a wait "waiting", "timed out" or "cancelled". A message
@@ -69,7 +70,7 @@ class JobEvent(msgspec.Struct, frozen=True):
     """
 
     id: str
-    kind: Literal["try", "step", "attempt", "wait", "child", "cancel", "message", "retry"]
+    kind: Literal["try", "step", "attempt", "wait", "child", "cancel", "message", "retry", "changed"]
     name: str
     status: str
     started_at: datetime
@@ -109,6 +110,12 @@ class TimelineRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """The number of the retry that has dropped the call."""
     dropped_row: bytes | None = None
     """What the row of the dropped step, wait, child or message held."""
+    is_change: bool = False
+
+    @classmethod
+    def of_change(cls, name: str) -> TimelineRow:
+        """Return the entry for changed code. Earlier releases refuse a new kind, and skip this one."""
+        return cls("message", name, is_change=True)
 
 
 async def timeline(
@@ -204,6 +211,8 @@ async def event_in(rows: JobRows, job: JobRecord, row: Row, timeout: float | Non
         event = replace(event, kind=entry.kind, name=entry.name, number=entry.number, child=entry.child)
         event = replace(event, started_at=at - timedelta(seconds=entry.seconds or 0))
         event = replace(event, is_dropped=bool(entry.dropped_by))
+        if entry.is_change:
+            return replace(event, kind="changed")
         if entry.failure is not None:
             return _with_failure(replace(event, status="failed", arguments=entry.arguments), entry.failure)
         if entry.dropped_by:

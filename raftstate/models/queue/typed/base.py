@@ -25,13 +25,11 @@ from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.run.calls import NO_DEFAULT, QUESTION_BYTES_MAX, Time
 from raftstate.models.queue.run.children import Child
 from raftstate.models.queue.run.escaping import Escaping, JobCancelled, unwrap_error
-from raftstate.models.queue.run.raised import Raised
 from raftstate.models.queue.stored.adding import DATA_BYTES_MAX
 from raftstate.models.queue.stored.wait_keys import check_name
 from raftstate.models.queue.stored.wait_record import JobLink
 from raftstate.models.queue.stream.writer import StreamWriter
 from raftstate.models.queue.typed.awaiting import Unawaited
-from raftstate.models.queue.typed.handled import HandledErrors
 from raftstate.protocol.operations import Put
 
 if TYPE_CHECKING:
@@ -51,11 +49,7 @@ class TypedRun:
         self.failure: Escaping | None = None
         """The error with which the try must end, even if the function catches it."""
         self._run = job._run
-
-    @cached_property
-    def handled(self) -> HandledErrors:
-        """The errors that its tasks have caught."""
-        return HandledErrors(self._run)
+        self._run.is_typed = True
 
     @cached_property
     def writer(self) -> StreamWriter:
@@ -88,23 +82,7 @@ class TypedRun:
         """Return whether an error comes from a wrong call or result, and not from a failed step or child."""
         if method is None:
             return error.field == "strict"
-        return not self._run.calls.errors.has(error) or (method in ("step", "stream") and is_final(error))
-
-    async def store_handled(self, errors: list[Raised]) -> None:
-        """Store errors before the step that handles them; see `handled`."""
-        if not self._run.calls.steps.is_in_step():
-            with self._run.calling():
-                await self._run.store_caught(errors)
-
-    async def as_one_call(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Run code that calls the job itself. For the errors that are handled, it counts as one step."""
-        if handled := self.handled.of_current_task():
-            await self.store_handled(handled)
-        try:
-            return await work()
-        except Exception as error:
-            self.handled.note_causes(error)
-            raise
+        return not self._run.has_raised(error) or (method in ("step", "stream") and is_final(error))
 
 
 class StepFunction:
@@ -285,20 +263,21 @@ class BaseContext:
         name = topic.name if name is None else name
         writer, shape = self._shared.writer, topic._shape
         if question is None:
-            raw = await self._job._receive(name, topic.name, timeout, None)
+            wait = await self._job._receive(name, topic.name, timeout, None)
         else:
             fields = {"name": plain_name(name), "topic": topic.name, "question": question}
             ask = partial(writer.write, "question", _event_data(fields))
-            raw = await self._job._receive(name, topic.name, timeout, question, _schema_of(shape), ask)
-            await writer.emit("answered", _event_data({"name": fields["name"], "timed_out": raw is None}))
-        if raw is not None:
+            wait = await self._job._receive(name, topic.name, timeout, question, _schema_of(shape), ask)
+            answered = {"name": fields["name"], "timed_out": wait.value is None}
+            await writer.emit("answered", _event_data(answered))
+        if (raw := wait.value) is not None:
             try:
                 return shape.decode(raw, f"the message on topic {topic.name!r:.80}")
             except InvalidArgumentError as error:  # each try gets this message again
                 advice = f"To wait for another one, retry the job with from_step={plain_name(name)!r:.80}"
                 raise InvalidArgumentError(f"{error.message.rstrip('.')}. {advice}") from error.__cause__
         if default is NO_DEFAULT:
-            raise self._job._timed_out(name, topic.name)
+            raise wait.timed_out()
         return default
 
     async def _emit(self, kind: str, data: object) -> None:

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from raftstate._util.sync_wrapper import same_arguments
+from raftstate.models.base.steps.threads import split_to_thread
 from raftstate.models.codec.shapes import PLAIN
 from raftstate.models.queue.definition import Definition, Topic
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.run.calls import NO_DEFAULT, Time
+from raftstate.models.queue.run.raised import note_task
 from raftstate.models.queue.stream.tokens import Tokens
 from raftstate.models.queue.typed.awaiting import Call, require_name
 from raftstate.models.queue.typed.base import BaseContext, StepFunction
@@ -28,45 +30,28 @@ In = TypeVar("In")
 Out = TypeVar("Out")
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
 
-WORK = frozenset({"step", "stream", "call", "map", "start"})
-"""The calls that have effects. An error handler may use them to undo earlier work."""
-NAMED = WORK | {"sleep", "join"}
+NAMED = frozenset({"step", "stream", "call", "map", "start", "sleep", "join"})
 
 
 def _call(method: F) -> F:
-    """Return a method of the context with its checks; see `awaiting` and `handled`."""
+    """Return a method of the context with its checks; see `awaiting`."""
     kind = method.__name__
 
-    async def run(
-        self: AsyncJobContext, caller: asyncio.Task[Any] | None, work: Callable[[], Awaitable[T]]
-    ) -> T:
-        shared = self._shared
-        with shared.calling(kind):
-            if kind in WORK and (handled := shared.handled.of_current_task()):
-                await shared.store_handled(handled)
-            try:
-                return await work()
-            except Exception as error:
-                shared.handled.note(error, caller)
-                raise
+    async def run(self: AsyncJobContext, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        with self._shared.calling(kind):
+            return await method(self, *args, **kwargs)
 
     @wraps(method)
     def call(self: AsyncJobContext, /, *args: Any, **kwargs: Any) -> Call:
         first = args[0] if args else kwargs.get("name")
         if kind in NAMED:
             require_name(kind, first)
+        with suppress(RuntimeError):  # a thread, which hands the call to the loop
+            note_task()  # under `gather`, another task awaits the call
         what = f"job.{kind}({first!r:.80})" if isinstance(first, str | Topic) else f"job.{kind}()"
-        work = partial(method, self, *args, **kwargs)
-        return Call(self._shared.unawaited, what, partial(run, self, _current_task(), work))
+        return Call(self._shared.unawaited, what, partial(run, self, args, kwargs))
 
     return cast(F, call)
-
-
-def _current_task() -> asyncio.Task[Any] | None:
-    try:
-        return asyncio.current_task()
-    except RuntimeError:  # a thread, which hands the call to the loop
-        return None
 
 
 class AsyncJobContext(BaseContext):
@@ -144,6 +129,7 @@ class AsyncJobContext(BaseContext):
             args: its arguments.
             kwargs: its keyword arguments.
         """
+        function, args = split_to_thread(function, args)
         typed = self._step_function(name, function, args, kwargs)
         return self._step_result(name, typed, await self._job.step(name, typed, *args, **kwargs))
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import threading
 from collections.abc import Callable, Iterable
 from datetime import timedelta
 from functools import partial, wraps
@@ -18,7 +17,7 @@ from raftstate.models.queue.stream.tokens import Tokens
 from raftstate.models.queue.sync import Job
 from raftstate.models.queue.typed.awaiting import require_name
 from raftstate.models.queue.typed.base import BaseContext, StepFunction, TypedRun
-from raftstate.models.queue.typed.context import NAMED, WORK
+from raftstate.models.queue.typed.context import NAMED
 
 if TYPE_CHECKING:
     from raftstate.client.sync_client import Client
@@ -37,14 +36,9 @@ def _call(method: F) -> F:
 
     @wraps(method)
     def call(self: JobContext, /, *args: Any, **kwargs: Any) -> Any:
-        shared, run = self._shared, self._job._run
         if kind in NAMED:
             require_name(kind, args[0] if args else kwargs.get("name"))
-        with shared.calling(kind):
-            # Only the function's own thread counts. A thread of a pool that goes on with its next item has
-            # not handled the error of the previous one; see `handled`.
-            if kind in WORK and run.thread == threading.get_ident() and (handled := run.caught):
-                self._run(shared.store_handled(handled))
+        with self._shared.calling(kind):
             return method(self, *args, **kwargs)
 
     return cast(F, call)

@@ -50,17 +50,16 @@ class RunningJob:
                     if run.is_stopped or (limit.expired() and isinstance(outcome, Failure)):
                         outcome = None  # it may have left its work half done
                     elif not limit.expired():
-                        await run.finish(has_timeout=timeout_s is not None)
+                        await run.finish()
         except asyncio.CancelledError:
             if self.may_interrupt:  # `stop` has not sent this, so its worker has ended
                 raise
         was_stopped, run.is_stopped, self.may_interrupt = run.is_stopped, True, False
-        if run.has_calls:
-            await run.close()
         outcome = run.early_outcome if outcome is None else outcome
-        if outcome is None and was_stopped:
-            return None
-        return run.outcome(Failure(f"it took longer than {timeout_s} s") if outcome is None else outcome)
+        if outcome is None and not was_stopped:
+            outcome = Failure(f"it took longer than {timeout_s} s")
+        await run.close()
+        return None if outcome is None else await run.conclude(outcome)
 
 
 async def until_ended(tries: Iterable[RunningJob], timeout_s: float | None) -> None:

@@ -40,7 +40,7 @@ from raftstate.models.base.outages import AGAIN_S, through_outages
 from raftstate.models.base.records import id_component, now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Lease, Row
-from raftstate.models.queue.cancelling import finish_cancels
+from raftstate.models.queue.cancelling import finish_cancels, follow_ancestors
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.stored.limits import admit, is_counted
 from raftstate.models.queue.stored.record import JobRecord, Rules, lists_of
@@ -300,6 +300,8 @@ class JobRunner:
             return True
         if (self._rules.name, job.id) in self._pool.abandoned_calls:
             return self._loop.time() < self._gives_up_at_s(job.id) or await self._fail_hung(job)
+        if job.parent is not None and (await follow_ancestors(rows, job))[0]:
+            return True
         try:
             if (data := await rows.data_of(job)) is None:
                 raise DataLossError("the row with the job's data is missing")

@@ -111,6 +111,8 @@ class _Parent:
 class _ParentStore(MiddlewareStore):
     """The store of a job in a child process. It forwards each request to the parent."""
 
+    replays = False
+
     def __init__(self, parent: _Parent) -> None:
         self._parent = parent
         self._middleware = self._send
@@ -237,9 +239,9 @@ def _run_order(
     acting_for.set(order.record.sealed_for)
     is_async = inspect.iscoroutinefunction(calls.on_end) if order.has_ended else calls.is_async(job.queue)
     run = job._run
-    run.thread = 0 if is_async else threading.get_ident()
+    run.thread, run.may_be_killed = None if is_async else threading.current_thread(), True
     try:
-        job_argument = job if is_async else Job(job, _run_on_job_loop)
+        job_argument = job if is_async else Job._for_worker(job, _run_on_job_loop)
         with ForksEnd(), observe_call(job, order.has_ended):
             result = calls.for_job(job_argument, order.has_ended)
             if inspect.iscoroutine(result):
@@ -249,23 +251,23 @@ def _run_order(
         outcome = encode_error(run.left_with(error))
     if run.has_calls and run.calls.steps.attempts:
         parent.send(Early(run.outcome(outcome)))
-    has_step = False
-    if is_async:
-        has_step = runner.run(_finish(job))
-    elif run.has_calls:
-        has_step = _run_on_job_loop(_finish(job))
+    last: bytes | Failure | Ending | Last = outcome
+    if is_async or run.has_calls:
+        last = (runner.run if is_async else _run_on_job_loop)(_finish(job, outcome))
     with parent.lock:
         parent.job = None
     flush()
-    return Last(run.outcome(outcome)) if has_step else run.outcome(outcome)
+    return last
 
 
-async def _finish(job: AsyncJob) -> bool:
-    """End a run whose function has ended. Return whether a step had to be given up."""
-    await job._run.finish(job._rules.timeout_s is not None)
-    has_step = job._run.calls.steps.has_any
-    await job._run.close()
-    return has_step
+async def _finish(job: AsyncJob, result: bytes | Failure) -> bytes | Failure | Ending | Last:
+    """End a run whose function has ended, and return its outcome."""
+    run = job._run
+    await run.finish()
+    has_step = run.has_calls and run.calls.steps.has_any
+    await run.close()
+    outcome = await run.conclude(result)
+    return Last(outcome) if has_step else outcome
 
 
 async def _as_task_of(job: AsyncJob, function: Coroutine[Any, Any, T]) -> T:

@@ -85,6 +85,8 @@ class Pool(ABC):
         """Since when each of these calls has blocked its job in this worker, on the loop's clock."""
         self.is_stopping = False
         """Whether no new job or step may begin. A signal's handler sets it."""
+        self.replays = False
+        """Whether a function runs again from its start after each new outcome, as tests may ask."""
         self.error: Exception | None = None
         """Why the pool can't go on."""
         self.on_change: Callable[[], None] = lambda: None

@@ -136,7 +136,7 @@ class ThreadPool(Pool):
         return outcome
 
     def _for_job(self, job: AsyncJob, has_ended: bool) -> object:
-        job._run.thread = threading.get_ident()
+        job._run.thread = threading.current_thread()
         try:
             with observe_call(job, has_ended):
                 return self._calls.for_job(self._for_threads(job), has_ended)

@@ -1,0 +1,80 @@
+"""Ends a failed try: it forgets errors (see `raised`), and stores which calls have caused the failure."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.errors import DataLossError
+from raftstate.models.base.failures import Failure
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.run.claim import JobClaim
+from raftstate.models.queue.run.journal import Journal
+from raftstate.models.queue.run.raised import Raised, linked_errors
+from raftstate.models.queue.stored.wait_record import Cause, Causes, Ending, Requeued
+from raftstate.protocol.operations import Put
+
+_COUNTED_MAX = 20
+"""For how many calls a job counts the tries that they have ended."""
+
+
+async def read_failures(run: JobClaim) -> dict[str, int]:
+    """Return how many tries each call has ended."""
+    with suppress(DataLossError):  # the next failure replaces the row
+        if (row := await run.stored(run.keys.of_run("step causes"))) is not None:
+            return decode_row(row.value, Causes, "the causes of a job's failure").failures
+    return {}
+
+
+async def end_failed_try(
+    run: JobClaim,
+    journal: Journal,
+    raised: list[tuple[Journal, Raised]],
+    failures: dict[str, int],
+    escaped: BaseException | None,
+    failure: Failure,
+) -> Failure | Ending:
+    """Store what the next try needs to know, and return how this one ends.
+
+    Args:
+        run: the job.
+        journal: that of its function.
+        raised: the errors of all calls in this run, each with its journal.
+        failures: see `read_failures`.
+        escaped: what the function has raised; None: the try has failed for another reason.
+        failure: the try's outcome.
+    """
+    linked = linked_errors(escaped)
+    found = [(it, each, _is_followed(it, each)) for it, each in raised if id(each.error) in linked]
+    outer = [each for it, each, _ in found if it is journal]
+    is_any_followed = any(is_followed for it, _, is_followed in found if it is journal)
+    causes = [
+        Cause(each.call.name, each.number, is_followed, each.children)
+        if it is journal
+        else Cause(each.call.name, None, is_followed or is_any_followed, is_inner=is_followed)
+        for it, each, is_followed in found
+    ]
+    if outer:
+        name = outer[-1].call.name
+        count = failures.pop(name, 0) + 1
+        failures = dict([*failures.items(), (name, count)][-_COUNTED_MAX:])
+        if count > run.rules.retries:  # a sibling's waits may have reset the job's own count
+            failure, failures = replace(failure, is_final=True), {}
+    row = Put(
+        run.keys.of_run("step causes"),
+        msgspec.msgpack.encode(Causes(run.record.started_ms, causes, failures)),
+    )
+    forgotten = await journal.forget(escaped, *[row] * bool(causes))
+    # The function has only raised an error that an earlier run had stored, so nothing was tried.
+    if outer and not failure.is_final and all(each.is_replayed and each.row in forgotten for each in outer):
+        return Requeued(not_before_ms=failure.not_before_ms)
+    return failure
+
+
+def _is_followed(journal: Journal, raised: Raised) -> bool:
+    """Return whether a step or a child may have undone something after an error."""
+    later = journal.errors.calls_after(raised) if raised.at else []  # 0: it came after the function's end
+    work = [call for call in later if call.kind in ("step", "child") and call.name != raised.call.name]
+    return journal.has_lagged or any(journal.errors.followers(raised, work))

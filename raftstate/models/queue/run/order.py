@@ -1,0 +1,83 @@
+"""The stored order in which a function has got the outcomes of its calls; see `journal`.
+
+    ("step order", scope, page)     up to `PAGE_ENTRIES` entries
+
+The scope is the name of a step with inner steps, or 0 for the job's function. The order ends with the first
+page that is not full. So a shorter order replaces a longer one without a delete.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+
+from raftstate.models.base.tuples import Element
+from raftstate.models.codec import codec
+from raftstate.models.queue.run.claim import JobClaim
+from raftstate.protocol.operations import Put
+
+PAGE_ENTRIES = 16
+"""Each commit writes the last page again, and a replay reads few rows."""
+_CALLS_MAX = 50
+"""How many calls an entry lists. A page must fit into a transaction beside a large result."""
+
+OWN, OTHER, CUT = range(3)
+"""How a call is listed: the function's own task has made it, another task has, or it was cancelled."""
+
+
+class Entry(NamedTuple):
+    """One outcome, and the calls since the last entry.
+
+    A call's *key* is the number of outcomes that its name has had before, and that name.
+    """
+
+    key: str | None
+    """The call whose outcome the function gets. None: the entry only lists calls."""
+    calls: dict[str, int]
+
+
+class Order:
+    """The entries of one scope."""
+
+    def __init__(self, run: JobClaim, scope: Element) -> None:
+        self._run = run
+        self._scope = scope
+        self.entries: list[Entry] = []
+        self.unsaved: set[int] = set()
+        """The pages that differ from their rows."""
+
+    def _key(self, page: int) -> bytes:
+        return self._run.keys.of_run("step order", self._scope, page)
+
+    async def read(self) -> None:
+        """Read the stored entries."""
+        entries, page = list[Entry](), 0
+        while len(entries) == page * PAGE_ENTRIES and (row := await self._run.stored(self._key(page))):
+            entries += codec.decode_row(row.value, list[Entry], f"the order of {self._run.what}")
+            page += 1
+        self.entries = entries
+
+    def append(self, key: str | None, calls: dict[str, int]) -> int:
+        """Add an entry, and return its index."""
+        listed, start = list(calls.items()), len(self.entries)
+        parts = [dict(listed[at : at + _CALLS_MAX]) for at in range(0, len(listed), _CALLS_MAX)] or [{}]
+        self.entries += [*(Entry(None, each) for each in parts[:-1]), Entry(key, parts[-1])]
+        self.unsaved.update(range(start // PAGE_ENTRIES, len(self.entries) // PAGE_ENTRIES + 1))
+        return len(self.entries) - 1
+
+    def drop_outcome(self, index: int) -> None:
+        """Let an entry only list its calls."""
+        self.entries[index] = Entry(None, self.entries[index].calls)
+        self.unsaved.add(index // PAGE_ENTRIES)
+
+    def truncate(self, length: int) -> None:
+        """Drop all entries but the first ones."""
+        del self.entries[length:]
+        self.unsaved.add(length // PAGE_ENTRIES)
+
+    def puts(self) -> list[Put]:
+        """Return the rows of the unsaved pages."""
+        spans = ((page, page * PAGE_ENTRIES) for page in sorted(self.unsaved))
+        encode = msgspec.msgpack.encode
+        return [Put(self._key(page), encode(self.entries[at : at + PAGE_ENTRIES])) for page, at in spans]
