@@ -121,6 +121,12 @@ chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, for some 
 	@$(PY) -m chaos run folder --seconds 30 --out out/folder
 	@$(PY) -m chaos run models --seconds 30 --out out/models
 
+.PHONY: replays
+replays: $(VENV)/.all  ## Replay 3,000 random concurrent jobs on SQLite, and 200 each on three nodes and PostgreSQL (five minutes).
+	@$(PY) -m tests.system.replays --programs 3000 --store sqlite
+	@$(PY) -m tests.system.replays --programs 200 --store cluster --first-seed 3000
+	@$(PY) -m tests.system.replays --programs 200 --store postgres --first-seed 3200
+
 # An older pip would install pysyncobj without the checksums of its files, which a test compares.
 $(VENV)/.peers: $(VENV)/.dev
 	@echo "installing clients of other systems"
