@@ -8,6 +8,7 @@
     python -m bench agents --json -
     python -m bench sessions
     python -m bench jobs --peers dramatiq
+    python -m bench durable --engines postgres --against 99c2b6cc --runs 5
     python -m bench follow
     python -m bench pages
     python -m bench memory --memories 100000 --alone
@@ -38,6 +39,7 @@ from rich.console import Console
 from bench import (
     agents,
     compare,
+    durable,
     failover,
     folder,
     follow,
@@ -66,6 +68,7 @@ ALONE = {
     "agents": agents,
     "sessions": sessions,
     "jobs": jobs,
+    "durable": durable,
     "follow": follow,
     "pages": pages,
     "memory": memory,
