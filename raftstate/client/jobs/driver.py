@@ -12,7 +12,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
 from datetime import timedelta
-from typing import NamedTuple, cast
+from typing import NamedTuple, TypeVar, cast
 
 from raftstate.client.async_client import AsyncClient
 from raftstate.client.jobs.clients import Clients
@@ -36,6 +36,8 @@ from raftstate.models.queue.stored.wait_record import NEVER_MS, WaitRecord
 from raftstate.models.queue.sync import Job, Queue, Worker
 from raftstate.models.queue.worker.lifecycle import AsyncWorker
 from raftstate.protocol.operations import Put
+
+W = TypeVar("W", Worker, AsyncWorker)
 
 _POLL_S = 0.005
 _MINUTE_MS = 60_000
@@ -132,9 +134,14 @@ class JobDriver:
 
     While a function runs, time passes at its real speed. That includes waits of less than a second, and short
     waits between the attempts of a step. `skip` doesn't stop at them.
+
+    Args:
+        replay: run each function again from its start after every step, wait or child. An effect outside a
+            step then happens more than once, so your test can find it. You can also set the attribute.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, replay: bool = False) -> None:
+        self.replay = replay
         self._clock = _Clock()
         self._applied_skip_ms: dict[str, int] = {}
         """How much of the skipped time was applied to the rate limits of each queue."""
@@ -159,7 +166,9 @@ class JobDriver:
         for queue in functions:
             queue._run(self._age_rates([queue._async]))
         with ExitStack() as stack:
-            workers = [stack.enter_context(queue.worker(each)) for queue, each in functions.items()]
+            workers = [
+                stack.enter_context(self._prepare(queue.worker(each))) for queue, each in functions.items()
+            ]
             if workers:
                 queues = [queue._async for queue in functions]
                 workers[0]._run(self._drive(queues, [each._async for each in workers], skip))
@@ -178,7 +187,7 @@ class JobDriver:
             asyncio.run(run())
             return
         store._run(self._age_rates(serving.queues))
-        with Worker(serving.worker(serving.pool(1, None, None), TTL_S, GRACE_S, False), store._run) as worker:
+        with Worker(self._worker(serving, 1), store._run) as worker:
             store._run(self._drive(serving.queues, [worker._async], skip))
 
     async def run_async(
@@ -191,17 +200,25 @@ class JobDriver:
         if isinstance(functions, AsyncClient):
             serving = Serving(functions, definitions, has_schedules=False)
             await self._age_rates(serving.queues)
-            async with serving.worker(serving.pool(8, None, None), TTL_S, GRACE_S, False) as worker:
+            async with self._worker(serving, 8) as worker:
                 await self._drive(serving.queues, [worker], skip)
             return
         _require_queues(functions, AsyncQueue, definitions)
         await self._age_rates(list(functions))
         async with AsyncExitStack() as stack:
             workers = [
-                await stack.enter_async_context(queue.worker(each)) for queue, each in functions.items()
+                await stack.enter_async_context(self._prepare(queue.worker(each)))
+                for queue, each in functions.items()
             ]
             if workers:
                 await self._drive(list(functions), workers, skip)
+
+    def _worker(self, serving: Serving, size: int) -> AsyncWorker:
+        return self._prepare(serving.worker(serving.pool(size, None, None), TTL_S, GRACE_S, False))
+
+    def _prepare(self, worker: W) -> W:
+        (worker._async if isinstance(worker, Worker) else worker)._pool.replays = self.replay
+        return worker
 
     async def _drive(
         self, queues: Sequence[AsyncQueue], workers: Sequence[AsyncWorker], skip: float | timedelta

@@ -41,6 +41,7 @@ from raftstate.integrations.pydantic_ai.events import JobWaiter, Waiter, wait_na
 from raftstate.models import AsyncJob, AsyncWorkflowRun
 from raftstate.models.base.steps.runner import StepRunner, last_step
 from raftstate.models.base.steps.running import FINISH_S, open_steps
+from raftstate.models.queue.run.raised import note_task
 from raftstate.models.queue.typed.context import AsyncJobContext
 from raftstate.models.workflow.run import with_store
 
@@ -365,6 +366,7 @@ class RaftDurability(BaseDurabilityCapability[Any]):
         if journal is None:
             return await super().wrap_run(ctx, handler=handler)
         token = _scope.set(journal.scope(ctx.run_id))
+        note_task()  # other tasks make its calls, and a job must know that they act for this one
         try:
             return await super().wrap_run(ctx, handler=handler)
         finally:

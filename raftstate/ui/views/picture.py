@@ -65,7 +65,7 @@ class Track(msgspec.Struct, frozen=True):
     a large `map`, which share this track.
     """
 
-    kind: Literal["tries", "runs", "step", "wait", "child", "map", "cancel", "message", "retry"]
+    kind: Literal["tries", "runs", "step", "wait", "child", "map", "cancel", "message", "retry", "changed"]
     name: str
     bars: list[Bar]
     result: Any = None

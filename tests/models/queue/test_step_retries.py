@@ -14,6 +14,7 @@ from raftstate.models import AsyncJob, AsyncQueue
 from raftstate.models.base.steps.options import Options
 from tests.models.queue import test_waits
 from tests.models.queue.test_waits import DAY, fail, settle, waits_of
+from tests.support.waiting import until
 
 queue = test_waits.queue
 
@@ -176,7 +177,7 @@ def test_a_result_that_comes_after_the_step_s_timeout_is_stored(url: str) -> Non
         with pytest.raises(raftstate.StepTimeoutError):
             run.with_options(timeout=0.01).step("charge", is_late.wait)
         is_late.set()
-        run._async._running.overdue[0].join()
+        until(run.steps)
         assert run.step("charge", fail, AssertionError()) is True
 
 
@@ -188,5 +189,5 @@ def test_a_thread_s_timeout_can_be_kept_as_its_result(url: str) -> None:
                 "charge", is_late.wait
             )
         is_late.set()
-        run._async._running.overdue[0].join()
+        until(lambda: not run._async._running.has_any)
         assert [step.error for step in run.steps()] == ["StepTimeoutError"]

@@ -16,7 +16,7 @@ from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import scan
 from raftstate.models.base.tuples import unpack
 from raftstate.models.queue.retry.messages import unread_messages
-from raftstate.models.queue.retry.remedy import remedy_for
+from raftstate.models.queue.retry.remedy import handled_by_parent, remedy_for
 from raftstate.models.queue.stored.parents import link_in, outcome_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
@@ -136,7 +136,8 @@ async def plan_for(
     # `child_statuses` and `caught` are looked up by `Call.part`, a call's name as it appears in keys.
     child_statuses = {unpack(row.key)[-1]: outcome_in(row).status async for row in outcomes}
     span = below(rows.keys_of(job).of_run("step caught"))
-    caught = {unpack(row.key)[-2] async for row in scan(rows.store, *span, keys_only=True, timeout=timeout)}
+    at = len(unpack(span[0][:-1]))
+    caught = {unpack(row.key)[at] async for row in scan(rows.store, *span, keys_only=True, timeout=timeout)}
     again, kept = list[Call](), list[Call]()
     for call in history.in_order():
         # A step with neither a result nor a caught error runs again, unless an enclosing step has a result.
@@ -146,7 +147,11 @@ async def plan_for(
             again.append(call)
         else:
             kept.append(call)
-    obstacles = [*remedy.obstacles, *await _parent_obstacle(rows, job, timeout)]
+    obstacles = [
+        *remedy.obstacles,
+        *await handled_by_parent(rows, job, timeout),
+        *await _parent_obstacle(rows, job, timeout),
+    ]
     if cancelled := [call.name for call in kept if child_statuses.get(call.part) == "cancelled"]:
         obstacles.append(f"these children were cancelled, and stay so: {format_names(cancelled)}")
     if unsure := _maybe_nested(history, from_step, kept):

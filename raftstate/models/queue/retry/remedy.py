@@ -1,7 +1,7 @@
 """Finds the stored error or timeout that a job has died of, so that `retry()` can clear it.
 
-The try that fails records which calls have caused its failure; see `run.failing`. An error is not cleared if a
-step or a child came after it, because that may have undone something. Neither is an error of `keep_errors`.
+The try that fails records which calls have caused its failure; see `run.failing`. An error is not cleared if
+a step or a child came after it, because that may have undone something. Neither is an error of `keep_errors`.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from raftstate.models.base.change import Change
 from raftstate.models.base.scan import has_keys, scan
 from raftstate.models.base.steps.kept import UNSTORABLE
 from raftstate.models.codec import codec
+from raftstate.models.queue.stored.caught import Caught
 from raftstate.models.queue.stored.parents import link_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
@@ -97,6 +98,21 @@ async def _add_cause(
         remedy.obstacles.append(
             f"it has run another step after the error of {name!r:.80}, which may have undone its work"
         )
+
+
+async def handled_by_parent(rows: JobRows, job: JobRecord, timeout: float | None) -> list[str]:
+    """Return a warning if the job's parent has got its error and gone on; otherwise an empty list."""
+    if (parent := job.parent) is None or job.status == "done":
+        return []
+    keys, map_name = rows.of_queue(parent.queue).keys_of(parent), parent.name.rpartition("[")[0]
+    own = tuple(keys.named("step caught", name) for name in filter(None, (parent.name, map_name)))
+    async for row in scan(rows.store, *below(keys.of_run("step caught")), timeout=timeout):
+        if row.key.startswith(own) or parent.name in codec.decode_row(row.value, Caught, "an error").children:
+            return [
+                f"its parent {parent.id!r:.80} has handled its error, and may have undone the work, as by a"
+                f" refund. The parent won't see a new result unless you retry it from {parent.name!r:.80}"
+            ]
+    return []
 
 
 async def _failed_children(

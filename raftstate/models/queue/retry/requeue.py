@@ -14,7 +14,7 @@ from raftstate.models.base.merging import Commit
 from raftstate.models.codec import codec
 from raftstate.models.queue.retry import dropping
 from raftstate.models.queue.retry.plan import Drop, RetryPlan, drop_from, plan_for
-from raftstate.models.queue.retry.remedy import remedy_for
+from raftstate.models.queue.retry.remedy import handled_by_parent, remedy_for
 from raftstate.models.queue.stored.record import ENDED, JobRecord, queued_us
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_record import JobLink, LastRetry
@@ -32,6 +32,8 @@ class Retry(NamedTuple):
     id: str
     keep_s: float
     timeout: float | None
+    with_parent: bool = False
+    """Whether its parent is retried, too."""
 
     @property
     def _what(self) -> str:
@@ -115,6 +117,8 @@ class Retry(NamedTuple):
         keys = self.rows.keys_of(job)
         # A job that died while undoing its work after a tidy cancel continues to undo it.
         marks = () if job.status == "dead" else (Delete(keys.tidy), Delete(keys.of_run("step cancelled")))
+        for warning in [] if self.with_parent else await handled_by_parent(self.rows, job, self.timeout):
+            log.warning("%s runs again, but %s", self._what, warning)
         remedy = await remedy_for(self.rows, job, self.timeout)
         # Retry the children first. Otherwise their old errors could kill this job again.
         obstacles = [*remedy.obstacles, *[await self._retry_child(link) for link in remedy.children]]
@@ -130,7 +134,10 @@ class Retry(NamedTuple):
 
     async def _retry_child(self, link: JobLink) -> str | None:
         """Retry a child if it is still dead. Return why it will fail this job again; None: it won't."""
-        retry, seen = self._replace(rows=self.rows.of_queue(link.queue), id=link.id), list[JobRecord]()
+        retry, seen = (
+            self._replace(rows=self.rows.of_queue(link.queue), id=link.id, with_parent=True),
+            list[JobRecord](),
+        )
 
         async def read() -> JobRecord:
             child = await retry.rows.get(link.id, timeout=self.timeout)

@@ -22,6 +22,7 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.journal import Call
+from raftstate.models.queue.run.raised import Raised
 from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.run.waits import PollResult, Waiting
 from raftstate.models.queue.stored import adding
@@ -295,7 +296,9 @@ class Joining(Waiting):
         error: Exception = JobFailedError(f"{what} was {outcome.status}")
         if outcome.status == "dead" and outcome.failure is not None:
             error = exception_of(outcome.failure, what)
-        if not await run.fail_call(self.call, error, change, self.children, failed):
+        if not await run.fail_call(
+            self.call, Raised(self.call, error, children=self.children), change, *failed
+        ):
             return False
         self._report(ended)
         raise error

@@ -394,7 +394,7 @@ class Journal:
     def _must_save_order(self) -> bool:
         """Return whether a run after a crash would need the order that has led to the held calls."""
         is_shared = not self._is_alone()
-        # A replay must reach all waits before one ends, or a sibling could overtake the one that woke the job.
+        # A replay must reach all waits first, or a sibling could overtake the one that woke the job.
         needed = (it.key for it in self._held.values() if it.must_be_listed or (is_shared and it.waits))
         return any(key in self._unlisted for key in needed) or bool(
             self._notes or (is_shared and self.order.unsaved)

@@ -21,13 +21,12 @@ import math
 import sys
 from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from threading import Thread
 from types import TracebackType
 from typing import Any, Literal
-from weakref import WeakKeyDictionary
 
 Task = asyncio.Task[Any]
 Caller = Task | Thread
@@ -55,6 +54,8 @@ class Made:
     """Whether its task was cancelled."""
     undoing: tuple[Task, ...] = ()
     """The tasks of its lineage that were being cancelled."""
+    awaited: Mapping[Caller, object] = {}
+    """What the tasks above its own were awaiting."""
 
     def __init__(self, name: str, kind: Kind) -> None:
         self.name = name
@@ -77,6 +78,7 @@ class Raised:
         is_replayed: an earlier run has stored it.
         trace: its traceback when its task ended. That changes when another task gets the error.
         out_at: when it was first seen outside its task.
+        awaited: see `Made`.
     """
 
     call: Made
@@ -88,6 +90,7 @@ class Raised:
     at: int = 0
     trace: TracebackType | None = None
     out_at: float = math.inf
+    awaited: Mapping[Caller, object] = field(default_factory=dict)
 
 
 class RaisedErrors:
@@ -99,8 +102,10 @@ class RaisedErrors:
         self._calls: list[Made] = []
         self.raised: list[Raised] = []
         self._in_ended_tasks: list[Raised] = []
-        self._first_seen: WeakKeyDictionary[Task, int] | None = None
+        self._first_seen: dict[Task, int] = {}
         """For each task, the time of the first error at which it existed."""
+        self._last_seen: dict[Task, int] = {}
+        """For each of these, the time of the last call by a younger task at which it still ran."""
 
     def note_call(self, call: Made) -> None:
         """Record that a call is made."""
@@ -108,6 +113,9 @@ class RaisedErrors:
         self._calls.append(call)
         if self.raised:
             call.undoing = tuple(task for task in call.lineage if task.cancelling())
+            call.awaited = _awaited_above(call)
+            if call.caller not in self._first_seen:
+                self._last_seen |= {task: call.made_at for task in self._first_seen if not task.done()}
             for each in self._in_ended_tasks:
                 if each.trace is not each.error.__traceback__:
                     each.out_at = min(each.out_at, call.made_at)
@@ -121,7 +129,7 @@ class RaisedErrors:
         raised.at = next(self._clock)
         self.raised.append(raised)
         if raised.call.lineage:
-            self._first_seen = self._first_seen or WeakKeyDictionary()
+            raised.awaited = _awaited_above(raised.call)
             for task in asyncio.all_tasks():
                 self._first_seen.setdefault(task, raised.at)
             for task in raised.call.lineage:
@@ -141,22 +149,27 @@ class RaisedErrors:
 
     def followers(self, raised: Raised, calls: list[Made]) -> Iterator[Made]:
         """Yield those of the later calls that were made on an error's way out of the function."""
-        error, own = raised.error, raised.call.caller
-        first_seen: Mapping[Task, int] = self._first_seen or {}
+        error, own, first_seen = raised.error, raised.call.caller, self._first_seen
         # These tasks were in calls of their own, so they were not waiting for the error.
         busy = {it.caller for it in self._calls if it.made_at < raised.at < it.left_at and not it.is_cut}
+        passed = {task for task in first_seen if task is not own and _has_ended_with(task, error)}
         for call in calls:
-            is_handler = _leads_to(call.handling, error)
+            is_out = raised.out_at <= call.made_at
+            asleep = {task for task, awaited in call.awaited.items() if raised.awaited.get(task) is awaited}
+            is_caught = is_out and not passed and self._main in asleep  # by a sibling that awaits its task
+            # A task that is younger than the error acts for the one that has started it.
+            task = next(
+                (it for it in reversed(call.lineage) if first_seen.get(it, math.inf) <= raised.at), own
+            )
             if not call.lineage:  # a thread of a pool that takes its next item has not handled anything
-                is_follower = is_handler or call.caller is self._main
+                is_follower = call.caller is self._main
+            elif task in asleep:  # so a task that has never made a call has started it
+                is_follower = is_caught or any(self._last_seen.get(it, 0) >= call.made_at for it in passed)
+            elif task is own or task is self._main or task in passed:
+                is_follower = is_out or task not in busy
             else:
-                # A task that is younger than the error acts for the one that has started it.
-                older = (it for it in reversed(call.lineage) if first_seen.get(it, math.inf) <= raised.at)
-                task = next(older, own)
-                is_on_way = task is own or task is self._main or _has_ended_with(task, error)
-                may_know = task not in busy or raised.out_at <= call.made_at
-                is_follower = is_handler or task in call.undoing or (is_on_way and may_know)
-            if is_follower:
+                is_follower = is_caught
+            if is_follower or task in call.undoing or _leads_to(call.handling, error):
                 yield call
 
     def to_keep(self, escaped: BaseException | None, is_typed: bool) -> set[Raised]:
@@ -179,10 +192,18 @@ class RaisedErrors:
         )
 
 
-def _has_ended_with(task: Caller, error: Exception) -> bool:
-    if isinstance(task, Thread) or not task.done() or task.cancelled():
-        return False
-    return _leads_to(task.exception(), error)
+def _awaited_above(call: Made) -> dict[Caller, object]:
+    """Return the innermost awaitable of each task above a call's. It changes whenever the task runs."""
+    found: dict[Caller, object] = {}
+    for task in call.lineage[:-1]:
+        found[task] = task.get_coro()
+        while (inner := getattr(found[task], "cr_await", None)) is not None:
+            found[task] = inner
+    return found
+
+
+def _has_ended_with(task: Task, error: Exception) -> bool:
+    return task.done() and not task.cancelled() and _leads_to(task.exception(), error)
 
 
 def _leads_to(error: BaseException | None, cause: Exception) -> bool:

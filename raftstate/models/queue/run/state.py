@@ -241,16 +241,9 @@ class JobRun(JobClaim):
             self.calls.cancels.note_outcome(call)
             self._has_new_outcome |= call.journal.scope is None
 
-    async def fail_call(
-        self,
-        call: Call,
-        error: Exception,
-        change: Change = Change(),
-        children: tuple[str, ...] = (),  # noqa: B008
-        failed: tuple[str, ...] = (),
-    ) -> bool:
-        """Like `end_call`, for an error that the caller then raises. `children`, `failed`: those of a join."""
-        journal, raised = call.journal, Raised(call, error, children=children)
+    async def fail_call(self, call: Call, raised: Raised, change: Change, *failed: str) -> bool:
+        """Like `end_call`, for an error that the caller then raises. `failed`: the children behind it."""
+        journal, error = call.journal, raised.error
         if call.rank is None and not journal.is_closed and not self.is_stopped:
             raised.row, raised.number = self._caught_key(journal, call.name), journal.caught[call.name]
             rank = 0 if journal.scope is not None else next(self.calls.error_ranks)
@@ -368,7 +361,7 @@ class JobRun(JobClaim):
         if call.journal.scope is None:
             await self.require_function()
         if cancels.is_told:
-            await self.fail_call(call, error)
+            await self.fail_call(call, Raised(call, error), Change())
             raise error
         puts = Put(cancels.key, name), self.entry(TimelineRow("cancel", call.name))
         if not await call.journal.store(call, Change((unmoved(cancels.key, None),), puts)):

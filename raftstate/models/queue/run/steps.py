@@ -248,7 +248,7 @@ class JobSteps(StepRunner):
             inner.close()
         if not call.is_over:
             with suppress(ConflictError):  # the claim has ended, and the next call says so
-                await self.run.fail_call(call, error)
+                await self.run.fail_call(call, Raised(call, error), Change())
         if not self.run.has_raised(error):
             self.run.note_error(call.journal, Raised(call, error))
 

@@ -1,8 +1,8 @@
 """Tracks the tasks and threads in which a job's function makes calls: steps, waits and starts of children.
 
 A job may only *park* (give up its worker during a wait) when none of them can make progress. To find that
-out, this module inspects what each task awaits. That decides only how soon a job frees its worker, and how the
-tasks that it leaves behind end. No outcome, order or error depends on it.
+out, this module inspects what each task awaits. That decides only how soon a job frees its worker, and how
+the tasks that it leaves behind end. No outcome, order or error depends on it.
 """
 
 from __future__ import annotations

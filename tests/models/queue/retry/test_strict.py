@@ -11,6 +11,7 @@ import pytest
 
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue, Job
+from raftstate.models.queue.run import journal
 from tests.models.queue.test_waits import DAY, fail, settle
 
 
@@ -73,7 +74,10 @@ async def test_a_branch_may_go_on_before_another_has_replayed(queue: AsyncQueue,
 
 
 @pytest.mark.parametrize("trouble", ["error", "timeout"])
-async def test_the_handler_of_an_earlier_try_may_be_left_out(queue: AsyncQueue, trouble: str) -> None:
+async def test_the_handler_of_an_earlier_try_may_be_left_out(
+    queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, trouble: str
+) -> None:
+    monkeypatch.setattr(journal, "GAP_TIMEOUT_S", 0.01)  # it counts against the function's own timeout
     tries = Counter[str]()
 
     async def flaky() -> None:
