@@ -103,6 +103,10 @@ class StepRunner:
         """Wait after a failed attempt."""
         await asyncio.sleep(pause_s)
 
+    def _replay_at_once(self, name: str) -> StepResult | None:
+        """Return a step's result if that is at hand, and the step needs nothing else."""
+        return None
+
     def _call_function(self, name: str, function: Callable[[], Any]) -> Any:
         """Call a step's function for one attempt, in the task or on the thread that runs it."""
         return function()
@@ -146,6 +150,8 @@ class StepRunner:
             StepFailedError: the step has failed for good; see `with_options`.
         """
         name = plain_name(name)
+        if callable(function) and (stored := self._replay_at_once(name)) is not None:
+            return stored.value
         with self._calling(name):
             found = await self._begin(name, function)
             if not isinstance(found, StepResult):

@@ -31,6 +31,11 @@ class StoredRows:
         self._has_read_all = False
         self._requested: set[bytes] = set()
 
+    @property
+    def complete(self) -> dict[bytes, Row]:
+        """The rows that no `get` has taken, if all were read ahead. Otherwise none."""
+        return self._rows if self._rows is not None and self._has_read_all else {}
+
     async def get(self, store: Store, key: bytes) -> Row | None:
         """Return a row, or None."""
         row = (await self.ahead(store)).pop(key, None)

@@ -26,6 +26,8 @@ def run_step(
 ) -> Any:
     """Run a step once and return its stored result; see `StepRunner.step`."""
     name, run = plain_name(name), partial(_run_unwrapping_stop_iteration, run)
+    if callable(function) and (stored := steps._replay_at_once(name)) is not None:
+        return stored.value
     with steps._calling(name):
         found = run(steps._begin(name, function))
         if not isinstance(found, StepResult):

@@ -189,7 +189,9 @@ class WorkerCalls:
             name: the wait's name.
             time: seconds, a `timedelta`, or a `datetime` with a time zone. A time that is over counts as 0.
         """
-        await self._wait(Waiting, _new_wait("sleep", name, time, "time"))
+        new = _new_wait("sleep", name, time, "time")
+        if self._steps.replay_wait(new.name, "sleep") is None:
+            await self._wait(Waiting, new)
 
     async def _wait(self, kind: Callable[..., W], new: WaitRecord, *more: Any) -> W:
         with self._steps.named_call(new.name, "wait"):
@@ -219,10 +221,12 @@ class WorkerCalls:
             WaitTimeoutError: no message came in time, and there is no `default`.
         """
         topic = name if topic is None else topic
-        wait = await self._receive(name, topic, timeout, question)
-        if wait.value is None and default is NO_DEFAULT:
-            raise wait.timed_out()
-        return default if wait.value is None else codec.decode(wait.value)
+        raw = await self._receive(name, topic, timeout, question)
+        if isinstance(raw, bytes):
+            return codec.decode(raw)
+        if default is NO_DEFAULT:
+            raise raw.timed_out()
+        return default
 
     async def _receive(
         self,
@@ -232,9 +236,11 @@ class WorkerCalls:
         question: object,
         schema: str = "",
         on_begin: Callable[[], Awaitable[None]] | None = None,
-    ) -> Receiving:
-        """Return a wait for a message, once it has ended. `on_begin`: is called if the wait is new."""
+    ) -> bytes | Receiving:
+        """Return an encoded message, or the wait if none came in time. `on_begin`: is called if it is new."""
         check_name(name, "wait")
+        if (stored := self._steps.replay_wait(plain_name(name), "message")) and stored.value is not None:
+            return stored.value
         topic = plain_name(topic)
         check_name(topic, "message", "topic")
         encoded_question = b"" if question is None else codec.encode(question, "question")
@@ -245,7 +251,8 @@ class WorkerCalls:
             )
         new = _new_wait("message", name, timeout, "timeout")
         new = replace(new, topic=topic, question=encoded_question, schema=schema)
-        return await self._wait(Receiving, new, on_begin)
+        wait = await self._wait(Receiving, new, on_begin)
+        return wait if wait.value is None else wait.value
 
     async def start(
         self,

@@ -188,6 +188,11 @@ class JobClaim:
         """Return a step's row, or None. It may be cached, so use this only for rows with no other writer."""
         return await self._stored.get(self.rows.store, key)
 
+    @property
+    def cached(self) -> dict[bytes, Row]:
+        """What `read_ahead` would return, if that has been read and is complete. Otherwise nothing."""
+        return self._stored.complete
+
     async def read_ahead(self) -> dict[bytes, Row]:
         """Return the cached step rows that `stored` has not taken yet. The cache may be incomplete."""
         return await self._stored.ahead(self.rows.store)

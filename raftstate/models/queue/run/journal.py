@@ -63,8 +63,7 @@ class Call(Made):
         super().__init__(name, kind)
         self.journal = journal
         self.loop = asyncio.get_running_loop()
-        part = id_component(name, "step", "name")
-        self.key = f"{journal.outcomes.get(name, 0)} {part.hex() if isinstance(part, bytes) else part}"
+        self.key = journal.key_of(name)
 
     def __enter__(self) -> None:
         pass
@@ -154,6 +153,30 @@ class Journal:
         self._straight_from = max(shared, default=0)
 
     # ---- for the callers
+
+    def key_of(self, name: str) -> str:
+        """Return the key of the next call with this name; see `Entry`."""
+        part = id_component(name, "step", "name")
+        return f"{self.outcomes.get(name, 0)} {part.hex() if isinstance(part, bytes) else part}"
+
+    def pass_entry(self, name: str, kind: Kind, caller: Caller | None) -> bool:
+        """Deliver a stored result at once, if straight-line code asks for the next entry. Return if it did.
+
+        This does what `add` and `leave` would do, in a fraction of their time.
+        """
+        entries, key = self.order.entries, self.key_of(name)
+        is_idle = not (self._open or self._turns or self.is_closed) and caller is self._main
+        if not (is_idle and self._is_alone() and self._at < len(entries)):
+            return False
+        if entries[self._at] != (key, {key: OWN}):
+            return False
+        self._at += 1
+        self._made.add(key)
+        self.outcomes[name] = self.outcomes.get(name, 0) + 1
+        if self.errors.raised:
+            self.errors.note_call(call := Made(name, kind, caller))
+            self.errors.note_end(call)
+        return True
 
     def add(self, call: Call, rank: int | None) -> None:
         """Take a call. `rank`: see `Call`."""

@@ -57,11 +57,11 @@ class Made:
     awaited: Mapping[Caller, object] = {}
     """What the tasks above its own were awaiting."""
 
-    def __init__(self, name: str, kind: Kind) -> None:
+    def __init__(self, name: str, kind: Kind, caller: Caller | None = None) -> None:
         self.name = name
         self.kind = kind
         self.waits = kind not in ("step", "child")
-        on_thread = calling_thread.get(None)
+        on_thread = (caller, sys.exception()) if isinstance(caller, Thread) else calling_thread.get(None)
         self.lineage = () if on_thread else note_task()
         self.caller: Caller
         self.caller, self.handling = on_thread or (self.lineage[-1], sys.exception())

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 from contextvars import ContextVar
 from itertools import count
-from threading import Thread
+from threading import Thread, current_thread
 from typing import Any, NoReturn, Protocol, TypeVar
 
 import msgspec
@@ -41,7 +41,7 @@ from raftstate.models.queue.run.claim import JobClaim, Suspended
 from raftstate.models.queue.run.failing import end_failed_try, read_failures
 from raftstate.models.queue.run.journal import Call, Journal
 from raftstate.models.queue.run.order import Order
-from raftstate.models.queue.run.raised import Kind, Raised, linked_errors, note_task
+from raftstate.models.queue.run.raised import Kind, Raised, calling_thread, linked_errors, note_task
 from raftstate.models.queue.run.replay import Replay
 from raftstate.models.queue.run.slow_steps import SlowSteps
 from raftstate.models.queue.run.strict import StrictOrder
@@ -99,6 +99,8 @@ class _Calls:
         self.orders: dict[str | None, Order] = {}
         self.raised: list[tuple[Journal, Raised]] = []
         """The errors of all calls, also of inner ones."""
+        self.has_errors = False
+        """Whether earlier runs have stored any."""
         self.error_ranks = count(1)
         self.failures: dict[str, int] = {}
         self.order = CallOrder(run.numbers)
@@ -174,6 +176,21 @@ class JobRun(JobClaim):
         return super().entry(self.calls.order.with_notes(entry))
 
     # ---- a call, from its stored outcome or its beginning to its delivery
+
+    def replay_at_once(self, name: str, kind: Kind, key: bytes) -> bool:
+        """Pass a call whose result is in the row `key`, if that needs none of the work of `begin_call`."""
+        calls, cached = self.calls, self.cached
+        if key not in cached or not calls.journal.is_loaded or self.ending is not None or self.is_stopped:
+            return False
+        has_error = calls.has_errors and self._caught_key(calls.journal, name) in cached
+        if has_error or name == calls.cancels.first_call or calls.replay.was_open(name):
+            return False
+        on_thread = calling_thread.get(None)
+        caller = asyncio.current_task() if self.thread is None else on_thread[0] if on_thread else current_thread()
+        if inner_journal.get() is not None or not calls.journal.pass_entry(name, kind, caller):
+            return False
+        calls.replay.note_call(None)
+        return True
 
     async def begin_call(
         self, name: str, kind: Kind, find: Callable[[], Awaitable[T | None]], children: tuple[str, ...] = ()
@@ -303,6 +320,7 @@ class JobRun(JobClaim):
             await self._delete_earlier()
         for key, row in (await self.read_ahead()).items():
             if key.startswith(prefix):
+                calls.has_errors = True
                 with suppress(DataLossError):  # the call that needs this row reports that
                     calls.journal.old_errors.add(codec.decode_row(row.value, Caught, "an error").order)
         calls.journal.old_errors.discard(0)

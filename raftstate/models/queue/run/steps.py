@@ -33,7 +33,7 @@ from raftstate.models.queue.run.state import JobRun, inner_journal
 from raftstate.models.queue.run.waits import POLL_S, Pausing
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_keys import check_name
-from raftstate.models.queue.stored.wait_record import StepPause, WaitRecord
+from raftstate.models.queue.stored.wait_record import StepPause, WaitKind, WaitRecord
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.protocol.operations import Delete, Put
 
@@ -123,6 +123,27 @@ class JobSteps(StepRunner):
             self.run.calls.slow.drop(name)
             if is_main_thread:
                 self.run.own_steps -= 1
+
+    def _replay_at_once(self, name: str) -> StepResult | None:
+        run = self.run
+        key = run.keys.named("step", name)
+        if name in self._begun or not run.replay_at_once(name, "step", key):
+            return None
+        self._use_name(name)
+        return StepResult(name, codec.decode(run.cached[key].value), None)
+
+    def replay_wait(self, name: str, kind: WaitKind) -> WaitRecord | None:
+        """Do the same for a wait that has ended. None: it must take the long way."""
+        run, key = self.run, self.run.keys.named("step wait", name)
+        if name in self._begun or (row := run.cached.get(key)) is None:
+            return None
+        wait = codec.decode_row(row.value, WaitRecord, "a wait")
+        has_result = wait.ended_ms and (kind == "sleep" or wait.value is not None)
+        if wait.kind != kind or not has_result or not run.replay_at_once(name, kind, key):
+            return None
+        self._use_name(name)
+        run.calls.order.end_wait(name)
+        return wait
 
     def _call_function(self, name: str, function: Callable[[], Any]) -> Any:
         main = threading.current_thread() if self.run.thread else asyncio.current_task()

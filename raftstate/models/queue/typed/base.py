@@ -263,21 +263,21 @@ class BaseContext:
         name = topic.name if name is None else name
         writer, shape = self._shared.writer, topic._shape
         if question is None:
-            wait = await self._job._receive(name, topic.name, timeout, None)
+            raw = await self._job._receive(name, topic.name, timeout, None)
         else:
             fields = {"name": plain_name(name), "topic": topic.name, "question": question}
             ask = partial(writer.write, "question", _event_data(fields))
-            wait = await self._job._receive(name, topic.name, timeout, question, _schema_of(shape), ask)
-            answered = {"name": fields["name"], "timed_out": wait.value is None}
+            raw = await self._job._receive(name, topic.name, timeout, question, _schema_of(shape), ask)
+            answered = {"name": fields["name"], "timed_out": not isinstance(raw, bytes)}
             await writer.emit("answered", _event_data(answered))
-        if (raw := wait.value) is not None:
+        if isinstance(raw, bytes):
             try:
                 return shape.decode(raw, f"the message on topic {topic.name!r:.80}")
             except InvalidArgumentError as error:  # each try gets this message again
                 advice = f"To wait for another one, retry the job with from_step={plain_name(name)!r:.80}"
                 raise InvalidArgumentError(f"{error.message.rstrip('.')}. {advice}") from error.__cause__
         if default is NO_DEFAULT:
-            raise wait.timed_out()
+            raise raw.timed_out()
         return default
 
     async def _emit(self, kind: str, data: object) -> None:
