@@ -7,9 +7,13 @@ that are read, which another version of the program may have stored.
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 from collections.abc import Callable, Mapping
 from functools import cached_property, lru_cache
+from types import FunctionType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -159,6 +163,9 @@ def _shape(key: _Key) -> Shape:
     return _Annotated(key.hint)
 
 
+_results: WeakKeyDictionary[Callable[..., object], Shape] = WeakKeyDictionary()
+
+
 def result_shape(
     function: Callable[..., object],
     args: tuple[object, ...],
@@ -166,7 +173,14 @@ def result_shape(
     named: Mapping[str, object] | None = None,
 ) -> Shape:
     """Return the shape of what a call returns, once it is awaited. Raises as `shape_of` does."""
-    return _shape_in(function, RESULT, args, named or {}, what)
+    # A replay asks for each step. Only a class among the arguments can change a plain function's shape.
+    is_fixed = type(function) is FunctionType and not named and not any(isinstance(it, type) for it in args)
+    if is_fixed and (known := _results.get(function)) is not None:
+        return known
+    shape = _shape_in(function, RESULT, args, named or {}, what)
+    if is_fixed and inspect.unwrap(function) is not asyncio.to_thread:
+        _results[function] = shape
+    return shape
 
 
 def parameter_shape(function: Callable[..., object], name: str, what: str) -> Shape:

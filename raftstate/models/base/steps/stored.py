@@ -8,8 +8,7 @@ from raftstate._util.loop_lock import LoopLock
 from raftstate.errors import DataLossError
 from raftstate.models.base.store import Row, Store
 
-_FIRST_ROWS, _ROWS_MAX = 32, 1_000
-"""The first page is short, because it tells how large the rows are."""
+_ROWS_MAX = 1_000
 _PAGE_BYTES, _HELD_BYTES_MAX = 4 << 20, 32 << 20
 
 
@@ -53,7 +52,7 @@ class StoredRows:
 
     async def _read(self, store: Store) -> dict[bytes, Row]:
         rows: dict[bytes, Row] = {}
-        (start, end), limit, size = self._span, _FIRST_ROWS, 1
+        (start, end), limit, size = self._span, _ROWS_MAX, 1
         with suppress(DataLossError):  # then each row is read alone, and a damaged one costs only its step
             while size < _HELD_BYTES_MAX:
                 page = await store.range(start, end, limit=limit, skip_count=True)

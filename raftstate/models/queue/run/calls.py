@@ -239,7 +239,8 @@ class WorkerCalls:
     ) -> bytes | Receiving:
         """Return an encoded message, or the wait if none came in time. `on_begin`: is called if it is new."""
         check_name(name, "wait")
-        if (stored := self._steps.replay_wait(plain_name(name), "message")) and stored.value is not None:
+        stored = self._steps.replay_wait(plain_name(name), "message")
+        if stored is not None and stored.value is not None:
             return stored.value
         topic = plain_name(topic)
         check_name(topic, "message", "topic")

@@ -24,11 +24,11 @@ import heapq
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Generator
+from hashlib import blake2b
 from types import TracebackType
 from typing import NamedTuple
 
 from raftstate.models.base.change import Change, batches
-from raftstate.models.base.records import id_component
 from raftstate.models.base.steps.blocks import block
 from raftstate.models.queue.run.cancel import CancelCheck
 from raftstate.models.queue.run.claim import JobClaim
@@ -42,6 +42,8 @@ TURNS = 12
 """Turns of the event loop between two deliveries. An outcome takes two to pass a `gather`."""
 CALL_TIMEOUT_S, GAP_TIMEOUT_S = 10.0, 1.0
 """How long a replay waits for a listed call: as a rule, and after a gap."""
+_NAME_MAX = 60
+"""The order holds only so many characters of a name, and a hash."""
 _REPORTS_MAX = 8
 """How many log lines and events may hold up the next delivery. A task may write them without end."""
 _OUTCOMES_MAX, _OUTCOME_BYTES_MAX, _ROWS_MAX, _ROW_BYTES_MAX = 25, 500_000, 20, 200_000
@@ -156,8 +158,8 @@ class Journal:
 
     def key_of(self, name: str) -> str:
         """Return the key of the next call with this name; see `Entry`."""
-        part = id_component(name, "step", "name")
-        return f"{self.outcomes.get(name, 0)} {part.hex() if isinstance(part, bytes) else part}"
+        short = name if len(name) <= _NAME_MAX else name[:_NAME_MAX] + blake2b(name.encode()).hexdigest()[:32]
+        return f"{self.outcomes.get(name, 0)} {short}"
 
     def pass_entry(self, name: str, kind: Kind, caller: Caller | None) -> bool:
         """Deliver a stored result at once, if straight-line code asks for the next entry. Return if it did.

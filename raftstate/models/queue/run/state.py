@@ -177,19 +177,22 @@ class JobRun(JobClaim):
 
     # ---- a call, from its stored outcome or its beginning to its delivery
 
-    def replay_at_once(self, name: str, kind: Kind, key: bytes) -> bool:
-        """Pass a call whose result is in the row `key`, if that needs none of the work of `begin_call`."""
-        calls, cached = self.calls, self.cached
-        if key not in cached or not calls.journal.is_loaded or self.ending is not None or self.is_stopped:
+    def replay_at_once(self, name: str, kind: Kind) -> bool:
+        """Pass a call whose result is `cached`, if that needs none of the work of `begin_call`."""
+        calls = self.calls
+        if self.ending is not None or self.is_stopped or not calls.journal.is_loaded or inner_journal.get():
             return False
-        has_error = calls.has_errors and self._caught_key(calls.journal, name) in cached
+        has_error = calls.has_errors and self._caught_key(calls.journal, name) in self.cached
         if has_error or name == calls.cancels.first_call or calls.replay.was_open(name):
             return False
         on_thread = calling_thread.get(None)
-        caller = asyncio.current_task() if self.thread is None else on_thread[0] if on_thread else current_thread()
-        if inner_journal.get() is not None or not calls.journal.pass_entry(name, kind, caller):
+        caller = (
+            asyncio.current_task() if self.thread is None else on_thread[0] if on_thread else current_thread()
+        )
+        if not calls.journal.pass_entry(name, kind, caller):
             return False
         calls.replay.note_call(None)
+        calls.order.begin(name, None)
         return True
 
     async def begin_call(

@@ -28,7 +28,7 @@ from raftstate.models.codec import codec
 from raftstate.models.queue.run.arguments import describe_arguments
 from raftstate.models.queue.run.children import Joining
 from raftstate.models.queue.run.journal import Call, Journal
-from raftstate.models.queue.run.raised import Raised
+from raftstate.models.queue.run.raised import Kind, Raised
 from raftstate.models.queue.run.state import JobRun, inner_journal
 from raftstate.models.queue.run.waits import POLL_S, Pausing
 from raftstate.models.queue.stored.rows import log
@@ -127,21 +127,29 @@ class JobSteps(StepRunner):
     def _replay_at_once(self, name: str) -> StepResult | None:
         run = self.run
         key = run.keys.named("step", name)
-        if name in self._begun or not run.replay_at_once(name, "step", key):
+        if (row := run.cached.get(key)) is None or not self._pass(name, "step"):
             return None
-        self._use_name(name)
-        return StepResult(name, codec.decode(run.cached[key].value), None)
+        return StepResult(name, codec.decode(row.value), None)
+
+    def _pass(self, name: str, kind: Kind) -> bool:
+        if (
+            name in self._begun
+            or len(self._begun) + 1 == _MANY_STEPS
+            or not self.run.replay_at_once(name, kind)
+        ):
+            return False
+        self._begun[name] = 0
+        return True
 
     def replay_wait(self, name: str, kind: WaitKind) -> WaitRecord | None:
         """Do the same for a wait that has ended. None: it must take the long way."""
         run, key = self.run, self.run.keys.named("step wait", name)
-        if name in self._begun or (row := run.cached.get(key)) is None:
+        if (row := run.cached.get(key)) is None:
             return None
         wait = codec.decode_row(row.value, WaitRecord, "a wait")
         has_result = wait.ended_ms and (kind == "sleep" or wait.value is not None)
-        if wait.kind != kind or not has_result or not run.replay_at_once(name, kind, key):
+        if wait.kind != kind or not has_result or not self._pass(name, kind):
             return None
-        self._use_name(name)
         run.calls.order.end_wait(name)
         return wait
 

@@ -32,10 +32,11 @@ comes before them. Those that begin with "step" are read as one interval.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from hashlib import blake2b
 
 from raftstate.errors import InvalidArgumentError
-from raftstate.models.base.records import id_component
+from raftstate.models.base.records import ID_BYTES_MAX, id_component
 from raftstate.models.base.tuples import Element, pack
 
 MESSAGE_COUNT = pack(("message count",))
@@ -51,6 +52,11 @@ def check_name(name: str, what: str, field: str = "name") -> None:
             f"the {what}'s {field} has {len(name):,} characters; the limit is {NAME_LENGTH_MAX:,}",
             field=field,
         )
+
+
+@lru_cache(maxsize=8_192)  # each replay needs the same keys again
+def _packed_call(kind: str, name: str, *number: int) -> bytes:
+    return pack((kind, id_component(name, "step", "name"), *number))
 
 
 class JobKeys:
@@ -105,7 +111,8 @@ class JobKeys:
 
     def named(self, kind: str, name: str, *number: int) -> bytes:
         """Return the key of a named call of this generation. Raises InvalidArgumentError."""
-        return self.of_run(kind, id_component(name, "step", "name"), *number)
+        is_short = type(name) is str and len(name) <= ID_BYTES_MAX
+        return self._run + (_packed_call if is_short else _packed_call.__wrapped__)(kind, name, *number)
 
     @property
     def steps(self) -> tuple[bytes, bytes]:
