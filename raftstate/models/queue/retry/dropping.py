@@ -13,7 +13,9 @@ was at some earlier time.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterable
+from typing import cast
 
 import msgspec
 from msgspec.structs import replace
@@ -21,14 +23,15 @@ from msgspec.structs import replace
 from raftstate.models.base.arguments import plain_name
 from raftstate.models.base.change import Change
 from raftstate.models.base.records import now_ms
+from raftstate.models.base.scan import scan
+from raftstate.models.base.tuples import unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.cancelling import cancel_links
-from raftstate.models.queue.retry.messages import drop_messages
 from raftstate.models.queue.retry.plan import Drop, drop_from
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
-from raftstate.models.queue.stored.wait_record import LastRetry
+from raftstate.models.queue.stored.wait_record import LastRetry, Sent
 from raftstate.models.queue.timeline.events import ROW_OF, TimelineRow
 from raftstate.models.queue.timeline.history import Call, History, Written
 from raftstate.protocol.operations import Delete, Put
@@ -87,9 +90,7 @@ class Dropper:
             return False  # it may run again, and then the history has its new children
         drop = drop_from(history, self._retry.from_step, what)
         await cancel_links(rows, drop.children, self._keep_s, timeout)
-        dropped = set(drop.calls)
-        kept = [call.wait for call in history.calls.values() if call.wait and call not in dropped]
-        changes = await drop_messages(rows, job, drop.topics, kept, number, timeout)
+        changes = await self._drop_messages(history, drop)
         if not await self._commit([*changes, *self._drop_marks(history, drop)]):
             return False
         calls = sorted(drop.calls, key=lambda call: call.latest, reverse=True)
@@ -98,6 +99,37 @@ class Dropper:
             if not await self._commit(change for changes in changes_by_call for change in changes):
                 return False
         return True
+
+    async def _drop_messages(self, history: History, drop: Drop) -> list[Change]:
+        """Return the changes that move unread messages to the timeline, and free ids.
+
+        A dropped `receive` must wait for a new message. The unread messages of its topic are dropped, because
+        they answer the old question, too. Their ids become free again, as do the ids of the messages that it
+        had taken. Otherwise the second answer would be ignored as a duplicate. The ids of the other waits'
+        messages stay taken.
+        """
+        if not (topics := drop.topics):
+            return []
+        rows, job, keys, timeout = self._rows, self._job, self._keys, self._timeout
+        changes = []
+        for topic, row in await drop.unread(rows, job, timeout):
+            entry = TimelineRow("message", topic, dropped_by=self._retry.number, dropped_row=row.value)
+            key = keys.of_run("timeline", job.ended_ms, 0, cast(int, unpack(row.key)[-1]))
+            changes.append(Change((), (Put(key, msgspec.msgpack.encode(entry)), Delete(row.key))))
+        dropped = set(drop.calls)
+        kept = [call.wait for call in history.calls.values() if call.wait and call not in dropped]
+        taken = Counter(
+            Sent.of(wait.topic, wait.value) for wait in kept if wait.topic and wait.value is not None
+        )
+        ids = [row async for row in scan(rows.store, *below(keys.message_ids), timeout=timeout)]
+        for row in sorted(ids, key=lambda row: row.create_revision):
+            # An earlier release did not note the message. A lost answer is worse than one that comes twice.
+            sent = decode_row(row.value, Sent, "the id of a message") if row.value else None
+            if sent is not None and taken[sent]:
+                taken[sent] -= 1
+            elif sent is None or sent.topic in topics:
+                changes.append(Change((), (Delete(row.key),)))
+        return changes
 
     def _drop_marks(self, history: History, drop: Drop) -> list[Change]:
         """Return the changes that let events be emitted again, and that drop a tidy cancel."""

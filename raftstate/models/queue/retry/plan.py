@@ -14,8 +14,8 @@ import msgspec
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
-from raftstate.models.queue.retry.messages import unread_messages
 from raftstate.models.queue.retry.remedy import handled_by_parent, remedy_for
 from raftstate.models.queue.stored.parents import link_in, outcome_in
 from raftstate.models.queue.stored.record import JobRecord
@@ -63,6 +63,14 @@ class Drop(NamedTuple):
     def topics(self) -> set[str]:
         """The topics of the waits among the calls."""
         return {call.wait.topic for call in self.calls if call.wait and call.wait.topic is not None}
+
+    async def unread(self, rows: JobRows, job: JobRecord, timeout: float | None) -> list[tuple[str, Row]]:
+        """Return the messages of these topics that the job has not read, each with its topic."""
+        return [
+            (topic, row)
+            for topic in sorted(self.topics)
+            async for row in scan(rows.store, *below(rows.keys_of(job).message(topic)), timeout=timeout)
+        ]
 
 
 def drop_from(history: History, name: str, what: str) -> Drop:
@@ -166,7 +174,7 @@ async def plan_for(
         tuple(call.name for call in kept),
         tuple(running),
         tuple(remedy.children),
-        len(await unread_messages(rows, job, drop.topics, timeout)),
+        len(await drop.unread(rows, job, timeout)),
         tuple(obstacles),
     )
 
