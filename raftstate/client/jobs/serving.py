@@ -22,9 +22,9 @@ from raftstate.models.queue.sync import pool_for_threads
 from raftstate.models.queue.typed.base import TypedRun
 from raftstate.models.queue.typed.context import AsyncJobContext
 from raftstate.models.queue.typed.sync import JobContext
-from raftstate.models.queue.worker.lease import Runners
-from raftstate.models.queue.worker.pools.mixed import MixedPool
+from raftstate.models.queue.worker.lifecycle import Runners
 from raftstate.models.queue.worker.pools.pool import ByQueue, Calls, Pool, TaskPool
+from raftstate.models.queue.worker.pools.threads import MixedPool
 from raftstate.protocol.limits import as_seconds
 
 T = TypeVar("T")

@@ -40,8 +40,7 @@ from raftstate.models.queue.stored.limits import QueueLimits
 from raftstate.models.queue.stored.record import ENDED, JobRecord, Status, with_owner
 from raftstate.models.queue.stored.rows import JobRows, Listed, log
 from raftstate.models.queue.stored.wait_record import WaitingFor
-from raftstate.models.queue.worker.lease import Runners
-from raftstate.models.queue.worker.lifecycle import AsyncWorker
+from raftstate.models.queue.worker.lifecycle import AsyncWorker, Runners
 from raftstate.models.queue.worker.pools.pool import Calls, Pool, TaskPool
 from raftstate.models.queue.worker.pools.processes import ProcessPool
 from raftstate.protocol.limits import as_seconds, check_flag

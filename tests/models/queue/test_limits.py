@@ -16,7 +16,7 @@ from raftstate.models.base.change import Change
 from raftstate.models.queue.stored.limits import admit
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.worker.finder import JobFinder
-from raftstate.models.queue.worker.lease import Runners
+from raftstate.models.queue.worker.lifecycle import Runners
 from raftstate.models.queue.worker.pools.pool import Calls, TaskPool
 from tests.models.queue import queues
 from tests.models.queue.queues import Clock, echo, queue_on

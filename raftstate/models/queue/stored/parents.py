@@ -1,4 +1,11 @@
-"""Delivers a child's outcome to its parent, in the commit that ends the child; see `JobRows.prepare`."""
+"""Keeps a job's parent informed when the job ends or is deleted; see `JobRows.prepare`.
+
+The commit that ends a child delivers its outcome to its parent.
+
+A tree of jobs stays connected when a job in its middle is deleted, so that a cancel still reaches all of it.
+The deleted job hands its children over to its parent. Each child records which job lists it now, in case it
+is deleted next. All these rows belong to jobs, and are deleted with them.
+"""
 
 from __future__ import annotations
 
@@ -9,18 +16,21 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from raftstate.errors import DataLossError
+from raftstate.errors import DataLossError, PermissionDeniedError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.store import Row
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.stored.record import JobRecord
-from raftstate.models.queue.stored.wait_record import ChildOutcome, JobLink
+from raftstate.models.queue.stored.wait_record import ChildOutcome, JobLink, Parent
+from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
 if TYPE_CHECKING:
     from raftstate.models.queue.stored.rows import JobRows
 
 log = logging.getLogger("raftstate.queue")
+
+_AT_ONCE = 25
 
 
 def link_in(row: Row) -> JobLink:
@@ -89,3 +99,56 @@ async def _notify(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout:
     if any(each.kind == "children" and each.child in (None, name) for each in parent.waits):
         return change + parent_rows.change(parent, parent.as_ready())
     return change + Change((parent_rows.unmoved(parent),))  # it must not park meanwhile
+
+
+# ---- a deleted job's children
+
+
+async def hand_over(rows: JobRows, job: JobRecord, timeout: float | None) -> Change:
+    """Hand over the children of a job that is about to be deleted. Return what that delete must include."""
+    try:
+        return await _hand_over(rows, job, timeout)
+    except (DataLossError, PermissionDeniedError) as error:
+        log.error("queue %r: a cancel won't reach the jobs below job %.200r: %s", rows.name, job.id, error)
+        return Change()
+
+
+async def _hand_over(rows: JobRows, job: JobRecord, timeout: float | None) -> Change:
+    assert job.parent is not None
+    keys, store = rows.keys_of(job), rows.store
+    start, end = keys.children
+    no_children = Change((where(start, range_end=end).missing(),))
+    while True:
+        ancestor_row, page = await asyncio.gather(
+            store.get(keys.ancestor, timeout=timeout),
+            store.range(start, end, limit=_AT_ONCE, skip_count=True, timeout=timeout),
+        )
+        same_ancestor = Change((unmoved(keys.ancestor, ancestor_row),))
+        if ancestor_row is None and not page.kvs:
+            return same_ancestor + no_children
+        if ancestor_row is None:
+            ancestor = job.parent
+            key = rows.of_queue(ancestor.queue).keys_of(ancestor).named("step child", ancestor.name)
+        else:
+            ancestor = decode_row(ancestor_row.value, Parent, "the ancestor of a job")
+            key = rows.of_queue(ancestor.queue).keys_of(ancestor).descendant(str(rows.name), job.id)
+        link = await store.get(key, timeout=timeout)
+        if link is None or link_in(link).id != job.id:  # nobody is above it any more
+            return same_ancestor
+        if not page.kvs:
+            await rows.commit(same_ancestor + Change((rows.unmoved(job),), (Delete(key),)), timeout)
+            return same_ancestor + no_children
+        moves = await asyncio.gather(*(_move(rows, row, ancestor, timeout) for row in page.kvs))
+        change = sum(moves, same_ancestor + Change((rows.unmoved(job), unmoved(key, link))))
+        if not await rows.commit(change.owned_by(job.sealed_for), timeout):
+            return no_children  # this refuses the delete, which is then repeated
+
+
+async def _move(rows: JobRows, row: Row, ancestor: Parent, timeout: float | None) -> Change:
+    link = link_in(row)
+    child_rows, change = rows.of_queue(link.queue), Change((), (Delete(row.key),))
+    if (child := await child_rows.stored(link.id, timeout=timeout)) is None or child.parent is None:
+        return change
+    listed = rows.of_queue(ancestor.queue).keys_of(ancestor).descendant(link.queue, link.id)
+    puts = Put(listed, row.value), Put(child_rows.keys_of(child).ancestor, msgspec.msgpack.encode(ancestor))
+    return change + Change((where(child_rows.key_of(child.id)).exists(),), puts)

@@ -58,9 +58,8 @@ from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.stored import cron
-from raftstate.models.queue.stored.descendants import hand_over
 from raftstate.models.queue.stored.limits import NO_LIMITS, QueueLimits, starts_in
-from raftstate.models.queue.stored.parents import notify_parent, withdraw_outcome
+from raftstate.models.queue.stored.parents import hand_over, notify_parent, withdraw_outcome
 from raftstate.models.queue.stored.record import (
     ENDED,
     JobRecord,

@@ -5,7 +5,7 @@
     ("message id", id)               a message with this id was sent, and which
     ("running", token, number)       a step that has been running for a while; see `slow_steps`
     ("tidy",)                        `cancel(tidy=True)` was called
-    ("under",)                       the job that lists it since its parent was deleted; see `descendants`
+    ("under",)                       the job that lists it since its parent was deleted; see `parents`
 
 The others belong to one generation, and `again` begins the next. From the second on, ("run", generation)
 comes before them. Those that begin with "step" are read as one interval.

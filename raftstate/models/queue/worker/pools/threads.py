@@ -1,4 +1,4 @@
-"""The pool that runs a worker's jobs on threads.
+"""The pools that run a worker's jobs on threads.
 
 Threads last as long as the worker, so they keep their connections. A thread can't be interrupted. If its call
 is cancelled, the thread is abandoned and a new one replaces it, up to a limit; see `_THREADS_PER_PLACE`.
@@ -10,7 +10,7 @@ import asyncio
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from contextvars import Context
+from contextvars import Context, copy_context
 from functools import partial
 from queue import SimpleQueue
 
@@ -24,6 +24,7 @@ from raftstate.models.queue.worker.pools.pool import (
     Calls,
     OnLateResult,
     Pool,
+    TaskPool,
     cannot_start,
     observe_call,
 )
@@ -175,3 +176,32 @@ class ThreadPool(Pool):
         self._is_closed = True
         if ending := [self._end(self._idle.get_nowait()) for _ in range(self.idle)]:
             await asyncio.wait(ending, timeout=STOP_S)
+
+
+class MixedPool(ThreadPool):
+    """The pool of an asyncio worker that has plain functions, too.
+
+    It calls these on threads, and coroutine functions and the hooks on the event loop.
+    """
+
+    def __init__(self, calls: Calls, size: int, for_threads: Callable[[AsyncJob], object]) -> None:
+        super().__init__(Calls(calls.function, None, None, None), size, for_threads, copy_context())
+        self._tasks = TaskPool(calls, size)
+        self.has_on_end = self._tasks.has_on_end
+
+    async def start(self) -> None:
+        """See `Pool.start`."""
+        await self._tasks.start()
+        await super().start()
+
+    async def call(
+        self, job: AsyncJob, late: OnLateResult | None, *, has_ended: bool = False
+    ) -> bytes | Failure:
+        """See `Pool.call`."""
+        if has_ended or self._calls.is_async(job.queue):
+            return await self._tasks.call(job, late, has_ended=has_ended)
+        return await super().call(job, late)
+
+    async def _stop(self) -> None:
+        await super()._stop()
+        await self._tasks.close()
