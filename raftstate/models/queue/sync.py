@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextvars
 import inspect
 import sys
 import threading
@@ -268,7 +267,7 @@ def pool_for_threads(
     for each in calls:
         if each is not None:
             _require_plain(each)
-    return ThreadPool(calls, threads, lambda job: Job._for_worker(job, run), contextvars.copy_context())
+    return ThreadPool(calls, threads, lambda job: Job._for_worker(job, run))
 
 
 def _require_plain(function: Callable[..., object]) -> None:

@@ -104,7 +104,7 @@ async def test_sys_exit_fails_its_job_unless_a_signal_s_handler_has_called_it(
     before = signal.signal(signal.SIGUSR1, lambda *_: sys.exit(0))
     try:
         with pytest.raises(SystemExit):
-            await queue.worker(lambda _: signal.raise_signal(signal.SIGUSR1))._pool.call(job, None)
+            await queue.worker(lambda _: signal.raise_signal(signal.SIGUSR1))._pool.call(job, None, False)
     finally:
         signal.signal(signal.SIGUSR1, before)
 

@@ -5,19 +5,16 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import Any, Protocol, TypeVar, overload
+from typing import Any, Protocol, overload
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.records import now_ms
 from raftstate.models.queue.definition import Definition, Schedule
 from raftstate.models.queue.settings import Rate, Settings, given_limits
 from raftstate.models.queue.stored.cron import next_ms
-from raftstate.models.queue.typed.context import AsyncJobContext
+from raftstate.models.queue.typed.context import AsyncJobContext, In, Out
 from raftstate.models.queue.typed.sync import JobContext
 from raftstate.protocol.limits import check_flag
-
-In = TypeVar("In")
-Out = TypeVar("Out")
 
 
 class Decorator(Protocol):

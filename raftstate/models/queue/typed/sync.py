@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Iterable
 from datetime import timedelta
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar, cast, overload
 
 from raftstate._util.sync_wrapper import same_arguments
 from raftstate.models.codec.shapes import PLAIN
@@ -17,16 +17,11 @@ from raftstate.models.queue.stream.tokens import Tokens
 from raftstate.models.queue.sync import Job
 from raftstate.models.queue.typed.awaiting import require_name
 from raftstate.models.queue.typed.base import BaseContext, StepFunction, TypedRun
-from raftstate.models.queue.typed.context import NAMED
+from raftstate.models.queue.typed.context import NAMED, D, In, Out, P, T
 
 if TYPE_CHECKING:
     from raftstate.client.sync_client import Client
 
-P = ParamSpec("P")
-T = TypeVar("T")
-D = TypeVar("D")
-In = TypeVar("In")
-Out = TypeVar("Out")
 F = TypeVar("F", bound=Callable[..., Any])
 
 

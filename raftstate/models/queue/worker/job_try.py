@@ -11,8 +11,7 @@ from raftstate.models.base.records import id_component
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.stored.wait_record import Ending
-from raftstate.models.queue.worker.pools.pool import OnLateResult, Pool
+from raftstate.models.queue.worker.pools.pool import OnLateResult, Pool, TryEnd
 
 
 class RunningJob:
@@ -32,9 +31,7 @@ class RunningJob:
             self.may_interrupt = False
             self.task.cancel()
 
-    async def run(
-        self, pool: Pool, timeout_s: float | None, record_late: OnLateResult
-    ) -> bytes | Failure | Ending | None:
+    async def run(self, pool: Pool, timeout_s: float | None, record_late: OnLateResult) -> TryEnd | None:
         """Call the function, and let its steps finish. Return how the try has ended; None: it was stopped."""
         await pool.ready()
         limit, run, outcome = asyncio.timeout(timeout_s), self.job._run, None
@@ -46,7 +43,7 @@ class RunningJob:
         try:
             with suppress(TimeoutError):
                 async with limit:
-                    outcome = await pool.call(self.job, late)
+                    outcome = await pool.call(self.job, late, has_ended=False)
                     if run.is_stopped or (limit.expired() and isinstance(outcome, Failure)):
                         outcome = None  # it may have left its work half done
                     elif not limit.expired():

@@ -33,10 +33,9 @@ from raftstate.models.base.middleware import MiddlewareStore
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.stored.failures import encode_error, encode_result
 from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.stored.wait_record import Ending
 from raftstate.models.queue.sync import Job
 from raftstate.models.queue.worker.pools.forks import ForksEnd, flush
-from raftstate.models.queue.worker.pools.pool import Calls, observe_call
+from raftstate.models.queue.worker.pools.pool import Calls, TryEnd, observe_call
 from raftstate.models.queue.worker.pools.processes import (
     LENGTH,
     Answer,
@@ -229,9 +228,7 @@ def _load(setup: Setup, runner: asyncio.Runner) -> Calls:
     return calls
 
 
-def _run_order(
-    order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runner
-) -> bytes | Failure | Ending | Last:
+def _run_order(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runner) -> TryEnd | Last:
     store = _ParentStore(parent)
     job = AsyncJob(JobRows(store, order.rules.name), order.rules, order.record, order.data)
     store.job = parent.job = job
@@ -251,7 +248,7 @@ def _run_order(
         outcome = encode_error(run.left_with(error))
     if run.has_calls and run.calls.steps.attempts:
         parent.send(Early(run.outcome(outcome)))
-    last: bytes | Failure | Ending | Last = outcome
+    last: TryEnd | Last = outcome
     if is_async or run.has_calls:
         last = (runner.run if is_async else _run_on_job_loop)(_finish(job, outcome))
     with parent.lock:
@@ -260,7 +257,7 @@ def _run_order(
     return last
 
 
-async def _finish(job: AsyncJob, result: bytes | Failure) -> bytes | Failure | Ending | Last:
+async def _finish(job: AsyncJob, result: bytes | Failure) -> TryEnd | Last:
     """End a run whose function has ended, and return its outcome."""
     run = job._run
     await run.finish()

@@ -28,6 +28,8 @@ from raftstate.protocol.sealed import acting_for
 STOP_S = 5.0
 """How long a worker that ends waits for `on_stop`."""
 
+TryEnd = bytes | Failure | Ending
+"""How a try has ended: with an encoded result, with a failure, or in another way."""
 OnLateResult = Callable[[bytes], Coroutine[Any, Any, None]]
 """A callback for the result of a call that was cancelled, but has returned anyway."""
 
@@ -109,9 +111,7 @@ class Pool(ABC):
         """Wait for a child process that starts. That time must not count against the timeout of a call."""
 
     @abstractmethod
-    async def call(
-        self, job: AsyncJob, late: OnLateResult | None, *, has_ended: bool = False
-    ) -> bytes | Failure | Ending:
+    async def call(self, job: AsyncJob, late: OnLateResult | None, has_ended: bool) -> TryEnd:
         """Return the encoded result of `Calls.for_job`, or why there is none. See `JobRun.outcome`."""
 
     @abstractmethod
@@ -189,9 +189,7 @@ class TaskPool(Pool):
         if self._has_started and self._calls.on_stop is not None:
             await _await_if_needed(self._calls.on_stop())
 
-    async def call(
-        self, job: AsyncJob, late: OnLateResult | None, *, has_ended: bool = False
-    ) -> bytes | Failure:
+    async def call(self, job: AsyncJob, late: OnLateResult | None, has_ended: bool) -> bytes | Failure:
         """See `Pool.call`."""
         acting_for.set(job._record.sealed_for)
         job._run.begin_task()

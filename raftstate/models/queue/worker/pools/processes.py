@@ -32,8 +32,7 @@ from raftstate.models.base.store import Store
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import log
-from raftstate.models.queue.stored.wait_record import Ending
-from raftstate.models.queue.worker.pools.pool import STOP_S, Calls, OnLateResult, Pool, cannot_start
+from raftstate.models.queue.worker.pools.pool import STOP_S, Calls, OnLateResult, Pool, TryEnd, cannot_start
 
 LENGTH = struct.Struct("!I")
 """The length prefix of each pickle."""
@@ -94,13 +93,13 @@ class Answer(NamedTuple):
 class Early(NamedTuple):
     """A function's outcome, sent while its steps still run. It is used if the job times out first."""
 
-    outcome: bytes | Failure | Ending
+    outcome: TryEnd
 
 
 class Last(NamedTuple):
     """A child's final outcome: a step is still running in it, so the parent must kill the child."""
 
-    outcome: bytes | Failure | Ending
+    outcome: TryEnd
 
 
 def encode_message(message: object) -> bytes:
@@ -161,7 +160,7 @@ class _Child:
         leave_to_parent(self._lifeline)
         self.calls = 0
         self.is_gone = False
-        self.outcome: asyncio.Future[bytes | Failure | Ending] = asyncio.get_running_loop().create_future()
+        self.outcome: asyncio.Future[TryEnd] = asyncio.get_running_loop().create_future()
         """The outcome of its start, and later that of its current order."""
         self.job: AsyncJob | None = None
         self._answering: set[asyncio.Task[None]] = set()
@@ -340,9 +339,7 @@ class ProcessPool(Pool):
             self._changed.set()
             self.on_change()
 
-    async def call(
-        self, job: AsyncJob, late: OnLateResult | None, *, has_ended: bool = False
-    ) -> bytes | Failure | Ending:
+    async def call(self, job: AsyncJob, late: OnLateResult | None, has_ended: bool) -> TryEnd:
         """See `Pool.call`."""
         await self.ready()
         child = self._idle.pop()

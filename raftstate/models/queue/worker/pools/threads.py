@@ -10,7 +10,7 @@ import asyncio
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from contextvars import Context, copy_context
+from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
 
@@ -74,15 +74,13 @@ class ThreadPool(Pool):
         calls: the function and the hooks.
         size: how many jobs run at once.
         for_threads: returns a job as the function gets it.
-        context: each call gets a copy of it.
     """
 
-    def __init__(
-        self, calls: Calls, size: int, for_threads: Callable[[AsyncJob], object], context: Context
-    ) -> None:
+    def __init__(self, calls: Calls, size: int, for_threads: Callable[[AsyncJob], object]) -> None:
         super().__init__(calls, size)
         self._for_threads = for_threads
-        self._context = context
+        self._context = copy_context()
+        """Each call gets a copy of it."""
         self._idle: asyncio.LifoQueue[_Thread] = asyncio.LifoQueue()
         self._places = 0
         """How many threads start, are idle, or make a call that somebody waits for."""
@@ -114,9 +112,7 @@ class ThreadPool(Pool):
         self._idle.put_nowait(thread)
         self.on_change()
 
-    async def call(
-        self, job: AsyncJob, late: OnLateResult | None, *, has_ended: bool = False
-    ) -> bytes | Failure:
+    async def call(self, job: AsyncJob, late: OnLateResult | None, has_ended: bool) -> bytes | Failure:
         """See `Pool.call`."""
         thread, context = await self._idle.get(), self._context.copy()
         context.run(acting_for.set, job._record.sealed_for)
@@ -185,7 +181,7 @@ class MixedPool(ThreadPool):
     """
 
     def __init__(self, calls: Calls, size: int, for_threads: Callable[[AsyncJob], object]) -> None:
-        super().__init__(Calls(calls.function, None, None, None), size, for_threads, copy_context())
+        super().__init__(Calls(calls.function, None, None, None), size, for_threads)
         self._tasks = TaskPool(calls, size)
         self.has_on_end = self._tasks.has_on_end
 
@@ -194,13 +190,11 @@ class MixedPool(ThreadPool):
         await self._tasks.start()
         await super().start()
 
-    async def call(
-        self, job: AsyncJob, late: OnLateResult | None, *, has_ended: bool = False
-    ) -> bytes | Failure:
+    async def call(self, job: AsyncJob, late: OnLateResult | None, has_ended: bool) -> bytes | Failure:
         """See `Pool.call`."""
         if has_ended or self._calls.is_async(job.queue):
-            return await self._tasks.call(job, late, has_ended=has_ended)
-        return await super().call(job, late)
+            return await self._tasks.call(job, late, has_ended)
+        return await super().call(job, late, has_ended)
 
     async def _stop(self) -> None:
         await super()._stop()
