@@ -12,7 +12,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
 from datetime import timedelta
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from raftstate.client.async_client import AsyncClient
 from raftstate.client.jobs.clients import Clients
@@ -36,8 +36,6 @@ from raftstate.models.queue.stored.wait_record import NEVER_MS, WaitRecord
 from raftstate.models.queue.sync import Job, Queue, Worker
 from raftstate.models.queue.worker.lifecycle import AsyncWorker
 from raftstate.protocol.operations import Put
-
-W = TypeVar("W", Worker, AsyncWorker)
 
 _POLL_S = 0.005
 _MINUTE_MS = 60_000
@@ -160,35 +158,29 @@ class JobDriver:
             skip: how much time to skip at most. With 0, the jobs stop at their first waits.
         """
         if isinstance(functions, Client):
-            self._run_definitions(functions, definitions, skip)
+            serving = Serving(functions, definitions, has_schedules=False)
+            if any(each._is_async for each in definitions):
+                asyncio.run(self._run_with_async_client(functions, definitions, skip))
+                return
+            queues, workers = serving.queues, [Worker(_worker(serving, 1), functions._run)]
+        else:
+            _require_queues(functions, Queue, definitions)
+            queues = [queue._async for queue in functions]
+            workers = [queue.worker(each) for queue, each in functions.items()]
+        if not workers:
             return
-        _require_queues(functions, Queue, definitions)
-        for queue in functions:
-            queue._run(self._age_rates([queue._async]))
+        run, async_workers = workers[0]._run, [worker._async for worker in workers]
+        run(self._prepare(queues, async_workers))
         with ExitStack() as stack:
-            workers = [
-                stack.enter_context(self._prepare(queue.worker(each))) for queue, each in functions.items()
-            ]
-            if workers:
-                queues = [queue._async for queue in functions]
-                workers[0]._run(self._drive(queues, [each._async for each in workers], skip))
+            for worker in workers:
+                stack.enter_context(worker)
+            run(self._drive(queues, async_workers, skip))
 
-    def _run_definitions(
+    async def _run_with_async_client(
         self, store: Client, definitions: Sequence[Definition], skip: float | timedelta
     ) -> None:
-        async def run() -> None:
-            async with cast(
-                AsyncClient, Clients(store, store._async._connect_again).get(is_async=True)
-            ) as other:
-                await self.run_async(other, *definitions, skip=skip)
-
-        serving = Serving(store, definitions, has_schedules=False)
-        if any(each._is_async for each in definitions):
-            asyncio.run(run())
-            return
-        store._run(self._age_rates(serving.queues))
-        with Worker(self._worker(serving, 1), store._run) as worker:
-            store._run(self._drive(serving.queues, [worker._async], skip))
+        async with cast(AsyncClient, Clients(store, store._async._connect_again).get(is_async=True)) as other:
+            await self.run_async(other, *definitions, skip=skip)
 
     async def run_async(
         self,
@@ -199,26 +191,22 @@ class JobDriver:
         """Do what `run` does, for a store or queues of `raftstate.connect_async`."""
         if isinstance(functions, AsyncClient):
             serving = Serving(functions, definitions, has_schedules=False)
-            await self._age_rates(serving.queues)
-            async with self._worker(serving, 8) as worker:
-                await self._drive(serving.queues, [worker], skip)
+            queues, workers = serving.queues, [_worker(serving, 8)]
+        else:
+            _require_queues(functions, AsyncQueue, definitions)
+            queues, workers = list(functions), [queue.worker(each) for queue, each in functions.items()]
+        if not workers:
             return
-        _require_queues(functions, AsyncQueue, definitions)
-        await self._age_rates(list(functions))
+        await self._prepare(queues, workers)
         async with AsyncExitStack() as stack:
-            workers = [
-                await stack.enter_async_context(self._prepare(queue.worker(each)))
-                for queue, each in functions.items()
-            ]
-            if workers:
-                await self._drive(list(functions), workers, skip)
+            for worker in workers:
+                await stack.enter_async_context(worker)
+            await self._drive(queues, workers, skip)
 
-    def _worker(self, serving: Serving, size: int) -> AsyncWorker:
-        return self._prepare(serving.worker(serving.pool(size, None, None), TTL_S, GRACE_S, False))
-
-    def _prepare(self, worker: W) -> W:
-        (worker._async if isinstance(worker, Worker) else worker)._pool.replays = self.replay
-        return worker
+    async def _prepare(self, queues: Sequence[AsyncQueue], workers: Sequence[AsyncWorker]) -> None:
+        await self._age_rates(queues)
+        for worker in workers:
+            worker._pool.replays = self.replay
 
     async def _drive(
         self, queues: Sequence[AsyncQueue], workers: Sequence[AsyncWorker], skip: float | timedelta
@@ -258,6 +246,10 @@ class JobDriver:
             if by_ms := skipped_ms - self._applied_skip_ms.get(queue.name, 0):
                 await age_starts(queue._rows, by_ms)
             self._applied_skip_ms[queue.name] = skipped_ms
+
+
+def _worker(serving: Serving, size: int) -> AsyncWorker:
+    return serving.worker(serving.pool(size, None, None), TTL_S, GRACE_S, False)
 
 
 def _require_queues(queues: object, kind: type, definitions: Sequence[object]) -> None:
