@@ -1,13 +1,10 @@
-"""Chooses jobs by their errors, and retries them together."""
+"""Chooses jobs by their errors, so that they can be retried together."""
 
 from __future__ import annotations
-
-from collections.abc import Callable
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.names import gather_in_batches
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.stored.record import JobRecord
 
 _READ_AT_ONCE = 100
 
@@ -35,15 +32,3 @@ async def select(
 def has_error(text: str | None, kind: str | None, wanted: str | None) -> bool:
     """Return whether a job's `error` and `error_type` fit a filter. The text begins with the class's name."""
     return wanted is None or wanted in (text or "") or f".{kind or ''}".endswith(f".{wanted}")
-
-
-async def retry(
-    job: AsyncJob, should_retry: Callable[[JobRecord], bool], from_step: str | None, timeout: float | None
-) -> bool:
-    """Retry a job. Return False if `should_retry` no longer holds, or the job has no call with this name."""
-    try:
-        return await job._retry(should_retry, from_step, timeout)
-    except InvalidArgumentError as error:
-        if error.field != "from_step":
-            raise
-        return False

@@ -69,9 +69,8 @@ def follow(rows: JobRows, id: str, after: str | None) -> AsyncFollower:
             cursor = cursor._replace(progress=progress.mod_revision)
             found.append(FoundUpdate(str(cursor), "progress", partial(codec.decode, progress.value)))
         if is_new and has_ended:
-            found.append(
-                FoundUpdate(str(cursor._replace(job=job.revision)), "status", partial(status_of, job))
-            )
+            cursor = cursor._replace(job=job.revision)
+            found.append(FoundUpdate(str(cursor), "status", partial(status_of, job)))
         return News(found, is_over=has_ended)
 
     position = position_of(after, partial(numbers_in, count=4))

@@ -271,7 +271,12 @@ class AsyncQueue(Generic[In, Out]):
         ids = {job.id for job in jobs}
 
         async def retry(job: AsyncJob) -> bool:
-            is_retried = await bulk_retry.retry(job, partial(fits, status, owner), from_step, timeout)
+            try:
+                is_retried = await job._retry(partial(fits, status, owner), from_step, timeout)
+            except InvalidArgumentError as error:
+                if error.field != "from_step":
+                    raise
+                is_retried = False  # it has no call with this name
             # The retry of its parent may have retried this job already.
             return is_retried or (self._has_parent_among(job, ids) and job.status != status)
 

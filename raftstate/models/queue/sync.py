@@ -144,19 +144,15 @@ class Job(SyncWrapper[AsyncJob[In, Out]]):
         self, name: str, children: Iterable[Job], *, first: bool = False, timeout: Time | None = None
     ) -> Any:
         """Wait until children have ended, and return their results; see `AsyncJob.join`."""
-        return self._run(self._async.join(name, async_jobs(children), first=first, timeout=timeout))
+        inner: Any = children  # anything but jobs stays as it is, and is refused by `AsyncJob.join`
+        if isinstance(children, Iterable):
+            inner = [each._async if isinstance(each, Job) else each for each in children]
+        return self._run(self._async.join(name, inner, first=first, timeout=timeout))
 
     def step(self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Call a function once for this job, on the calling thread; see `AsyncJob.step`."""
         _require_plain(function)
         return run_step(self._async._steps, self._run, name, function, *args, **kwargs)
-
-
-def async_jobs(children: Iterable[Job]) -> Any:
-    """Return children for `AsyncJob.join`. Anything else stays as it is, and is refused there."""
-    if not isinstance(children, Iterable):
-        return children
-    return [each._async if isinstance(each, Job) else each for each in children]
 
 
 class Worker(SyncBlock[AsyncWorker]):

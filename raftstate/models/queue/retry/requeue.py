@@ -134,10 +134,8 @@ class Retry(NamedTuple):
 
     async def _retry_child(self, link: JobLink) -> str | None:
         """Retry a child if it is still dead. Return why it will fail this job again; None: it won't."""
-        retry, seen = (
-            self._replace(rows=self.rows.of_queue(link.queue), id=link.id, with_parent=True),
-            list[JobRecord](),
-        )
+        retry = self._replace(rows=self.rows.of_queue(link.queue), id=link.id, with_parent=True)
+        seen: list[JobRecord] = []
 
         async def read() -> JobRecord:
             child = await retry.rows.get(link.id, timeout=self.timeout)

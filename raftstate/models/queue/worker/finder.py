@@ -140,8 +140,9 @@ class JobFinder:
         if reads_timed:
             self._read_timed_at_s, self._next_due_s = now_s + TIMED_S, math.inf
             self.schedules_s = now_s + 2 * TIMED_S
+        ready_spans = [rows.span(family, "now") for family in families]
         pages = await asyncio.gather(
-            *(rows.page(*rows.span(family, "now"), page_size) for family in families),
+            *(rows.page(*span, page_size) for span in ready_spans),
             *(self._read_timed(*each, page_size) for each in timed),
         )
         self._revision = min(page.revision for page in pages)
@@ -159,9 +160,7 @@ class JobFinder:
             else:
                 due += found
         if has_moved:
-            pages = await asyncio.gather(
-                *(rows.page(*rows.span(each, "now"), page_size) for each in families)
-            )
+            pages = await asyncio.gather(*(rows.page(*span, page_size) for span in ready_spans))
         ready = [row for page in pages[: len(families)] for row in page.kvs]
         if self._without_left_out(due):
             self._read_timed_at_s = now_s  # there may be more behind them

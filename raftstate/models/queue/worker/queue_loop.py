@@ -335,7 +335,7 @@ class JobRunner:
             running.job.token, running.job._run.worker = revision, self._pool
             self._places.tries.add(running)
             running.task = self._spawn(self._run(running, claimed))
-            running.task.add_done_callback(lambda _: self._forget(job.id))
+            running.task.add_done_callback(lambda _: self._places.forget(self._tries.pop(job.id)))
             if self._check_count != check_count:  # `_check_workers` began during the claim and missed it
                 self._spawn(self._retrying(lambda: self._stop_if_taken(running)))
         return bool(revision)
@@ -372,9 +372,6 @@ class JobRunner:
         """Take a job or give it back, unless this worker's lease has ended. Return the revision, or 0."""
         alive = Change((self._is_alive, *extra.compares), extra.operations)
         return await self._merger.commit(self._rows.change(old, new) + alive)
-
-    def _forget(self, id: str) -> None:
-        self._places.forget(self._tries.pop(id))
 
     async def _requeue(self) -> None:
         """Put back the jobs that the store lists with this worker, and that don't run here."""

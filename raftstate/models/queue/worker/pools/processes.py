@@ -142,7 +142,6 @@ def _options() -> list[str]:
 class _Child:
     """A child process. It dies when its stdin is closed, so also with this process."""
 
-    _reader: asyncio.StreamReader
     _writer: asyncio.StreamWriter | None = None
 
     def __init__(self) -> None:
@@ -169,19 +168,19 @@ class _Child:
 
     async def serve(self, setup: Setup) -> None:
         """Answer the child, until it closes its socket."""
-        self._reader, self._writer = await asyncio.open_connection(sock=self._socket)
+        reader, self._writer = await asyncio.open_connection(sock=self._socket)
         self.send(setup)
         try:
-            await self._read_messages()
+            await self._read_messages(reader)
         finally:
             for task in self._answering:
                 task.cancel()
 
-    async def _read_messages(self) -> None:
+    async def _read_messages(self, reader: asyncio.StreamReader) -> None:
         with suppress(asyncio.IncompleteReadError, ConnectionError):
             while True:
-                (length,) = LENGTH.unpack(await self._reader.readexactly(LENGTH.size))
-                message = pickle.loads(await self._reader.readexactly(length))
+                (length,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
+                message = pickle.loads(await reader.readexactly(length))
                 if isinstance(message, Request):
                     self._answering.add(task := asyncio.create_task(self._answer(message)))
                     task.add_done_callback(self._answering.discard)
