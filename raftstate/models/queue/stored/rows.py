@@ -43,7 +43,7 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache, partial
-from typing import Literal
+from typing import Literal, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -70,7 +70,7 @@ from raftstate.models.queue.stored.record import (
     queued_us,
 )
 from raftstate.models.queue.stored.wait_keys import MESSAGE_COUNT, JobKeys
-from raftstate.models.queue.stored.wait_record import NEVER_MS, Parent
+from raftstate.models.queue.stored.wait_record import NEVER_MS
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Delete, Put
 from raftstate.protocol.types import RangeResult
@@ -93,6 +93,13 @@ workers would end jobs faster than expired ones are deleted.
 _COPIED = (*WAITING, "restricted by key")
 """The lists whose rows hold a copy of the job's record."""
 _packed = lru_cache(maxsize=256)(pack)
+
+
+class _JobGeneration(Protocol):
+    @property
+    def id(self) -> str: ...
+    @property
+    def generation(self) -> int: ...
 
 
 class JobRows(Records[JobRecord]):
@@ -128,7 +135,7 @@ class JobRows(Records[JobRecord]):
         """The interval with the rows of the live workers. Their ids sort after the other "workers" rows."""
         return self.key("workers", 0), self.span("workers")[1]
 
-    def keys_of(self, job: JobRecord | Parent) -> JobKeys:
+    def keys_of(self, job: _JobGeneration) -> JobKeys:
         """Return the keys of a job's steps, waits and messages."""
         return JobKeys(self.key_in(job.id), job.generation)
 
