@@ -63,7 +63,7 @@ LAYERS = {
         typed
         sync
         queue
-        bulk_retry listing worker
+        listing worker
         job
         diagnosis
         retry

@@ -11,7 +11,7 @@ import typer
 from raftstate.cli._shared.common import plain, printable
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models import Job, Queue, RetryPlan
-from raftstate.models.queue.bulk_retry import has_error
+from raftstate.models.queue.listing import has_error
 
 _NAMES_SHOWN = 20
 

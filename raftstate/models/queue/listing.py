@@ -73,6 +73,11 @@ def fits(status: Listed | None, owner: str | None, job: JobRecord) -> bool:
     return has_status and owner in (None, job.owner) and not job.has_expired
 
 
+def has_error(text: str | None, kind: str | None, wanted: str | None) -> bool:
+    """Return whether a job's `error` and `error_type` fit a filter. The text begins with the class's name."""
+    return wanted is None or wanted in (text or "") or f".{kind or ''}".endswith(f".{wanted}")
+
+
 class Listing(NamedTuple):
     """The arguments of `AsyncQueue.jobs`. `parked`: the lists of waits that the jobs must be in."""
 

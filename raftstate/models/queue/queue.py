@@ -26,11 +26,10 @@ from raftstate.models.base.records import ListRow, id_component
 from raftstate.models.base.scan import read_keys
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack, prefix_range, unpack
-from raftstate.models.queue import bulk_retry
 from raftstate.models.queue.cancelling import finish_cancels
 from raftstate.models.queue.definition import In, Out
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.listing import Listing, Place, fits
+from raftstate.models.queue.listing import Listing, Place, fits, has_error
 from raftstate.models.queue.settings import Rate, Settings, given_limits
 from raftstate.models.queue.stats import QueueStats, stats_of
 from raftstate.models.queue.stored import adding
@@ -49,7 +48,7 @@ TTL_S = 10.0
 """The default TTL of a worker's lease: how long it takes until a dead worker's jobs can run elsewhere."""
 GRACE_S = 5.0
 """How long jobs may still run when their worker ends. Docker kills a container 10 s after SIGTERM."""
-_CHANGED_AT_ONCE = 100
+_AT_ONCE = 100
 
 
 async def queues(store: Store, timeout: float | None = None) -> AsyncIterator[str]:
@@ -257,7 +256,18 @@ class AsyncQueue(Generic[In, Out]):
         """
         _check_status(status, ENDED)
         listed = self.jobs(status=status, owner=owner, timeout=timeout)
-        jobs = await bulk_retry.select([job async for job in listed], error, failed_step, from_step, timeout)
+        for field, text in (("error", error), ("failed_step", failed_step), ("from_step", from_step)):
+            if text is not None and not (isinstance(text, str) and text):
+                raise InvalidArgumentError(
+                    f"{field} must be a str that is not empty, got {text!r:.80}", field=field
+                )
+        jobs = [
+            job async for job in listed if job.cron is None and has_error(job.error, job.error_type, error)
+        ]
+        if failed_step is not None:
+            names = await gather_in_batches(lambda job: job.failed_step(timeout=timeout), jobs, _AT_ONCE)
+            jobs = [job for job, name in zip(jobs, names, strict=True) if name == failed_step]
+        jobs.sort(key=lambda job: job._record.queued_us)
         return await self._retry_jobs(jobs, status, owner, from_step, timeout)
 
     async def _retry_jobs(
@@ -471,7 +481,7 @@ async def _change_all(jobs: list[AsyncJob], change: Callable[[AsyncJob], Awaitab
             return False  # it was deleted, or has expired, since it was listed
 
     ungrouped = [job for job in jobs if job.group is None]
-    count = sum(await gather_in_batches(changed, ungrouped, _CHANGED_AT_ONCE))
+    count = sum(await gather_in_batches(changed, ungrouped, _AT_ONCE))
     return count + sum([await changed(job) for job in jobs if job.group is not None])
 
 
