@@ -12,8 +12,7 @@ comes before them. Those that begin with "step" are read as one interval.
 
     ("step", name)                   a result, as earlier releases store and read it
     ("step failed", name)            an error of `keep_errors`
-    ("step caught", name, number)    an error that a replay raises again. An inner step's key ends with its
-                                     scope
+    ("step caught", name, number)    an error that a replay raises again; an inner step's scope follows
     ("step order", scope, page)      the order of the outcomes; see `run.order`
     ("step causes",)                 the calls whose errors have ended a try; see `retry.remedy`
     ("step cut", name)               when the function has cancelled this step; a stopping worker stores it
