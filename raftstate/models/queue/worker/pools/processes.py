@@ -32,8 +32,7 @@ from raftstate.models.base.store import Store
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import log
-from raftstate.models.queue.stored.wait_record import Ending
-from raftstate.models.queue.worker.pools.pool import STOP_S, Calls, OnLateResult, Pool, cannot_start
+from raftstate.models.queue.worker.pools.pool import STOP_S, Calls, OnLateResult, Pool, TryEnd, cannot_start
 
 LENGTH = struct.Struct("!I")
 """The length prefix of each pickle."""
@@ -94,13 +93,13 @@ class Answer(NamedTuple):
 class Early(NamedTuple):
     """A function's outcome, sent while its steps still run. It is used if the job times out first."""
 
-    outcome: bytes | Failure | Ending
+    outcome: TryEnd
 
 
 class Last(NamedTuple):
     """A child's final outcome: a step is still running in it, so the parent must kill the child."""
 
-    outcome: bytes | Failure | Ending
+    outcome: TryEnd
 
 
 def encode_message(message: object) -> bytes:
@@ -143,7 +142,6 @@ def _options() -> list[str]:
 class _Child:
     """A child process. It dies when its stdin is closed, so also with this process."""
 
-    _reader: asyncio.StreamReader
     _writer: asyncio.StreamWriter | None = None
 
     def __init__(self) -> None:
@@ -161,7 +159,7 @@ class _Child:
         leave_to_parent(self._lifeline)
         self.calls = 0
         self.is_gone = False
-        self.outcome: asyncio.Future[bytes | Failure | Ending] = asyncio.get_running_loop().create_future()
+        self.outcome: asyncio.Future[TryEnd] = asyncio.get_running_loop().create_future()
         """The outcome of its start, and later that of its current order."""
         self.job: AsyncJob | None = None
         self._answering: set[asyncio.Task[None]] = set()
@@ -170,19 +168,19 @@ class _Child:
 
     async def serve(self, setup: Setup) -> None:
         """Answer the child, until it closes its socket."""
-        self._reader, self._writer = await asyncio.open_connection(sock=self._socket)
+        reader, self._writer = await asyncio.open_connection(sock=self._socket)
         self.send(setup)
         try:
-            await self._read_messages()
+            await self._read_messages(reader)
         finally:
             for task in self._answering:
                 task.cancel()
 
-    async def _read_messages(self) -> None:
+    async def _read_messages(self, reader: asyncio.StreamReader) -> None:
         with suppress(asyncio.IncompleteReadError, ConnectionError):
             while True:
-                (length,) = LENGTH.unpack(await self._reader.readexactly(LENGTH.size))
-                message = pickle.loads(await self._reader.readexactly(length))
+                (length,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
+                message = pickle.loads(await reader.readexactly(length))
                 if isinstance(message, Request):
                     self._answering.add(task := asyncio.create_task(self._answer(message)))
                     task.add_done_callback(self._answering.discard)
@@ -340,9 +338,7 @@ class ProcessPool(Pool):
             self._changed.set()
             self.on_change()
 
-    async def call(
-        self, job: AsyncJob, late: OnLateResult | None, *, has_ended: bool = False
-    ) -> bytes | Failure | Ending:
+    async def call(self, job: AsyncJob, late: OnLateResult | None, has_ended: bool) -> TryEnd:
         """See `Pool.call`."""
         await self.ready()
         child = self._idle.pop()
