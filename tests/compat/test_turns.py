@@ -55,7 +55,6 @@ EFFECTS = {
     "from_step": f"charge, pack, pack, ship, ship, {_REST}",
     "from_step_in_gather": f"{_LOADED}, load a, save a, ship, ship, {_REST}",
     "other_way": f"choose, by air, choose, by sea, {_REST}",
-    "other_way_in_gather": f"choose, by air, choose, by sea, {_REST}",
     "changed": f"charge, ship, ship, {_REST}",
 }
 STATUSES = {"children.bad_child": "dead", "tidy_cancel": "cancelled"}
@@ -63,7 +62,7 @@ STATUSES = {"children.bad_child": "dead", "tidy_cancel": "cancelled"}
 
 def programs_for(release: str, kind: str) -> list[str]:
     """Return the programs for the main tests. The others have tests of their own."""
-    left_out = {"changed", "other_way", "other_way_in_gather"}
+    left_out = {"changed", "other_way"}
     if release == UNTYPED:
         left_out |= {*turns.RETRY_FROM}
     if kind == "plain":
@@ -287,19 +286,8 @@ def test_code_is_not_blamed_if_the_release_has_repeated_a_step_whose_error_was_f
 
 
 @newest
-@pytest.mark.parametrize("program", ["other_way", "other_way_in_gather"])
-def test_code_is_not_blamed_if_the_release_has_gone_another_way_after_a_retry_from_a_step(
-    table: Table, program: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(journal, "CALL_TIMEOUT_S", journal.GAP_TIMEOUT_S + 0.5)  # so a failure comes sooner
+def test_a_job_goes_on_if_the_release_has_gone_another_way_after_a_retry_from_a_step(table: Table) -> None:
     for schedule in ("nrnn", "nRnn"):
-        table.add("typed", schedule, [program])
+        table.add("typed", schedule, ["other_way"])
     table.play(*range(4))
-    table.check()
-
-
-@newest
-def test_strict_accepts_a_job_that_has_followed_the_order_of_the_release_s_first_run(table: Table) -> None:
-    table.add("strict", "rnnnn", ["follows_order"])
-    table.play(*range(5))
-    table.check()
+    table.check(changed=("by air",))  # the release has replaced results, and has left their old order

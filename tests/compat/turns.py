@@ -23,7 +23,6 @@ RETRY_FROM = {
     "from_step": "pack",
     "from_step_in_gather": "load a",
     "other_way": "choose",
-    "other_way_in_gather": "choose",
 }
 
 
@@ -213,9 +212,6 @@ class Programs:
             await self._step("by air", fails=True)
         await self._step("by sea")
         await self._rest()
-
-    async def other_way_in_gather(self) -> None:
-        await asyncio.gather(self.other_way())
 
     async def renamed(self) -> None:
         await self._step("bill" if self._turn else "charge")

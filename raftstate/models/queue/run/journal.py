@@ -55,6 +55,8 @@ class Call(Made):
 
     rank: int | None = None
     """Orders loose outcomes; None: the call has no stored outcome."""
+    is_error = False
+    """Whether its outcome is stored as a caught error."""
     is_ordered = is_over = must_be_listed = False
     has_turn = False
     """Whether it may begin, or take its outcome."""
@@ -170,7 +172,7 @@ class Journal:
         is_idle = not (self._open or self._turns or self.is_closed) and caller is self._main
         if not (is_idle and self._is_alone() and self._at < len(entries)):
             return False
-        if entries[self._at] != (key, {key: OWN}):
+        if entries[self._at] != (key, {key: OWN}, False):
             return False
         self._at += 1
         self._made.add(key)
@@ -342,7 +344,7 @@ class Journal:
         if self.old_errors and not self._is_alone() and min(self.old_errors) < rank:
             return self._wait(GAP_TIMEOUT_S, self.old_errors.clear)
         if self._loose:
-            self._append(self._loose[0][2].key)
+            self._append(self._loose[0][2])
             return True
         return self._begin_held()
 
@@ -360,7 +362,7 @@ class Journal:
             call = self._open.get(entry.key)
             if call is None:
                 self._unseen.append(self._at)
-            elif call.rank is None:
+            elif call.rank is None or call.is_error != entry.is_error:
                 self._has_gap = True
                 self.order.drop_outcome(self._at)
             else:
@@ -430,9 +432,13 @@ class Journal:
             call.give_turn(refusal)
         self._held.clear()
 
-    def _append(self, key: str | None) -> int:
+    def _append(self, call: Call | None) -> int:
         calls, self._unlisted = self._unlisted, {}
-        return self.order.append(key, calls)
+        return (
+            self.order.append(None, calls, False)
+            if call is None
+            else self.order.append(call.key, calls, call.is_error)
+        )
 
     # ---- writing
 
@@ -454,7 +460,7 @@ class Journal:
     async def _write(self, batch: list[_Ended]) -> None:
         batch = [each for each in batch if not each.is_stored.done()]
         calls = [each.call for each in batch if not (self.is_closed or each.call.is_over)]
-        indexes, is_stored, failure = [self._append(call.key) for call in calls], False, None
+        indexes, is_stored, failure = [self._append(call) for call in calls], False, None
         try:
             is_stored = await self._write_with_order(sum((each.change for each in batch), Change()))
         except GeneratorExit:

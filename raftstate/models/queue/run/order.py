@@ -35,6 +35,8 @@ class Entry(NamedTuple):
     key: str | None
     """The call whose outcome the function gets. None: the entry only lists calls."""
     calls: dict[str, int]
+    is_error: bool = False
+    """Whether the outcome is an error that a failed try may forget."""
 
 
 class Order:
@@ -58,11 +60,11 @@ class Order:
             page += 1
         self.entries = entries
 
-    def append(self, key: str | None, calls: dict[str, int]) -> int:
+    def append(self, key: str | None, calls: dict[str, int], is_error: bool) -> int:
         """Add an entry, and return its index."""
         listed, start = list(calls.items()), len(self.entries)
         parts = [dict(listed[at : at + _CALLS_MAX]) for at in range(0, len(listed), _CALLS_MAX)] or [{}]
-        self.entries += [*(Entry(None, each) for each in parts[:-1]), Entry(key, parts[-1])]
+        self.entries += [*(Entry(None, each) for each in parts[:-1]), Entry(key, parts[-1], is_error)]
         self.unsaved.update(range(start // PAGE_ENTRIES, len(self.entries) // PAGE_ENTRIES + 1))
         return len(self.entries) - 1
 

@@ -39,7 +39,10 @@ calling_thread: ContextVar[tuple[Thread, BaseException | None]] = ContextVar("ra
 
 def note_task() -> tuple[Task, ...]:
     """Return the current task, after those that have started it and have called this before."""
-    task, lineage = asyncio.current_task(), _lineage.get()
+    try:
+        task, lineage = asyncio.current_task(), _lineage.get()
+    except RuntimeError:  # a thread, which hands its call to the loop
+        return ()
     if task is not None and not (lineage and lineage[-1] is task):
         _lineage.set(lineage := (*lineage, task))
     return lineage

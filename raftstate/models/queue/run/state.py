@@ -219,6 +219,7 @@ class JobRun(JobClaim):
             call, rank = Call(journal, name, kind), None
             if caught or is_cancel or found is not None:
                 rank = caught.order if caught else _WOKEN * calls.replay.was_open(name)
+            call.is_error = caught is not None
             journal.add(call, rank)
         try:
             await call.wait_for_turn()
@@ -266,12 +267,14 @@ class JobRun(JobClaim):
         journal, error = call.journal, raised.error
         if call.rank is None and not journal.is_closed and not self.is_stopped:
             raised.row, raised.number = self._caught_key(journal, call.name), journal.caught[call.name]
+            call.is_error = True
             rank = 0 if journal.scope is not None else next(self.calls.error_ranks)
             caught = replace(Caught.of(error), order=rank, children=failed[:_FAILED_CHILDREN_MAX])
             change += Change((), (Put(raised.row, msgspec.msgpack.encode(caught)),))
             if not isinstance(error, JobCancelledError):
                 journal.error_rows.append(raised.row)
         if not await self.end_call(call, change):
+            call.is_error = False
             return False
         self.note_error(journal, raised)
         return True

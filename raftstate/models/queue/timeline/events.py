@@ -114,7 +114,7 @@ class TimelineRow(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def of_change(cls, name: str) -> TimelineRow:
-        """Return the entry for changed code. Earlier releases refuse a new kind, and skip this one."""
+        """Return the entry for changed code. An earlier release could not retry a job with a new kind."""
         return cls("message", name, is_change=True)
 
 

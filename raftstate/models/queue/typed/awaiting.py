@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from raftstate.errors import InvalidArgumentError
+from raftstate.models.queue.definition import Topic
 from raftstate.models.queue.run.escaping import Escaping
 
 
@@ -24,12 +25,26 @@ def require_name(method: str, name: object) -> None:
         )
 
 
+class Named(NamedTuple):
+    """A call in messages: its method and its first argument."""
+
+    method: str
+    first: object
+
+    def __str__(self) -> str:
+        return (
+            f"job.{self.method}({self.first!r:.80})"
+            if isinstance(self.first, str | Topic)
+            else f"job.{self.method}()"
+        )
+
+
 class Unawaited:
     """The calls of one run that nobody has awaited yet."""
 
     def __init__(self) -> None:
-        self.open: dict[int, str] = {}
-        self.dropped: str | None = None
+        self.open: dict[int, Named] = {}
+        self.dropped: Named | None = None
         """A call that nobody can await any more."""
 
     def check(self, *, has_returned: bool = False) -> None:
@@ -39,7 +54,7 @@ class Unawaited:
             raise _missing_await(call)
 
 
-def _missing_await(call: str) -> Escaping:
+def _missing_await(call: Named) -> Escaping:
     return Escaping(
         InvalidArgumentError(f"{call} was not awaited, so it did nothing; write `await` before it")
     )
@@ -54,7 +69,7 @@ class Call(Coroutine[Any, Any, Any]):
     __slots__ = ("_coroutine", "_create", "_has_begun", "_unawaited", "_what")
 
     def __init__(
-        self, unawaited: Unawaited, what: str, create: Callable[[], Coroutine[Any, Any, Any]]
+        self, unawaited: Unawaited, what: Named, create: Callable[[], Coroutine[Any, Any, Any]]
     ) -> None:
         self._unawaited = unawaited
         self._what = unawaited.open[id(self)] = what

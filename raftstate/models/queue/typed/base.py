@@ -61,22 +61,36 @@ class TypedRun:
         self.failure = Escaping(error)
         return self.failure
 
+    def check(self) -> None:
+        """Raise before a call if the function has made a mistake."""
+        has_mistake = self.unawaited.dropped is not None or self.failure is not None
+        # A step that has begun must finish, or a sibling's mistake would make it run twice.
+        if has_mistake and not (self._run.has_calls and self._run.calls.steps.is_in_step()):
+            self.unawaited.check()
+            assert self.failure is not None
+            raise self.failure
+
+    def escalate(self, error: RaftstateError, method: str | None) -> None:
+        """Raise what passes `except Exception`, if a call's error is a cancel or a mistake.
+
+        `method`: that of the context. None: the code has called the job itself.
+        """
+        if isinstance(error, JobCancelledError):
+            raise JobCancelled(error) from None
+        if isinstance(error, InvalidArgumentError | FailedPreconditionError) and self._is_mistake(
+            error, method
+        ):
+            raise self.fail(error) from None
+
     @block
     def calling(self, method: str | None = None) -> Generator[None]:
-        """Return the block around a method of the context. None: around code that calls the job itself."""
-        # A step that has begun must finish, or a sibling's mistake would make it run twice.
-        if not (self._run.has_calls and self._run.calls.steps.is_in_step()):
-            self.unawaited.check()
-            if self.failure is not None:
-                raise self.failure
+        """Return the block around a call; see `check` and `escalate`."""
+        self.check()
         try:
             yield
-        except JobCancelledError as error:
-            raise JobCancelled(error) from None
-        except (InvalidArgumentError, FailedPreconditionError) as error:
-            if not self._is_mistake(error, method):
-                raise
-            raise self.fail(error) from None
+        except RaftstateError as error:
+            self.escalate(error, method)
+            raise
 
     def _is_mistake(self, error: RaftstateError, method: str | None) -> bool:
         """Return whether an error comes from a wrong call or result, and not from a failed step or child."""

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable
-from contextlib import suppress
 from datetime import timedelta
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from raftstate._util.sync_wrapper import same_arguments
+from raftstate.errors import RaftstateError
 from raftstate.models.base.steps.threads import split_to_thread
 from raftstate.models.codec.shapes import PLAIN
 from raftstate.models.queue.definition import Definition, Topic
@@ -17,7 +17,7 @@ from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.run.calls import NO_DEFAULT, Time
 from raftstate.models.queue.run.raised import note_task
 from raftstate.models.queue.stream.tokens import Tokens
-from raftstate.models.queue.typed.awaiting import Call, require_name
+from raftstate.models.queue.typed.awaiting import Call, Named, require_name
 from raftstate.models.queue.typed.base import BaseContext, StepFunction
 
 if TYPE_CHECKING:
@@ -38,18 +38,20 @@ def _call(method: F) -> F:
     kind = method.__name__
 
     async def run(self: AsyncJobContext, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        with self._shared.calling(kind):
+        self._shared.check()  # not `calling`, which would take a tenth of a replay's time
+        try:
             return await method(self, *args, **kwargs)
+        except RaftstateError as error:
+            self._shared.escalate(error, kind)
+            raise
 
     @wraps(method)
     def call(self: AsyncJobContext, /, *args: Any, **kwargs: Any) -> Call:
         first = args[0] if args else kwargs.get("name")
         if kind in NAMED:
             require_name(kind, first)
-        with suppress(RuntimeError):  # a thread, which hands the call to the loop
-            note_task()  # under `gather`, another task awaits the call
-        what = f"job.{kind}({first!r:.80})" if isinstance(first, str | Topic) else f"job.{kind}()"
-        return Call(self._shared.unawaited, what, partial(run, self, args, kwargs))
+        note_task()  # under `gather`, another task awaits the call
+        return Call(self._shared.unawaited, Named(kind, first), partial(run, self, args, kwargs))
 
     return cast(F, call)
 
