@@ -37,7 +37,7 @@ class StoredRows:
 
     async def get(self, store: Store, key: bytes) -> Row | None:
         """Return a row, or None."""
-        row = (await self.ahead(store)).pop(key, None)
+        row = (await self.ahead(store) if self._rows is None else self._rows).pop(key, None)
         is_known_missing = self._has_read_all and self._is_only_writer and key not in self._requested
         self._requested.add(key)
         return row if row is not None or is_known_missing else await store.get(key)

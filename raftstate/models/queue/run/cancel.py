@@ -33,6 +33,7 @@ class CancelCheck:
     def __init__(self, run: JobClaim) -> None:
         self._run = run
         self.key = run.keys.of_run("step cancelled")
+        self._no_request = Change((unmoved(run.keys.tidy, None),))
         self.raised_in: set[str] = set()
         self._above: list[bytes] = []
         """The rows that a cancel of an ancestor writes."""
@@ -43,7 +44,7 @@ class CancelCheck:
     @property
     def no_request(self) -> Change:
         """Compares that hold until a tidy cancel is requested, unless that is known."""
-        return Change() if self.is_requested else Change((unmoved(self._run.keys.tidy, None),))
+        return Change() if self.is_requested else self._no_request
 
     @property
     def compares(self) -> tuple[Compare, ...]:

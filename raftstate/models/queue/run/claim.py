@@ -8,6 +8,7 @@ A *run* is one call of the job's function, under one claim.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from contextlib import suppress
 from functools import cached_property
 from itertools import count
@@ -184,9 +185,9 @@ class JobClaim:
 
     # ---- what earlier runs have stored
 
-    async def stored(self, key: bytes) -> Row | None:
+    def stored(self, key: bytes) -> Awaitable[Row | None]:
         """Return a step's row, or None. It may be cached, so use this only for rows with no other writer."""
-        return await self._stored.get(self.rows.store, key)
+        return self._stored.get(self.rows.store, key)
 
     @property
     def cached(self) -> dict[bytes, Row]:

@@ -14,7 +14,8 @@ an *entry* for it, which also lists the calls that were made since the last entr
 6. An entry whose outcome was forgotten or dropped is a *gap*. Later calls may depend on that outcome, so the
    replay gives up on them sooner, and does not blame the code.
 
-Calls from other threads, and calls after the function's end, are not ordered.
+Steps that run one after the other have only one order. So that is stored only from the first wait, error or
+second task on. Calls from other threads, and calls after the function's end, are not ordered.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import sys
-from collections import Counter, deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Generator
 from hashlib import blake2b
 from types import TracebackType
@@ -121,7 +122,7 @@ class Journal:
         self.errors = RaisedErrors(main)
         self.outcomes: dict[str, int] = {}
         """How many outcomes each name has had."""
-        self.caught: Counter[str] = Counter()
+        self.caught: dict[str, int] = defaultdict(int)
         """How many of these were errors that are stored as caught."""
         self.error_rows: list[bytes] = []
         """The keys of the errors that this run has stored or found, and may forget."""
@@ -150,7 +151,7 @@ class Journal:
 
     def load(self, order: Order) -> None:
         """Take the stored order."""
-        self.order, self.is_loaded = order, True
+        self.order, self.is_loaded, self._has_order = order, True, bool(order.entries)
         timeout_s = self._run.rules.timeout_s  # it must leave time for changed code
         self._timeout_s = CALL_TIMEOUT_S if timeout_s is None else min(CALL_TIMEOUT_S, timeout_s / 2)
         shared = (at for at, entry in enumerate(order.entries, 1) if OTHER in entry.calls.values())
@@ -213,18 +214,23 @@ class Journal:
 
         An empty change says that the outcome is stored already.
         """
+        is_unordered = self.is_closed or call.is_over or not call.is_ordered
+        needs_order = self._has_order or call.is_error or change.compares or not self._is_alone()
+        if change.operations and (is_unordered or not needs_order):
+            if not await self._commit(change):
+                return False
+            change = Change()
         if self.is_closed or call.is_over or not call.is_ordered:
-            is_stored = not change.operations or await self._commit(change)
-            call.rank = 0 if is_stored else None
-            return is_stored
-        call.has_turn, is_stored_later = False, call.loop.create_future()
-        if change.operations:
-            self._ended.append(_Ended(call, change, is_stored_later))
-        else:
+            call.rank = 0
+            return True
+        call.has_turn = False
+        if not change.operations:
             self._add_loose(call, 0)
-            is_stored_later.set_result(True)
+            self._tick_soon()
+            return True
+        self._ended.append(ended := _Ended(call, change, call.loop.create_future()))
         self._tick_soon()
-        return bool(await is_stored_later)
+        return await ended.is_stored
 
     def leave(self, call: Call, *, is_cut: bool = False) -> None:
         """End a call, with or without its outcome."""
@@ -312,7 +318,8 @@ class Journal:
             self._timer = None
         if not self._is_alone() and not self.is_closed:
             self._turns = TURNS
-        self._tick_soon()
+        if self._open or self._ended or self._turns:
+            self._tick_soon()
 
     def _tick_soon(self) -> None:
         if not self._is_ticking or self.is_closed:
@@ -339,7 +346,7 @@ class Journal:
         while self._loose and (self._loose[0][2].is_over or self._loose[0][2].has_turn):
             heapq.heappop(self._loose)
         if not (self._loose or self._held):
-            return self._write_outcomes()
+            return bool(self._ended) and self._write_outcomes()
         rank = self._loose[0][0] if self._loose else sys.maxsize
         if self.old_errors and not self._is_alone() and min(self.old_errors) < rank:
             return self._wait(GAP_TIMEOUT_S, self.old_errors.clear)
@@ -420,12 +427,13 @@ class Journal:
 
     def _must_save_order(self) -> bool:
         """Return whether a run after a crash would need the order that has led to the held calls."""
-        is_shared = not self._is_alone()
+        is_shared, held = not self._is_alone(), self._held.values()
+        if self._notes or (
+            self.order.unsaved and (is_shared or (not self._has_order and any(it.waits for it in held)))
+        ):
+            return True
         # A replay must reach all waits first, or a sibling could overtake the one that woke the job.
-        needed = (it.key for it in self._held.values() if it.must_be_listed or (is_shared and it.waits))
-        return any(key in self._unlisted for key in needed) or bool(
-            self._notes or (is_shared and self.order.unsaved)
-        )
+        return any(it.key in self._unlisted for it in held if it.must_be_listed or (is_shared and it.waits))
 
     def _release_held(self, refusal: BaseException | None) -> None:
         for call in self._held.values():
@@ -444,7 +452,8 @@ class Journal:
 
     def _write_outcomes(self) -> bool:
         """Begin the commit of the next wait, or of all other outcomes that are ready."""
-        batch, size = list[_Ended](), 0
+        batch: list[_Ended] = []
+        size = 0
         while self._ended and len(batch) < _OUTCOMES_MAX:
             each = self._ended[0]
             size += sum(map(_size, each.change.operations))
@@ -489,6 +498,7 @@ class Journal:
         for rows in early:
             await self._commit(Change((), tuple(rows)))
         if is_stored := await self._commit(change + Change((), tuple(last))):
+            self._has_order = True
             self._notes.clear()
             self.order.unsaved.clear()
         return is_stored

@@ -62,9 +62,12 @@ class Order:
 
     def append(self, key: str | None, calls: dict[str, int], is_error: bool) -> int:
         """Add an entry, and return its index."""
-        listed, start = list(calls.items()), len(self.entries)
-        parts = [dict(listed[at : at + _CALLS_MAX]) for at in range(0, len(listed), _CALLS_MAX)] or [{}]
-        self.entries += [*(Entry(None, each) for each in parts[:-1]), Entry(key, parts[-1], is_error)]
+        start = len(self.entries)
+        if len(calls) > _CALLS_MAX:
+            listed = list(calls.items())
+            *early, calls = (dict(listed[at : at + _CALLS_MAX]) for at in range(0, len(listed), _CALLS_MAX))
+            self.entries += (Entry(None, each) for each in early)
+        self.entries.append(Entry(key, calls, is_error))
         self.unsaved.update(range(start // PAGE_ENTRIES, len(self.entries) // PAGE_ENTRIES + 1))
         return len(self.entries) - 1
 
