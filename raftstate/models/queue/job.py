@@ -1,7 +1,7 @@
 """`AsyncJob`, the handle on one job: it reads the job's state, awaits its result, cancels or retries it.
 
 The program that adds a job and the worker that runs it use the same class. The methods that only the job's
-own function may call, such as `step` and `sleep`, are inherited from `waits.calls`.
+own function may call, such as `step` and `sleep`, are inherited from `run.calls`.
 """
 
 from __future__ import annotations

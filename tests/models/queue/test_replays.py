@@ -23,7 +23,7 @@ from pydantic_core import PydanticCustomError
 
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue
-from raftstate.models.queue.run.state import JobRun
+from raftstate.models.queue.run.outcomes import JobRun
 from tests.models.queue import test_waits
 from tests.models.queue.test_waits import DAY, fail, settle, waits_of
 

@@ -23,7 +23,7 @@ from raftstate.models.base.steps.options import ErrorClasses, Options, RetryOn, 
 from raftstate.models.codec import codec
 from raftstate.models.queue.definition import Definition
 from raftstate.models.queue.run import children as child_calls
-from raftstate.models.queue.run.state import JobRun
+from raftstate.models.queue.run.outcomes import JobRun
 from raftstate.models.queue.run.steps import JobSteps
 from raftstate.models.queue.run.waits import Receiving, Waiting
 from raftstate.models.queue.stored import adding

@@ -22,8 +22,8 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.journal import Call
+from raftstate.models.queue.run.outcomes import JobRun
 from raftstate.models.queue.run.raised import Raised
-from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.run.waits import PollResult, Waiting
 from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.failures import exception_of
@@ -192,7 +192,7 @@ class Joining(Waiting):
         if first and not names:
             raise InvalidArgumentError("first=True needs at least one child", field="children")
         self.children, self._first = names, first
-        self.kind = "child" if to_add else "children"
+        self.kind = "call" if to_add else "children"
         self._adding = _Adding(run, to_add)
         self._outcomes: dict[str, tuple[int, ChildOutcome]] = {}
         """How the children have ended, each with the revision of its end."""

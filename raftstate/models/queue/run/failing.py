@@ -76,5 +76,7 @@ async def end_failed_try(
 def _is_followed(journal: Journal, raised: Raised) -> bool:
     """Return whether a step or a child may have undone something after an error."""
     later = journal.errors.calls_after(raised) if raised.at else []  # 0: it came after the function's end
-    work = [call for call in later if call.kind in ("step", "child") and call.name != raised.call.name]
+    work = [
+        call for call in later if call.kind in ("step", "child", "call") and call.name != raised.call.name
+    ]
     return journal.has_lagged or any(journal.errors.followers(raised, work))

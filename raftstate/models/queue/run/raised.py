@@ -6,6 +6,7 @@ order. So a failed try forgets only these errors:
 
 - One after which no call began.
 - One that has escaped the function, unless a task on its way out made a call afterwards.
+- One of another thread, unless its handler or the function's own thread made a call afterwards.
 - In a plain job, also one that no wait has followed.
 
 A new call under the same name doesn't count if its own error is forgotten. A step with inner steps follows
@@ -30,7 +31,7 @@ from typing import Any, Literal
 
 Task = asyncio.Task[Any]
 Caller = Task | Thread
-Kind = Literal["step", "child", "sleep", "message", "children", "again"]
+Kind = Literal["step", "child", "call", "sleep", "message", "children", "again"]
 
 _lineage: ContextVar[tuple[Task, ...]] = ContextVar("raftstate_lineage", default=())
 calling_thread: ContextVar[tuple[Thread, BaseException | None]] = ContextVar("raftstate_calling_thread")
@@ -181,7 +182,9 @@ class RaisedErrors:
         for each in reversed(self.raised):
             name = each.call.name
             later = [it for it in self.calls_after(each) if it not in forgotten or it.name != name]
-            is_kept = bool(later) and (id(each.error) not in linked or any(self.followers(each, later)))
+            # Among threads, all calls of the function's own thread are followers, wherever the error goes.
+            is_traced = id(each.error) in linked or not each.call.lineage
+            is_kept = bool(later) and (not is_traced or any(self.followers(each, later)))
             if is_kept and (is_typed or self._has_waited_after(each)):
                 kept.add(each)
             else:

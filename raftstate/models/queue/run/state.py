@@ -15,62 +15,46 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Generator
 from contextlib import suppress
 from contextvars import ContextVar
 from itertools import count
-from threading import Thread, current_thread
-from typing import Any, NoReturn, Protocol, TypeVar
+from threading import Thread
+from typing import Any, NoReturn, Protocol
 
-import msgspec
 from msgspec.structs import replace
 
-from raftstate.errors import ConflictError, DataLossError, JobCancelledError
-from raftstate.models.base.change import Change, unmoved
+from raftstate.errors import ConflictError, JobCancelledError
+from raftstate.models.base.change import Change
 from raftstate.models.base.failures import Failure
-from raftstate.models.base.records import id_component
-from raftstate.models.base.scan import DELETED_KEYS_MAX, read_keys
 from raftstate.models.base.steps.blocks import block
 from raftstate.models.base.steps.kept import is_final
 from raftstate.models.base.steps.running import RunningSteps
-from raftstate.models.base.store import Row
-from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.cancel import CancelCheck
 from raftstate.models.queue.run.claim import JobClaim, Suspended
-from raftstate.models.queue.run.failing import end_failed_try, read_failures
-from raftstate.models.queue.run.journal import Call, Journal
+from raftstate.models.queue.run.failing import end_failed_try
+from raftstate.models.queue.run.journal import Journal
 from raftstate.models.queue.run.order import Order
-from raftstate.models.queue.run.raised import Kind, Raised, calling_thread, linked_errors, note_task
+from raftstate.models.queue.run.raised import Raised, linked_errors, note_task
 from raftstate.models.queue.run.replay import Replay
 from raftstate.models.queue.run.slow_steps import SlowSteps
-from raftstate.models.queue.run.strict import StrictOrder
 from raftstate.models.queue.run.tasks import LINGER_S, JobTasks, tasks_in_groups
-from raftstate.models.queue.stored.caught import Caught
 from raftstate.models.queue.stored.failures import encode_error
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX
 from raftstate.models.queue.stored.wait_record import Ending, Parked, Requeued, Tidied
 from raftstate.models.queue.timeline.events import TimelineRow
-from raftstate.models.queue.timeline.history import History
 from raftstate.models.queue.timeline.notes import CallOrder
 from raftstate.protocol.operations import Delete, Put
 
-T = TypeVar("T")
-
-_FAILED_CHILDREN_MAX = 100
-"""How many children a join's stored error names."""
-_WOKEN = 1 << 32
-"""The rank of a wait that has woken the job. All other stored outcomes came before it."""
-_REPLAY_AFTER_S = 1.0
-"""How long a replay that a test has asked for waits for the other steps."""
 _CUT_MARGIN_S = 2.0
 """Extra time in `repeat_cut`. A replay reaches the step sooner, so more of the function's timeout is left."""
 _REFUSED_MAX = 30
 """The maximum number of names from `_Calls.refused` that are stored in the job's record."""
 
-_started_by: ContextVar[JobRun | None] = ContextVar("raftstate_job_run", default=None)
+_started_by: ContextVar[RunState | None] = ContextVar("raftstate_job_run", default=None)
 """The run whose coroutine function has started the current task."""
 inner_journal: ContextVar[Journal | None] = ContextVar("raftstate_inner_journal", default=None)
 """The journal of the step that the current code runs in."""
@@ -88,7 +72,7 @@ class Worker(Protocol):
 class _Calls:
     """The state of a run's calls. It is created at the first call, because many jobs make none."""
 
-    def __init__(self, run: JobRun) -> None:
+    def __init__(self, run: RunState) -> None:
         job = run.record
         identity = "job", run.queue_name, job.id, job.created_ms, job.generation
         self.steps = RunningSteps(run.what, identity)
@@ -117,8 +101,8 @@ class _Calls:
         self.replay = Replay(job.resumes_after)
 
 
-class JobRun(JobClaim):
-    """A job while its function runs."""
+class RunState(JobClaim):
+    """A job while its function runs: its tasks, its log, and how it is suspended and ends."""
 
     worker: Worker | None = None
     task: asyncio.Task[Any] | None = None
@@ -140,7 +124,6 @@ class JobRun(JobClaim):
     _error: BaseException | None = None
     _late_failure: Failure | None = None
     _has_finished = False
-    _has_new_outcome = False
 
     def __init__(self, rows: JobRows, rules: Rules, record: JobRecord) -> None:
         super().__init__(rows, rules, record)
@@ -175,176 +158,6 @@ class JobRun(JobClaim):
         """Return the row that adds something to the timeline, with notes on the order of the calls."""
         return super().entry(self.calls.order.with_notes(entry))
 
-    # ---- a call, from its stored outcome or its beginning to its delivery
-
-    def replay_at_once(self, name: str, kind: Kind) -> bool:
-        """Pass a call whose result is `cached`, if that needs none of the work of `begin_call`."""
-        calls = self.calls
-        if self.ending is not None or self.is_stopped or not calls.journal.is_loaded or inner_journal.get():
-            return False
-        has_error = calls.has_errors and self._caught_key(calls.journal, name) in self.cached
-        if has_error or name == calls.cancels.first_call or calls.replay.was_open(name):
-            return False
-        on_thread = calling_thread.get(None)
-        caller = (
-            asyncio.current_task() if self.thread is None else on_thread[0] if on_thread else current_thread()
-        )
-        if not calls.journal.pass_entry(name, kind, caller):
-            return False
-        calls.replay.note_call(None)
-        calls.order.begin(name, None)
-        return True
-
-    async def begin_call(
-        self, name: str, kind: Kind, find: Callable[[], Awaitable[T | None]], children: tuple[str, ...] = ()
-    ) -> tuple[Call, T | None]:
-        """Wait for a call's turn. Return its stored outcome, or raise its stored error.
-
-        If it has neither, return None. Then it begins, and its caller must end it or leave it.
-
-        Args:
-            name: its name.
-            kind: what it does.
-            find: returns its outcome, if that is stored.
-            children: for a join, those that it waits for.
-        """
-        journal, calls = self.journal, self.calls
-        if not journal.is_loaded:
-            await self.load()
-        with journal.busy(is_report=False):
-            key = self._caught_key(journal, name)
-            caught = None if (row := await self.stored(key)) is None else await self._caught_in(journal, row)
-            is_cancel = caught is None and name == calls.cancels.first_call
-            found = None if caught or is_cancel else await find()
-            call, rank = Call(journal, name, kind), None
-            if caught or is_cancel or found is not None:
-                rank = caught.order if caught else _WOKEN * calls.replay.was_open(name)
-            call.is_error = caught is not None
-            journal.add(call, rank)
-        try:
-            await call.wait_for_turn()
-            if rank is None:
-                await self._before_new_call(call)
-                return call, None
-            if calls.replay.was_open(name):
-                await self.end_replay(name)
-        except BaseException as error:
-            journal.leave(call, is_cut=isinstance(error, asyncio.CancelledError))
-            raise
-        journal.leave(call)
-        if caught is not None:
-            raised = Raised(call, caught.for_replay(), key, journal.caught[name], children, is_replayed=True)
-            raise self.note_error(journal, raised)
-        if is_cancel:
-            calls.cancels.first_call = None
-            raise self.note_error(journal, Raised(call, self._cancellation()))
-        return call, found
-
-    async def _before_new_call(self, call: Call) -> None:
-        if call.journal.has_failed and call.journal.scope is not None and call.lineage:
-            raise asyncio.CancelledError  # like a try, a step's failed attempt ends its other tasks
-        should_replay = self.worker is not None and self.worker.replays and self._has_new_outcome
-        if should_replay and call.is_ordered and call.journal.scope is None:
-            await self._give_back(call.name, time.monotonic() + _REPLAY_AFTER_S)
-
-    async def end_call(self, call: Call, change: Change) -> bool:
-        """Store a new outcome, and wait until the function may have it. Return False if it was refused."""
-        if call.rank is None and not await call.journal.store(call, change):
-            return False
-        await self.deliver(call)
-        return True
-
-    async def deliver(self, call: Call) -> None:
-        """Wait until the function may have a new outcome that is stored."""
-        if not call.is_over:
-            await call.wait_for_turn()
-            call.journal.leave(call)
-            self.calls.cancels.note_outcome(call)
-            self._has_new_outcome |= call.journal.scope is None
-
-    async def fail_call(self, call: Call, raised: Raised, change: Change, *failed: str) -> bool:
-        """Like `end_call`, for an error that the caller then raises. `failed`: the children behind it."""
-        journal, error = call.journal, raised.error
-        if call.rank is None and not journal.is_closed and not self.is_stopped:
-            raised.row, raised.number = self._caught_key(journal, call.name), journal.caught[call.name]
-            call.is_error = True
-            rank = 0 if journal.scope is not None else next(self.calls.error_ranks)
-            caught = replace(Caught.of(error), order=rank, children=failed[:_FAILED_CHILDREN_MAX])
-            change += Change((), (Put(raised.row, msgspec.msgpack.encode(caught)),))
-            if not isinstance(error, JobCancelledError):
-                journal.error_rows.append(raised.row)
-        if not await self.end_call(call, change):
-            call.is_error = False
-            return False
-        self.note_error(journal, raised)
-        return True
-
-    def note_error(self, journal: Journal, raised: Raised) -> Exception:
-        """Record that the function gets an error now, and return that."""
-        journal.note_error(raised)
-        self.calls.raised.append((journal, raised))
-        if isinstance(raised.error, JobCancelledError):
-            self.calls.cancels.raised_in.add(raised.call.name)
-        return raised.error
-
-    def has_raised(self, error: Exception) -> bool:
-        """Return whether a step, a wait or a child has ended with this error."""
-        return any(each.error is error for _, each in reversed(self.calls.raised))
-
-    # ---- what earlier runs have stored
-
-    def _caught_key(self, journal: Journal, name: str) -> bytes:
-        key, scope = self.keys.named("step caught", name, journal.caught[name]), journal.scope
-        return key if scope is None else key + pack((id_component(scope, "step"),))
-
-    async def _caught_in(self, journal: Journal, row: Row) -> Caught | None:
-        caught = codec.decode_row(row.value, Caught, f"an error of {self.what}")
-        journal.old_errors.discard(caught.order)
-        if not caught.is_cancel:
-            journal.error_rows.append(row.key)
-        elif not self.calls.cancels.is_told:  # `retry` has taken the cancel back
-            await self.write(Delete(row.key))
-            return None
-        return caught
-
-    async def load(self) -> None:
-        """Read what the current code needs for its first call."""
-        journal, calls = self.journal, self.calls
-        async with calls.loading:
-            for each in (calls.journal, journal):
-                if not each.is_loaded:
-                    if (order := calls.orders.get(each.scope)) is None:
-                        order = Order(self, 0 if each.scope is None else id_component(each.scope, "step"))
-                        await order.read()
-                    if each.scope is None:
-                        await self._load_run(order)
-                    each.load(calls.orders.setdefault(each.scope, order))
-
-    async def _load_run(self, order: Order) -> None:
-        calls, prefix = self.calls, self.keys.of_run("step caught")
-        if self.record.generation and not order.entries:
-            await self._delete_earlier()
-        for key, row in (await self.read_ahead()).items():
-            if key.startswith(prefix):
-                calls.has_errors = True
-                with suppress(DataLossError):  # the call that needs this row reports that
-                    calls.journal.old_errors.add(codec.decode_row(row.value, Caught, "an error").order)
-        calls.journal.old_errors.discard(0)
-        calls.error_ranks = count(max(calls.journal.old_errors, default=0) + 1)
-        calls.failures = await read_failures(self)
-        if (told := await self.stored(calls.cancels.key)) is not None:
-            calls.cancels.is_requested = calls.cancels.is_told = True
-            calls.cancels.first_call = codec.decode(told.value)
-        if self.rules.is_strict:
-            history = await History.read(self.rows, self.record, 0, None)
-            calls.journal.check = StrictOrder(history, calls.order.began, self.what).refusal
-
-    async def _delete_earlier(self) -> None:
-        """Delete the rows from before the last `again`. They may be too many for that call's own commit."""
-        for start, end in self.keys.earlier:
-            while rows := (await read_keys(self.rows.store, start, end, DELETED_KEYS_MAX)).kvs:
-                await self.commit(Change((), (Delete(start, range_end=rows[-1].key + b"\x00"),)))
-
     # ---- the log and the progress
 
     async def report(self, row: Put) -> None:
@@ -370,35 +183,6 @@ class JobRun(JobClaim):
             replay.is_on = False
             for row in replay.rows_before(self.calls.tasks.current(), name):
                 await self.write(row)
-
-    # ---- cancel(tidy=True)
-
-    async def check_cancel(self, call: Call, wait: Row | None = None) -> None:
-        """Raise `JobCancelledError` in a new call, if that is due. `wait`: the row of its wait."""
-        while await self.calls.cancels.is_due(call, wait):
-            await self.raise_cancel(call)
-
-    async def raise_cancel(self, call: Call) -> None:
-        """End a call with `JobCancelledError`. Return if another call has just become the first to do so."""
-        cancels, error, name = self.calls.cancels, self._cancellation(), codec.encode(call.name)
-        await self.end_replay(call.name)
-        if call.journal.scope is None:
-            await self.require_function()
-        if cancels.is_told:
-            await self.fail_call(call, Raised(call, error), Change())
-            raise error
-        puts = Put(cancels.key, name), self.entry(TimelineRow("cancel", call.name))
-        if not await call.journal.store(call, Change((unmoved(cancels.key, None),), puts)):
-            row = await self.rows.store.get(cancels.key)  # only the answer may have been lost
-            if row is None or row.value != name:
-                cancels.is_told = row is not None
-                return
-        cancels.is_told = True
-        await self.end_call(call, Change())
-        raise self.note_error(call.journal, Raised(call, error))
-
-    def _cancellation(self) -> JobCancelledError:
-        return JobCancelledError(f"{self.what} was cancelled; it may still run steps that undo its work")
 
     # ---- suspending
 

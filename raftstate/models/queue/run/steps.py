@@ -1,7 +1,7 @@
 """`StepRunner` for jobs: it stores the steps in the job's rows, under the job's claim.
 
 A *pause* is the backoff between two attempts of a step. One of at least `suspend_after` is stored as a wait,
-which frees the worker. `run` defines the other terms, such as call, replay and cut.
+which frees the worker. `state` defines the other terms, such as call, replay and cut.
 """
 
 from __future__ import annotations
@@ -28,8 +28,9 @@ from raftstate.models.codec import codec
 from raftstate.models.queue.run.arguments import describe_arguments
 from raftstate.models.queue.run.children import Joining
 from raftstate.models.queue.run.journal import Call, Journal
+from raftstate.models.queue.run.outcomes import JobRun
 from raftstate.models.queue.run.raised import Kind, Raised
-from raftstate.models.queue.run.state import JobRun, inner_journal
+from raftstate.models.queue.run.state import inner_journal
 from raftstate.models.queue.run.waits import POLL_S, Pausing
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_keys import check_name

@@ -25,8 +25,8 @@ from raftstate.models.base.records import now_ms
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.journal import Call
+from raftstate.models.queue.run.outcomes import JobRun
 from raftstate.models.queue.run.raised import Kind, Raised
-from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.stored.wait_keys import below
 from raftstate.models.queue.stored.wait_record import NEVER_MS, Parked, WaitRecord
 from raftstate.models.queue.timeline.events import TimelineRow

@@ -23,7 +23,7 @@ from raftstate.models.base.change import Change
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.codec.codec import decode_row
-from raftstate.models.queue.run.state import JobRun
+from raftstate.models.queue.run.outcomes import JobRun
 from raftstate.models.queue.stored.wait_keys import below
 from raftstate.models.queue.stream.rows import Stream, stream_of
 from raftstate.protocol.operations import Put

@@ -97,7 +97,7 @@ class TimelineRow(msgspec.Struct, frozen=True, omit_defaults=True):
     child: JobLink | None = None
     arguments: str | None = None
     began: int | None = None
-    """The run's counter when the call began. `order` writes this field and the next four."""
+    """The run's counter when the call began. `notes` writes this field and the next four."""
     outer: str | None = None
     """The step that the call runs in."""
     joined: tuple[str, ...] | None = None

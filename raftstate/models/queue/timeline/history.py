@@ -1,9 +1,9 @@
 """Rebuilds the order of a job's calls (steps, waits and children) from its timeline.
 
 `retry(from_step=)` and `strict=True` need to know when each call began and ended. An entry of the timeline
-can carry *notes* about that, which `order` writes.
+can carry *notes* about that; see `notes`.
 
-Revisions order the runs, and a run's counter orders what happened in it; see `order`. Clocks decide in two
+Revisions order the runs, and a run's counter orders what happened in it. Clocks decide in two
 cases only. An import writes the timeline in the order of its times. And earlier releases wrote no notes, so
 the beginning of their steps and the end of their waits are known only as times.
 """
