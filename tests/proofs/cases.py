@@ -140,7 +140,7 @@ TITLES: dict[int, str] = {
     112: "a step that has returned does not run again, even if its result can't be stored",
     113: "a try ends with its steps: one that runs beside a failing one finishes, and is stored",
     114: "an outage is never an outcome: no handler of a job sees the store's passing errors",
-    115: "a replay gets the errors of the first run in their order",
+    115: "a replay gets the results and errors of the first run in their order",
     116: "a job's timer does not wait behind its sibling's step",
     117: "a message that was accepted is read, or its loss is told",
     118: "retry() clears the error that a job has died of, unless a step has followed it",
@@ -155,6 +155,10 @@ TITLES: dict[int, str] = {
     125: "plain puts that share a batch keep their own users' rights",
     126: "a small write or a renewal does not wait behind bulk writes",
     127: "a node that is busy with bulk writes goes on accepting gRPC calls",
+    # Replays
+    128: "a job's outcome reaches its code before the next one is delivered",
+    129: "an error that has escaped a function stays stored if a step has followed it on its way out",
+    130: "a try that has got less far than an earlier one forgets no error",
 }
 """A new case gets the next free number, and stands below its topic. No number is used twice."""
 

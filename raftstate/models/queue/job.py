@@ -300,7 +300,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
         A message that comes after a timeout stays for the next `receive`. If no worker has handled the
         timeout yet, the message still counts. A message on another topic replays a job that waits for one, so
-        a deploy can rename a topic.
+        a deploy can rename a topic. Keep the wait's name then, as in `receive(NEW, name="old")`. Otherwise
+        jobs that are past it wait again.
 
         If a job ends with unread messages, its timeline lists them, and the logger `raftstate.queue` warns.
         `delete` and `replace=True` remove them with the job.
@@ -329,7 +330,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         This also reaches the jobs below a child that has ended or expired. The next job of the group may
         start before the worker has stopped this one.
 
-        With `tidy`, each of a job's waits raises the error, and its other tasks go on with their steps. The
+        With `tidy`, each of a job's waits raises the error, and its other tasks go on with their steps. A
+        join first waits for the children that have begun, and returns their results if they are done. The
         job ends as cancelled, or as done if it makes no further call. A job that has never begun is cancelled
         at once.
 
@@ -355,7 +357,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
         This clears the stored error or timeout that the job has died of, and retries the children that have
         caused it. An error stays if `keep_errors=` has stored it, or if the job has run another step after
-        it. A warning in the log `raftstate.queue` then says so.
+        it. A warning in the log `raftstate.queue` then says so. Another one comes if this is a child whose
+        parent has handled its error.
 
         With `from_step`, earlier calls and the step's siblings stay. A dropped step loses its stored errors
         and its inner steps. If you name an inner step, the outer one runs again, too, but keeps its earlier

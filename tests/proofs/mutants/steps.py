@@ -33,9 +33,15 @@ MUTANTS = (
     ),
     Mutant(
         115,
-        "a replay raises stored errors in the order of the calls",
-        Edit(f"{_RUN}/state.py", "caught.order, self.calls.tasks.is_shared", "caught.order, False"),
-        caught_by="test_errors_come_back_in_the_order_in_which_they_happened",
+        "a replay delivers stored outcomes in the order of the calls",
+        Edit(f"{_RUN}/order.py", "        self.entries = entries\n", ""),
+        caught_by="test_results_come_back_in_their_order",
+    ),
+    Mutant(
+        128,
+        "an outcome is delivered before the last one has reached its code",
+        Edit(f"{_RUN}/journal.py", "TURNS = 12", "TURNS = 1"),
+        caught_by="test_results_come_back_in_their_order",
     ),
     Mutant(
         116,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.proofs.mutants.mutant import Edit, Mutant
 
+_RAISED = "raftstate/models/queue/run/raised.py"
 _WRITER = "raftstate/models/queue/stream/writer.py"
 
 MUTANTS = (
@@ -20,10 +21,26 @@ MUTANTS = (
         caught_by="test_writers_in_several_processes_lose_no_event_and_repeat_none",
     ),
     Mutant(
+        129,
+        "a failed try forgets an error that a handler's step has followed",
+        Edit(_RAISED, "not is_traced or any(self.followers(each, later))", "not is_traced"),
+        caught_by="test_an_inner_refund_is_never_followed_by_the_shipment",
+    ),
+    Mutant(
         121,
-        "a handler's step begins although the error is not stored",
-        Edit("raftstate/models/queue/typed/base.py", "await self._run.store_caught(errors)", "pass"),
+        "a failed try forgets an error that the function has caught",
+        Edit(
+            _RAISED,
+            "not is_traced or any(self.followers(each, later))",
+            "is_traced and any(self.followers(each, later))",
+        ),
         caught_by="test_a_refund_is_never_followed_by_the_shipment",
+    ),
+    Mutant(
+        130,
+        "a try forgets errors although an earlier run has got further",
+        Edit("raftstate/models/queue/run/journal.py", "[] if self.has_lagged else", "[] if False else"),
+        caught_by="test_a_try_that_fails_before_it_repeats_a_refund_forgets_nothing",
     ),
     Mutant(
         122,

@@ -128,8 +128,8 @@ class WorkerCalls:
         the next try doesn't come earlier. After a step's last attempt, only the queue's `wait` counts.
 
         A step within a step always keeps its worker. `cancel(tidy=True)` ends a step's retries only in a wait
-        that has freed the worker. After a timeout on a thread, the step is not retried, and a late result is
-        still stored.
+        that has freed the worker. After a timeout on a thread, also of `asyncio.to_thread`, the step is not
+        retried, and a late result is still stored. A later try in this process waits for that thread.
 
         Args:
             retries, wait, keep_errors, retry_on: as for a workflow's steps.
@@ -146,8 +146,8 @@ class WorkerCalls:
         """Call a function once for this job, and return its result. Later runs get the stored result.
 
         If the worker dies before the result is stored, the next run calls the function again; see
-        `raftstate.idempotency_key`. So it does after an error, unless the job has caught that and gone on to
-        a wait: then it gets the error again.
+        `raftstate.idempotency_key`. So it does after an error that a failed try has forgotten. An error stays
+        once the job has caught it and gone on to a wait.
 
         Args:
             name: the step's name. A run may use it once, for a step, a wait or a child.

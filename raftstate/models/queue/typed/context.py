@@ -66,10 +66,10 @@ class AsyncJobContext(BaseContext):
     The calls wait out an outage of the store. After `cancel(tidy=True)`, the next new one raises
     `JobCancelled`.
 
-    In a replay, a stored result or deadline wins over arguments that have changed. If you catch a wait's
-    `BaseException`, further calls raise it again, and the job waits all the same.
-    `gather(return_exceptions=True)` returns it in its list, so check for it there. The calls leave in the
-    same way if the job goes to another worker during an outage.
+    A replay gets results and errors in the order of the first run. A stored result or deadline wins over
+    arguments that have changed. If you catch a wait's `BaseException`, further calls raise it again, and
+    the job waits all the same. `gather(return_exceptions=True)` returns it in its list, so check for it
+    there. The calls leave in the same way if the job goes to another worker during an outage.
 
     A wait of less than a second keeps its worker. Beside a step that runs, a sleep ends on time, and a
     message or a child's end arrives within half a second. The job sees only its own calls, so a task that
@@ -108,7 +108,7 @@ class AsyncJobContext(BaseContext):
         """Call a function once for this job, and return its result. Later runs get the stored result.
 
         The step runs again if the worker dies before the result is stored; see `raftstate.idempotency_key`.
-        So it does after an error, unless the job has caught that and gone on to another step or a wait.
+        So it does after an error that has failed the try, unless a handler has gone on to another call.
 
         After a caught error and a wait, you can call the step again under the same name. Later runs get
         stored errors in the same order, and with:
@@ -342,7 +342,8 @@ class AsyncJobContext(BaseContext):
         Args:
             topic: the topic.
             default: what to return after the timeout.
-            name: the wait's name; None: the topic's. In a loop, give each wait its own.
+            name: the wait's name; None: the topic's. In a loop, give each wait its own. If you rename the
+                topic, give its old name here.
             timeout: how long to wait, as for `sleep`; None: for ever.
             question: for a person who is to answer: plain data of up to 10 kB. The pages and the job's stream
                 show it.
