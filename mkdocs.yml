@@ -47,6 +47,7 @@ nav:
       - models/jobs.md
       - models/waits.md
       - models/payments.md
+      - models/replays.md
       - models/workflows.md
       - models/conversations.md
       - models/live-chats.md

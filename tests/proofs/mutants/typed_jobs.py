@@ -23,7 +23,7 @@ MUTANTS = (
     Mutant(
         129,
         "a failed try forgets an error that a handler's step has followed",
-        Edit(_RAISED, "not is_traced or any(self.followers(each, later))", "not is_traced"),
+        Edit(_RAISED, "not in linked or any(self.followers(each, later))", "not in linked"),
         caught_by="test_an_inner_refund_is_never_followed_by_the_shipment",
     ),
     Mutant(
@@ -31,8 +31,8 @@ MUTANTS = (
         "a failed try forgets an error that the function has caught",
         Edit(
             _RAISED,
-            "not is_traced or any(self.followers(each, later))",
-            "is_traced and any(self.followers(each, later))",
+            "not in linked or any(self.followers(each, later))",
+            "in linked and any(self.followers(each, later))",
         ),
         caught_by="test_a_refund_is_never_followed_by_the_shipment",
     ),

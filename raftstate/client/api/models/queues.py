@@ -72,8 +72,9 @@ class QueueCalls:
         that agree. Jobs with neither a key nor an owner are exempt from the limits per key. A worker's `keep`
         also holds for a job that another program cancels, if that worker has run the job.
 
-        With `strict`, a call may still begin while another branch of the job is busy. Calls from before a
-        retry from a step don't count, nor do those after a failed step.
+        With `strict`, the other branches of a job get ten seconds to ask for their stored calls. Calls from
+        before a retry from a step don't count, nor do those after a failed step. A wait that has got nothing
+        counts only against a new wait of its kind.
 
         Args:
             name: the queue's name, 1 to 70 bytes. Or a definition of `raftstate.job`, which has all the
@@ -88,8 +89,8 @@ class QueueCalls:
             limit_per_key: a `limit` for each key or owner; see `AsyncQueue.add`. It implies `fair`.
             rate_per_key: a `rate` for each key or owner. It implies `fair`.
             fair: let keys and owners take turns. Priorities then hold only within each.
-            strict: refuse a new step or child while there are stored ones that this run has not asked for. So
-                renaming a step can't repeat its work. Each worker follows its own.
+            strict: refuse a new step, wait or child while there are stored ones that this run has not asked
+                for. So renaming a step can't repeat its work. Each worker follows its own.
 
         Returns:
             See `raftstate.models.AsyncQueue`.

@@ -226,7 +226,7 @@ class StepRunner:
         """Call a function, with retries, and return its result. `attempt`: how many came before."""
         (function, args), thread = split_to_thread(function, args), None
         if args and code_of(function) is TO_THREAD:
-            thread = self._on_thread(name, partial(args[0], *args[1:], **kwargs))
+            thread = ThreadCall(self._thread_key(name), partial(args[0], *args[1:], **kwargs))
             args, kwargs = (thread,), {}
         while True:
             attempt += 1
@@ -237,6 +237,10 @@ class StepRunner:
                         thread.outcome = None
                     result = self._call_function(name, partial(function, *args, **kwargs))
                     return await result if inspect.isawaitable(result) else result
+            except asyncio.CancelledError:
+                if thread is not None:
+                    thread.is_wanted = False
+                raise
             except Exception as error:  # noqa: BLE001 - raised again after the last attempt
                 if limit.expired() and thread is not None and thread.outcome is not None:
                     if not self.options.keeps_timeouts:
@@ -244,17 +248,13 @@ class StepRunner:
                     await self._give_up_thread(name, attempt, thread)
                 await self._retry(name, attempt, self.options.overdue(name) if limit.expired() else error)
 
-    def _on_thread(self, name: str, function: Callable[[], Any]) -> ThreadCall:
-        """Return a step's function as a thread calls it."""
-        return ThreadCall((self._identity, name, self._running.dropped_by.get(name)), function)
-
-    @property
-    def _identity(self) -> Hashable:
-        """The same for all runs that may take over each other's threads."""
-        return self._running
+    def _thread_key(self, name: str) -> Hashable:
+        """Return a key that is equal for the calls that may take over each other's threads; see `threads`."""
+        return object()
 
     async def _give_up_thread(self, name: str, attempt: int, thread: ThreadCall) -> NoReturn:
         """Raise the error of a timeout. The thread may still be running, so there is no retry."""
+        thread.is_wanted = False
         self._running.overdue.append(thread)
         overdue = self.options.overdue(name)
         await (self.next_attempt if self.options.keeps_timeouts else self._note_attempt)(

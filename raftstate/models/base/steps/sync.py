@@ -16,6 +16,7 @@ from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import plain_name
 from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.steps.runner import StepRunner
+from raftstate.models.base.steps.threads import ThreadCall
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -72,7 +73,7 @@ def _attempt(steps: StepRunner, run: Run, name: str, attempt: int, function: Cal
         if limit_s is None:
             outcome = _call(partial(steps._call_function, name, function))
         else:
-            thread = steps._on_thread(name, function)
+            thread = ThreadCall(steps._thread_key(name), function)
             outcome = _call_with_timeout(
                 limit_s, steps, run, name, partial(steps._call_function, name, thread)
             )

@@ -1,7 +1,7 @@
 """Keeps a step's function from running twice at once on threads.
 
-A thread can't be interrupted, so it goes on after a timeout or a cancel. If a later attempt in this process
-comes to the same step meanwhile, it waits for that thread, and takes its outcome.
+A thread can't be interrupted, so it goes on after a timeout or a cancel. If a later try of a job comes to the
+same step meanwhile, in this process, it waits for that thread, and takes its result.
 """
 
 from __future__ import annotations
@@ -42,9 +42,11 @@ class ThreadCall:
 
     outcome: Future[Any] | None = None
     """That of the last attempt; None: no thread has begun one."""
+    is_wanted = True
+    """Whether the step still waits for it."""
 
     def __init__(self, step: Hashable, function: Callable[[], Any]) -> None:
-        self._key = os.getpid(), step, code_of(function)  # a fork has none of these threads
+        self._key = os.getpid(), step  # a fork has none of these threads
         self._function = function
 
     @property
@@ -55,9 +57,12 @@ class ThreadCall:
     def __call__(self) -> Any:
         """Call the function, or wait for the thread that is in it."""
         own = Future[Any]()
-        self.outcome = outcome = _running.setdefault(self._key, own)
-        if outcome is not own:
-            return outcome.result()
+        while (outcome := _running.setdefault(self._key, own)) is not own:
+            self.outcome = outcome
+            # An error of that thread may only say that its own try has ended.
+            if outcome.exception() is None or not self.is_wanted:
+                return outcome.result()
+        self.outcome = own
         try:
             result = self._function()
         except BaseException as error:

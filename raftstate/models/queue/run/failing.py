@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 
 import msgspec
@@ -47,7 +48,7 @@ async def end_failed_try(
         failure: the try's outcome.
     """
     linked = linked_errors(escaped)
-    found = [(it, each, _is_followed(it, each)) for it, each in raised if id(each.error) in linked]
+    found = [(it, each, await _is_followed(it, each)) for it, each in raised if id(each.error) in linked]
     outer = [each for it, each, _ in found if it is journal]
     is_any_followed = any(is_followed for it, _, is_followed in found if it is journal)
     causes = [
@@ -73,8 +74,9 @@ async def end_failed_try(
     return failure
 
 
-def _is_followed(journal: Journal, raised: Raised) -> bool:
+async def _is_followed(journal: Journal, raised: Raised) -> bool:
     """Return whether a step or a child may have undone something after an error."""
+    await asyncio.sleep(0)  # thousands of errors must not block the loop
     later = journal.errors.calls_after(raised) if raised.at else []  # 0: it came after the function's end
     work = [
         call for call in later if call.kind in ("step", "child", "call") and call.name != raised.call.name

@@ -12,7 +12,8 @@ an *entry* for it, which also lists the calls that were made since the last entr
    releases store such outcomes, and so does a sender that wakes a parked job.
 5. If a listed call doesn't come, the code has changed. The remaining outcomes become loose.
 6. An entry whose outcome was forgotten or dropped is a *gap*. Later calls may depend on that outcome, so the
-   replay gives up on them sooner, and does not blame the code.
+   replay gives up on them sooner, and does not blame the code. So it does within a step, whose attempts may
+   make different calls.
 
 Steps that run one after the other have only one order. So that is stored only from the first wait, error or
 second task on. Calls from other threads, and calls after the function's end, are not ordered.
@@ -24,7 +25,7 @@ import asyncio
 import heapq
 import sys
 from collections import defaultdict, deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator
 from hashlib import blake2b
 from types import TracebackType
 from typing import NamedTuple
@@ -36,6 +37,7 @@ from raftstate.models.queue.run.claim import JobClaim
 from raftstate.models.queue.run.order import CUT, OTHER, OWN, Entry, Order
 from raftstate.models.queue.run.raised import Caller, Kind, Made, Raised, RaisedErrors, Task
 from raftstate.models.queue.run.tasks import LINGER_S
+from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.protocol.operations import Delete, Put
 
@@ -107,14 +109,23 @@ class Journal:
         cancels: learns from each commit that the job was not cancelled.
         scope: the name of the step; None: the job's function.
         main: the task or thread of that function.
+        timeout_s: its timeout, which must leave time after the wait for a listed call.
     """
 
     order: Order
     is_loaded = is_closed = has_failed = False
-    check: Callable[[Call], Exception | None] | None = None
-    """Returns why a new call must not begin, for `strict=True`."""
+    check: Callable[[Collection[Call]], Exception | None] | None = None
+    """Returns why some new calls must not begin, for `strict=True`."""
 
-    def __init__(self, run: JobClaim, cancels: CancelCheck, scope: str | None, main: Caller | None) -> None:
+    def __init__(
+        self,
+        run: JobClaim,
+        cancels: CancelCheck,
+        scope: str | None,
+        main: Caller | None,
+        timeout_s: float | None,
+    ) -> None:
+        self._timeout_s = CALL_TIMEOUT_S if timeout_s is None else min(CALL_TIMEOUT_S, timeout_s / 4)
         self._run = run
         self._cancels = cancels
         self.scope = scope
@@ -152,8 +163,6 @@ class Journal:
     def load(self, order: Order) -> None:
         """Take the stored order."""
         self.order, self.is_loaded, self._has_order = order, True, bool(order.entries)
-        timeout_s = self._run.rules.timeout_s  # it must leave time for changed code
-        self._timeout_s = CALL_TIMEOUT_S if timeout_s is None else min(CALL_TIMEOUT_S, timeout_s / 2)
         shared = (at for at, entry in enumerate(order.entries, 1) if OTHER in entry.calls.values())
         self._straight_from = max(shared, default=0)
 
@@ -295,7 +304,7 @@ class Journal:
         self.close()
         while self._writing is not None:
             await asyncio.wait([self._writing])
-        kept = {each.row for each in self.errors.to_keep(escaped, self._run.is_typed)}
+        kept = {each.row for each in await self.errors.to_keep(escaped, self._run.is_typed)}
         keys = [] if self.has_lagged else [key for key in dict.fromkeys(self.error_rows) if key not in kept]
         if keys:  # without those errors, the calls that they have cancelled would get their results here
             for index in self._unseen:
@@ -383,7 +392,7 @@ class Journal:
         uncut = self._cut.intersection(self._open)
         is_blocked = any(it.caller is self._main and it.key not in uncut for it in self._open.values())
         is_proven = is_blocked and any(entry.calls[key] == OWN for key in missing)
-        is_expected = self._has_gap or bool(uncut)
+        is_expected = self._has_gap or bool(uncut) or self.scope is not None
 
         def give_up() -> None:
             rest = self.order.entries[self._at :]
@@ -396,7 +405,9 @@ class Journal:
             self._straight_from = 0
             if not is_expected:
                 self._has_changed = True
-                self._notes.append(self._run.entry(TimelineRow.of_change(missing[0].partition(" ")[2])))
+                name = missing[0].partition(" ")[2]
+                log.warning("%s has not come to its call %r, so its code has changed", self._run.what, name)
+                self._notes.append(self._run.entry(TimelineRow.of_change(name)))
 
         timeout_s = min(GAP_TIMEOUT_S, self._timeout_s) if is_expected else self._timeout_s
         return self._wait(LINGER_S if is_proven else timeout_s, give_up)
@@ -413,7 +424,7 @@ class Journal:
 
     def _begin_held(self) -> bool:
         held = self._held.values()
-        refusal = None if self.check is None else next(filter(None, map(self.check, held)), None)
+        refusal = None if self.check is None else self.check(held)
         if refusal is not None and not self._has_changed:
             seconds = LINGER_S if self._is_alone() else self._timeout_s
             return self._wait(seconds, lambda: setattr(self, "_has_changed", True))

@@ -48,8 +48,6 @@ _REPLAY_AFTER_S = 1.0
 class JobRun(RunState):
     """A job while its function runs."""
 
-    _has_new_outcome = False
-
     # ---- a call, from its stored outcome or its beginning to its delivery
 
     def replay_at_once(self, name: str, kind: Kind) -> bool:
@@ -118,8 +116,7 @@ class JobRun(RunState):
     async def _before_new_call(self, call: Call) -> None:
         if call.journal.has_failed and call.journal.scope is not None and call.lineage:
             raise asyncio.CancelledError  # like a try, a step's failed attempt ends its other tasks
-        should_replay = self.worker is not None and self.worker.replays and self._has_new_outcome
-        if should_replay and call.is_ordered and call.journal.scope is None:
+        if self.should_replay and call.is_ordered and call.journal.scope is None:
             await self._give_back(call.name, time.monotonic() + _REPLAY_AFTER_S)
 
     async def end_call(self, call: Call, change: Change) -> bool:
@@ -135,7 +132,7 @@ class JobRun(RunState):
             await call.wait_for_turn()
             call.journal.leave(call)
             self.calls.cancels.note_outcome(call)
-            self._has_new_outcome |= call.journal.scope is None
+            self.has_new_outcome |= call.journal.scope is None
 
     async def fail_call(self, call: Call, raised: Raised, change: Change, *failed: str) -> bool:
         """Like `end_call`, for an error that the caller then raises. `failed`: the children behind it."""

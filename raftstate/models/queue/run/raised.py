@@ -6,7 +6,6 @@ order. So a failed try forgets only these errors:
 
 - One after which no call began.
 - One that has escaped the function, unless a task on its way out made a call afterwards.
-- One of another thread, unless its handler or the function's own thread made a call afterwards.
 - In a plain job, also one that no wait has followed.
 
 A new call under the same name doesn't count if its own error is forgotten. A step with inner steps follows
@@ -20,10 +19,11 @@ from __future__ import annotations
 import asyncio
 import math
 import sys
-from collections.abc import Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from itertools import count
 from threading import Thread
 from types import TracebackType
@@ -56,8 +56,8 @@ class Made:
     left_at = math.inf
     is_cut = False
     """Whether its task was cancelled."""
-    undoing: tuple[Task, ...] = ()
-    """The tasks of its lineage that were being cancelled."""
+    cancels: Mapping[Caller, int] = {}
+    """The tasks of its lineage that were being cancelled, with `Task.cancelling`."""
     awaited: Mapping[Caller, object] = {}
     """What the tasks above its own were awaiting."""
 
@@ -82,7 +82,7 @@ class Raised:
         is_replayed: an earlier run has stored it.
         trace: its traceback when its task ended. That changes when another task gets the error.
         out_at: when it was first seen outside its task.
-        awaited: see `Made`.
+        awaited, cancels: see `Made`. Before Python 3.13, a task group that fails leaves a cancel behind.
     """
 
     call: Made
@@ -95,6 +95,7 @@ class Raised:
     trace: TracebackType | None = None
     out_at: float = math.inf
     awaited: Mapping[Caller, object] = field(default_factory=dict)
+    cancels: Mapping[Caller, int] = field(default_factory=dict)
 
 
 class RaisedErrors:
@@ -106,9 +107,9 @@ class RaisedErrors:
         self._calls: list[Made] = []
         self.raised: list[Raised] = []
         self._in_ended_tasks: list[Raised] = []
-        self._first_seen: dict[Task, int] = {}
+        self._first_seen: dict[Any, int] = {}
         """For each task, the time of the first error at which it existed."""
-        self._last_seen: dict[Task, int] = {}
+        self._last_seen: dict[Caller, int] = {}
         """For each of these, the time of the last call by a younger task at which it still ran."""
 
     def note_call(self, call: Made) -> None:
@@ -116,7 +117,7 @@ class RaisedErrors:
         call.made_at = next(self._clock)
         self._calls.append(call)
         if self.raised:
-            call.undoing = tuple(task for task in call.lineage if task.cancelling())
+            call.cancels = _cancels_of(call.lineage)
             call.awaited = _awaited_above(call)
             if call.caller not in self._first_seen:
                 self._last_seen |= {task: call.made_at for task in self._first_seen if not task.done()}
@@ -133,8 +134,9 @@ class RaisedErrors:
         raised.at = next(self._clock)
         self.raised.append(raised)
         if raised.call.lineage:
-            raised.awaited = _awaited_above(raised.call)
-            for task in asyncio.all_tasks():
+            tasks = asyncio.all_tasks()
+            raised.awaited, raised.cancels = _awaited_above(raised.call), _cancels_of(tasks)
+            for task in tasks:
                 self._first_seen.setdefault(task, raised.at)
             for task in raised.call.lineage:
                 if task is not self._main:
@@ -144,21 +146,34 @@ class RaisedErrors:
         if task is raised.call.caller:
             raised.trace = raised.error.__traceback__
             self._in_ended_tasks.append(raised)
-        elif _has_ended_with(task, raised.error):
+        elif _leads_to(_error_of(task), raised.error):
             raised.out_at = min(raised.out_at, next(self._clock))
 
     def calls_after(self, raised: Raised) -> list[Made]:
         """Return the calls that were made after an error."""
         return [call for call in self._calls if call.made_at > raised.at]
 
+    @cached_property
+    def _ended_with(self) -> dict[int, set[Caller]]:
+        """The tasks that have ended with each error, by its id. Use it only after the function's end."""
+        found: dict[int, set[Caller]] = defaultdict(set)
+        for task in self._first_seen:
+            for each in linked_errors(_error_of(task)):
+                found[each].add(task)
+        return found
+
     def followers(self, raised: Raised, calls: list[Made]) -> Iterator[Made]:
         """Yield those of the later calls that were made on an error's way out of the function."""
         error, own, first_seen = raised.error, raised.call.caller, self._first_seen
         # These tasks were in calls of their own, so they were not waiting for the error.
         busy = {it.caller for it in self._calls if it.made_at < raised.at < it.left_at and not it.is_cut}
-        passed = {task for task in first_seen if task is not own and _has_ended_with(task, error)}
+        passed = self._ended_with[id(error)] - {own}
         for call in calls:
             is_out = raised.out_at <= call.made_at
+            is_sibling = first_seen.get(call.caller, math.inf) <= raised.at and call.caller not in passed
+            is_sibling &= call.caller is not own and call.caller is not self._main
+            if is_sibling and not (is_out or call.cancels or call.handling):
+                continue  # this only saves time
             asleep = {task for task, awaited in call.awaited.items() if raised.awaited.get(task) is awaited}
             is_caught = is_out and not passed and self._main in asleep  # by a sibling that awaits its task
             # A task that is younger than the error acts for the one that has started it.
@@ -173,18 +188,18 @@ class RaisedErrors:
                 is_follower = is_out or task not in busy
             else:
                 is_follower = is_caught
-            if is_follower or task in call.undoing or _leads_to(call.handling, error):
+            is_undoing = call.cancels.get(task, 0) > raised.cancels.get(task, 0)  # as after a group's cancel
+            if is_follower or is_undoing or _leads_to(call.handling, error):
                 yield call
 
-    def to_keep(self, escaped: BaseException | None, is_typed: bool) -> set[Raised]:
+    async def to_keep(self, escaped: BaseException | None, is_typed: bool) -> set[Raised]:
         """Return the errors that stay stored, after the function has failed with `escaped`."""
         linked, kept, forgotten = linked_errors(escaped), set[Raised](), set[Made]()
         for each in reversed(self.raised):
+            await asyncio.sleep(0)  # thousands of errors must not block the loop
             name = each.call.name
             later = [it for it in self.calls_after(each) if it not in forgotten or it.name != name]
-            # Among threads, all calls of the function's own thread are followers, wherever the error goes.
-            is_traced = id(each.error) in linked or not each.call.lineage
-            is_kept = bool(later) and (not is_traced or any(self.followers(each, later)))
+            is_kept = bool(later) and (id(each.error) not in linked or any(self.followers(each, later)))
             if is_kept and (is_typed or self._has_waited_after(each)):
                 kept.add(each)
             else:
@@ -198,6 +213,10 @@ class RaisedErrors:
         )
 
 
+def _cancels_of(tasks: Iterable[Task]) -> dict[Caller, int]:
+    return {task: task.cancelling() for task in tasks if task.cancelling()}
+
+
 def _awaited_above(call: Made) -> dict[Caller, object]:
     """Return the innermost awaitable of each task above a call's. It changes whenever the task runs."""
     found: dict[Caller, object] = {}
@@ -208,8 +227,8 @@ def _awaited_above(call: Made) -> dict[Caller, object]:
     return found
 
 
-def _has_ended_with(task: Task, error: Exception) -> bool:
-    return task.done() and not task.cancelled() and _leads_to(task.exception(), error)
+def _error_of(task: Task) -> BaseException | None:
+    return task.exception() if task.done() and not task.cancelled() else None
 
 
 def _leads_to(error: BaseException | None, cause: Exception) -> bool:

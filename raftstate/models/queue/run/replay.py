@@ -9,6 +9,9 @@ from __future__ import annotations
 
 from raftstate.protocol.operations import Put
 
+END = "the end of the function"
+"""Stands for the open call of a function that runs again although it has returned."""
+
 
 class Replay:
     """The log and the progress of one run. `resumes_after`: see `JobRecord`."""
@@ -38,6 +41,6 @@ class Replay:
         rows = self._before_call.pop(task, {})
         return [] if self.was_open(name) else list(rows.values())
 
-    def last_rows(self, task: object) -> list[Put]:
+    def last_rows(self) -> list[Put]:
         """Return the rows that are to be written, because the function has ended."""
-        return list(self._since_call.pop(task, {}).values()) if self.is_on else []
+        return list(self._since_call.pop(None, {}).values()) if self.is_on and not self.was_open(END) else []

@@ -37,7 +37,7 @@ from raftstate.models.queue.run.failing import end_failed_try
 from raftstate.models.queue.run.journal import Journal
 from raftstate.models.queue.run.order import Order
 from raftstate.models.queue.run.raised import Raised, linked_errors, note_task
-from raftstate.models.queue.run.replay import Replay
+from raftstate.models.queue.run.replay import END, Replay
 from raftstate.models.queue.run.slow_steps import SlowSteps
 from raftstate.models.queue.run.tasks import LINGER_S, JobTasks, tasks_in_groups
 from raftstate.models.queue.stored.failures import encode_error
@@ -79,7 +79,7 @@ class _Calls:
         self.slow = SlowSteps(run)
         self.tasks = JobTasks(run.task)
         self.cancels = CancelCheck(run)
-        self.journal = Journal(run, self.cancels, None, run.thread or run.task)
+        self.journal = Journal(run, self.cancels, None, run.thread or run.task, run.rules.timeout_s)
         self.orders: dict[str | None, Order] = {}
         self.raised: list[tuple[Journal, Raised]] = []
         """The errors of all calls, also of inner ones."""
@@ -90,6 +90,8 @@ class _Calls:
         self.order = CallOrder(run.numbers)
         self.open_waits: dict[str, Parked] = {}
         """The waits that can't end yet, by their names."""
+        self.topics: dict[str, str] = {}
+        """The topics of all calls of `receive` that are under way, by their names."""
         self.pauses: set[str] = set()
         """The names of the waits between attempts."""
         self.refused: list[str] = []
@@ -124,6 +126,7 @@ class RunState(JobClaim):
     _error: BaseException | None = None
     _late_failure: Failure | None = None
     _has_finished = False
+    has_new_outcome = False
 
     def __init__(self, rows: JobRows, rules: Rules, record: JobRecord) -> None:
         super().__init__(rows, rules, record)
@@ -135,6 +138,11 @@ class RunState(JobClaim):
         self.task = asyncio.current_task()
         _started_by.set(self)
         note_task()
+
+    @property
+    def should_replay(self) -> bool:
+        """Whether a test wants the function to run again from its start now."""
+        return self.has_new_outcome and self.worker is not None and self.worker.replays
 
     @property
     def has_calls(self) -> bool:
@@ -325,7 +333,7 @@ class RunState(JobClaim):
             if final is not None:
                 self._error, self._late_failure = final, encode_error(final)
         with suppress(ConflictError, Suspended):  # the job was taken, so this try does not count
-            for each in calls.replay.last_rows(None):
+            for each in calls.replay.last_rows():
                 await self.write(each)
 
     async def close(self) -> None:
@@ -341,6 +349,8 @@ class RunState(JobClaim):
     async def conclude(self, result: bytes | Failure | Ending) -> bytes | Failure | Ending:
         """Return the `outcome` of a run that is closed. After a failure, prepare the next try."""
         outcome = self.outcome(result)
+        if isinstance(outcome, bytes) and self.should_replay:
+            return Requeued((END,))
         if not isinstance(outcome, Failure) or not self.has_calls or not self.calls.journal.is_loaded:
             return outcome
         calls = self.calls

@@ -59,9 +59,10 @@ class JobSteps(StepRunner):
         self._inner: dict[str, Journal] = {}
         """The journals of the attempts that run."""
 
-    @property
-    def _identity(self) -> Hashable:
-        return self._running.identity
+    def _thread_key(self, name: str) -> Hashable:
+        # A function that calls the step again after its error may mean other work, such as another host.
+        errors = self._calls[name].journal.caught[name]
+        return self._running.identity, name, self._running.dropped_by.get(name), errors
 
     def _check_name(self, name: str) -> None:
         id_component(name, "step", "name")
@@ -156,7 +157,7 @@ class JobSteps(StepRunner):
 
     def _call_function(self, name: str, function: Callable[[], Any]) -> Any:
         main = threading.current_thread() if self.run.thread else asyncio.current_task()
-        self._inner[name] = Journal(self.run, self.run.calls.cancels, name, main)
+        self._inner[name] = Journal(self.run, self.run.calls.cancels, name, main, self.options.timeout_s)
         inner_journal.set(self._inner[name])
         return function()
 

@@ -6,7 +6,7 @@ otherwise do its work again. The `journal` first gives other tasks the time to a
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Collection, Container
 
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.base.records import id_component
@@ -21,6 +21,8 @@ class StrictOrder:
         self._history = history
         self._asked = asked
         self._what = what
+        self._begun: set[str] = set()
+        """The calls without outcomes that are to begin. A step that is cancelled again is not among them."""
         # A replay skips inner steps. And after a retry from a step, the code may go another way.
         self._unasked = [
             call
@@ -30,8 +32,12 @@ class StrictOrder:
             and (history.retried is None or call.began > history.retried)
         ]
 
-    def refusal(self, new: Made) -> FailedPreconditionError | None:
-        """Return the error for a call without an outcome, if it must not begin."""
+    def refusal(self, calls: Collection[Made]) -> FailedPreconditionError | None:
+        """Return the error for some calls without outcomes, if they must not begin."""
+        self._begun.update(call.name for call in calls)
+        return next(filter(None, map(self._refusal_of, calls)), None)
+
+    def _refusal_of(self, new: Made) -> FailedPreconditionError | None:
         if not self._unasked or new.kind == "again" or id_component(new.name, "step") in self._history.calls:
             return None
         # A polling loop may skip a wait that has got nothing. Only a wait of its kind can be its new name.
@@ -57,7 +63,7 @@ class StrictOrder:
         asked = self._asked
         left = [call for call in self._unasked if call.name not in asked and call.map_name not in asked]
         calls = self._history.calls.values() if left else ()
-        steps = [call for call in calls if call.name in asked and call.is_step]
+        steps = [it for it in calls if it.is_step and it.name in (asked if it.last("step") else self._begun)]
         spans = [(step.began, end) for step in steps if (end := _optional_until(step)) is not None]
         self._unasked = [call for call in left if not any(start <= call.began < end for start, end in spans)]
         return self._unasked

@@ -13,7 +13,7 @@ import asyncio
 import math
 import time
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -23,6 +23,7 @@ from raftstate.models.base import telemetry
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import unpack
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.journal import Call
 from raftstate.models.queue.run.outcomes import JobRun
@@ -201,16 +202,39 @@ class Receiving(Waiting):
         super().__init__(run, new)
         self._on_begin = on_begin
 
+    async def until_ended(self) -> None:
+        """See `Waiting.until_ended`."""
+        self._run.calls.topics[self._new.name] = str(self._new.topic)
+        try:
+            await super().until_ended()
+        finally:
+            del self._run.calls.topics[self._new.name]
+
     async def _poll(self) -> PollResult:
         await super()._poll()
         if self._row is None and (on_begin := self._on_begin) is not None:
             self._on_begin = None
             await on_begin()
-        start, end = below(self._run.keys.message(str(self._new.topic)))
-        page = await self._run.rows.store.range(start, end, limit=1, skip_count=True)
-        for row in page.kvs:
-            return PollResult(row.value, Change((unmoved(row.key, row),), (Delete(row.key),)))
+        topic, run = str(self._new.topic), self._run
+        while (row := await self._oldest(topic)) is not None:
+            # In a race between topics, the message that was sent first wins.
+            rivals = [await self._oldest(other) for other in set(run.calls.topics.values()) - {topic}]
+            if all(_number_of(row) <= _number_of(each) for each in rivals if each is not None):
+                return PollResult(row.value, Change((unmoved(row.key, row),), (Delete(row.key),)))
+            await asyncio.sleep(_SHORT_POLL_S)
+            await run.require_function()
+        start, end = below(run.keys.message(topic))
         return PollResult(None, Change((where(start, range_end=end).missing(),)))
+
+    async def _oldest(self, topic: str) -> Row | None:
+        page = await self._run.rows.store.range(
+            *below(self._run.keys.message(topic)), limit=1, skip_count=True
+        )
+        return page.kvs[0] if page.kvs else None
+
+
+def _number_of(message: Row) -> int:
+    return cast(int, unpack(message.key)[-1])
 
 
 def _merge_waits(named: dict[str, Parked], pauses: set[str]) -> Parked:

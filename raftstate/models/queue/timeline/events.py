@@ -212,7 +212,9 @@ async def event_in(rows: JobRows, job: JobRecord, row: Row, timeout: float | Non
         event = replace(event, started_at=at - timedelta(seconds=entry.seconds or 0))
         event = replace(event, is_dropped=bool(entry.dropped_by))
         if entry.is_change:
-            return replace(event, kind="changed")
+            return replace(
+                event, kind="changed", error="the code has changed: a replay has not come to this call"
+            )
         if entry.failure is not None:
             return _with_failure(replace(event, status="failed", arguments=entry.arguments), entry.failure)
         if entry.dropped_by:

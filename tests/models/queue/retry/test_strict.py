@@ -21,7 +21,10 @@ def queue(store: raftstate.AsyncClient) -> AsyncQueue:
 
 
 @pytest.mark.parametrize("kind", ["step", "child", "gather"])
-async def test_a_renamed_call_does_not_run_again(queue: AsyncQueue, kind: str) -> None:
+async def test_a_renamed_call_does_not_run_again(
+    queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    monkeypatch.setattr(journal, "CALL_TIMEOUT_S", 0.1 if kind == "gather" else 600)
     names, effects = ["charge"], list[str]()
 
     async def run(job: AsyncJob) -> None:

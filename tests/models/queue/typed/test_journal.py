@@ -35,6 +35,7 @@ async def kinds_of(job):
 
 
 @pytest.mark.case(115)
+@pytest.mark.case(128)
 @pytest.mark.parametrize("depth", [0, 5])
 @pytest.mark.parametrize("logs", [False, True])
 async def test_results_come_back_in_their_order(store, depth, logs):
@@ -65,7 +66,8 @@ async def test_results_come_back_in_their_order(store, depth, logs):
     assert orders == [["fast", "slow"]] * 2
 
 
-async def test_a_race_keeps_its_winner_and_the_loser_s_message(store):
+@pytest.mark.parametrize("first", [A, B], ids=["a", "b"])
+async def test_the_older_message_wins_a_race_and_the_loser_s_stays(store, first):
     @raftstate.job
     async def race(job: AsyncJobContext) -> list[int]:
         tasks = [asyncio.create_task(job.receive(topic)) for topic in (A, B)]
@@ -75,9 +77,9 @@ async def test_a_race_keeps_its_winner_and_the_loser_s_message(store):
         return [winner.result(), await job.receive(B if loser is tasks[1] else A, name="again")]
 
     job = await store.queue(race).add()
-    await job.send(A, 1), await job.send(B, 2)
+    await job.send(first, 1), await job.send(B if first is A else A, 2)
     await run(store, race)
-    assert sorted(await job.result(0)) == [1, 2]
+    assert await job.result(0) == [1, 2]
 
 
 async def test_a_wide_gather_fits_into_the_order(store):
@@ -123,6 +125,30 @@ async def test_changed_code_goes_on_and_says_so_once(store, monkeypatch, old, ne
     await run(store, order)
     changes = [event for event in await job.timeline() if event.kind == "changed"]
     assert (await job.result(0), set(flaky.calls.values()), len(changes)) == (None, {1}, 1)
+
+
+@pytest.mark.parametrize("earlier", ["a race", "a handled error"])
+async def test_strict_refuses_a_renamed_step_after_one_without_a_result(store, earlier):
+    flaky, names = Flaky("quote"), ["pay"]
+
+    @raftstate.job(strict=True, retries=0)
+    async def order(job: AsyncJobContext) -> None:
+        if earlier == "a race":
+            loser = asyncio.create_task(job.step("loser", asyncio.sleep, 600))
+            await job.step("winner", asyncio.sleep, 0.01)
+            loser.cancel()
+        else:
+            with suppress(ConnectionError):
+                await job.step("quote", flaky, "quote")
+        await job.step(names[0], flaky, "charge")
+        await job.sleep("delivery", DAY)
+
+    job = await store.queue(order).add()
+    await run(store, order, skip=0)
+    names[0] = "payment"
+    await run(store, order)
+    await job.refresh()
+    assert (flaky.calls["charge"], "under 'pay'" in job.error) == (1, True)
 
 
 @pytest.mark.parametrize("wait", ["receive", "sleep"])
@@ -220,13 +246,14 @@ async def test_a_thread_of_a_pool_keeps_only_the_error_that_it_has_handled(store
 
         with ThreadPoolExecutor(1) as pool:
             futures = [pool.submit(one, name) for name in "abc"]
-        futures[0].result()
+        for each in futures:
+            each.result()
 
     job = await finished(store, batch)
     assert (job.status, flaky.calls.total()) == (("dead", 3) if refunds else ("done", 5))
 
 
-@pytest.mark.case(121)
+@pytest.mark.case(129)
 @pytest.mark.parametrize("retried_by", ["the step", "the job"])
 async def test_an_inner_refund_is_never_followed_by_the_shipment(store, caplog, retried_by):
     flaky = Flaky("ship")
@@ -248,6 +275,7 @@ async def test_an_inner_refund_is_never_followed_by_the_shipment(store, caplog, 
     assert (flaky.calls, "may have undone its work" in caplog.text) == ({"ship": 1, "refund": 1}, True)
 
 
+@pytest.mark.case(130)
 async def test_a_try_that_fails_before_it_repeats_a_refund_forgets_nothing(store):
     flaky = Flaky("ship")
 
@@ -303,7 +331,7 @@ async def test_a_thread_that_has_timed_out_is_not_started_beside_itself(store, m
     def call(thread):
         if next(attempts):  # the first thread returns once the second try waits for it
             running = threads._running[thread._key]
-            running.result = lambda: may_return.set() or Future.result(running)
+            running.exception = lambda: may_return.set() or Future.exception(running)
         return original(thread)
 
     attempts, original = count(), threads.ThreadCall.__call__
@@ -324,6 +352,75 @@ async def test_a_thread_that_has_timed_out_is_not_started_beside_itself(store, m
     finally:
         may_return.set()
     assert (await job.result(0), charges) == ("receipt", [1])
+
+
+async def test_a_fallback_under_the_same_name_does_not_wait_for_a_thread(store):
+    may_return = threading.Event()
+
+    def fetch(host: str) -> str:
+        return host if host == "good" or may_return.wait() else ""
+
+    @raftstate.job(retries=0)
+    def load(job: JobContext) -> str:
+        with suppress(raftstate.StepTimeoutError):
+            job.with_options(timeout=0.05).step("fetch", fetch, "hung")
+        return job.with_options(timeout=30).step("fetch", fetch, "good")
+
+    try:
+        assert await (await finished(store, load)).result(0) == "good"
+    finally:
+        may_return.set()
+
+
+def test_a_try_takes_over_no_error_of_an_earlier_thread():
+    is_waiting = threading.Event()
+
+    def fail():
+        running = threads._running[second._key]
+        running.exception = lambda: is_waiting.set() or Future.exception(running)
+        later.append(pool.submit(second))
+        is_waiting.wait()
+        raise raftstate.ConflictError("the job is no longer with this worker")
+
+    later, first, second = [], threads.ThreadCall("step", fail), threads.ThreadCall("step", lambda: "shipped")
+    with ThreadPoolExecutor() as pool, pytest.raises(raftstate.ConflictError):
+        first()
+    assert later[0].result() == "shipped"
+
+
+async def test_the_attempts_of_a_step_may_make_different_inner_calls(store, monkeypatch):
+    monkeypatch.setattr(journal, "CALL_TIMEOUT_S", 600)
+    monkeypatch.setattr(journal, "GAP_TIMEOUT_S", 0.02)
+    flaky, left = Flaky("c"), ["a", "b", "c"]
+
+    async def upload(job):
+        async def one(name):
+            left.remove(await job.step(name, flaky, name))
+
+        await asyncio.gather(*map(one, list(left)))
+
+    @raftstate.job(retries=0)
+    async def backup(job: AsyncJobContext) -> None:
+        await job.with_options(retries=1, wait=0).step("upload", upload, job)
+
+    job = await finished(store, backup)
+    assert (job.status, "changed" in await kinds_of(job)) == ("done", False)
+
+
+async def test_an_earlier_task_group_keeps_no_later_error(store):
+    flaky = Flaky("quote", "render")
+
+    @raftstate.job(retries=1)
+    async def invoice(job: AsyncJobContext) -> None:
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(job.step("quote", flaky, "quote"))
+        rendering = asyncio.create_task(job.step("render", flaky, "render"))
+        await job.sleep("approval", DAY)
+        await job.step("book", int)
+        await rendering
+
+    assert (await finished(store, invoice)).status == "done"
 
 
 # ---- children and cancels
@@ -380,6 +477,7 @@ async def test_the_worker_warns_if_a_task_group_hides_a_cancel(store, caplog, st
     await job.cancel(tidy=True)
     await run(store, trip)
     assert ("except*" in caplog.text) != star
+    assert "may have undone" in (await job.retry_plan()).obstacles[0]
 
 
 @pytest.mark.parametrize("form", ["call", "map", "join", "not handled"])
@@ -512,8 +610,10 @@ async def test_the_driver_finds_an_effect_outside_a_step(store, replay):
         await job.log("mailed")
         await asyncio.gather(job.step("b", flaky, "b"), job.step("c", flaky, "c"))
         await job.step("d", flaky, "d")
+        flaky("thanks")
+        await job.log("thanked")
 
     job = await store.queue(order).add()
     await JobDriver(replay=replay).run_async(store, order)
-    assert (await job.result(0), len(await job.logs())) == (None, 1)
-    assert flaky.calls == {"mail": 3 if replay else 1, **dict.fromkeys("abcd", 1)}
+    assert (await job.result(0), len(await job.logs())) == (None, 2)
+    assert flaky.calls == {"mail": 4 if replay else 1, "thanks": 1 + replay, **dict.fromkeys("abcd", 1)}
