@@ -276,8 +276,8 @@ class StepRunner:
 
     async def next_attempt(self, name: str, attempt: int, error: Exception) -> float:
         """Return how long to wait before retrying a failed step. Raise the error if there is no retry."""
-        if isinstance(error, JobCancelledError):  # from a step within this one
-            raise error
+        if (cancel := _cancel_in(error)) is not None:  # from a step within this one
+            raise cancel
         if isinstance(error, self.options.keep_errors):
             message, kind = message_of(error), type(error).__qualname__
 
@@ -392,3 +392,10 @@ class StepRunner:
     async def _store_error(self, name: str, message: str, kind: str, seconds: float | None) -> StepResult:
         await self._store_result(name, codec.encode(message, "result"), kind, seconds)
         return StepResult(name, message, kind)
+
+
+def _cancel_in(error: BaseException) -> JobCancelledError | None:
+    """Return the tidy cancel that an error is, or that a task group has wrapped."""
+    if isinstance(error, BaseExceptionGroup):
+        return next(filter(None, map(_cancel_in, error.exceptions)), None)
+    return error if isinstance(error, JobCancelledError) else None

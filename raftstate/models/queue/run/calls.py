@@ -166,7 +166,6 @@ class WorkerCalls:
         with self._run.calling():
             if (kept := await self._steps.begin_step(name, self.end_step)) is None:
                 await self._run.end_replay(name)
-                self._steps.leave(name)
         return [] if kept is None else [kept.result()]
 
     async def end_step(self, name: str, result: object) -> Any:

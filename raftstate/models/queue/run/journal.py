@@ -60,6 +60,8 @@ class Call(Made):
     """Orders loose outcomes; None: the call has no stored outcome."""
     is_error = False
     """Whether its outcome is stored as a caught error."""
+    is_counted = True
+    """Whether the next call of its name gets another key."""
     is_ordered = is_over = must_be_listed = False
     has_turn = False
     """Whether it may begin, or take its outcome."""
@@ -246,7 +248,7 @@ class Journal:
         if call.is_over:
             return
         call.is_over, call.is_cut = True, is_cut
-        if call.rank is not None and not is_cut:
+        if call.rank is not None and call.is_counted and not is_cut:
             self.outcomes[call.name] = self.outcomes.get(call.name, 0) + 1
         if self.is_closed:
             return
@@ -254,7 +256,7 @@ class Journal:
         if call.is_ordered and self._open.get(call.key) is call:
             del self._open[call.key]
             self._held.pop(call.key, None)
-            if is_cut:
+            if is_cut or call.rank is None:
                 self._unlisted[call.key] = CUT
         if self._delivering is call:
             self._delivering, self._reports_left = None, _REPORTS_MAX
@@ -392,7 +394,9 @@ class Journal:
         uncut = self._cut.intersection(self._open)
         is_blocked = any(it.caller is self._main and it.key not in uncut for it in self._open.values())
         is_proven = is_blocked and any(entry.calls[key] == OWN for key in missing)
-        is_expected = self._has_gap or bool(uncut) or self.scope is not None
+        # A step that is to run again may have fed the missing call, as through a queue.
+        has_gap = self._has_gap or any(each.key in self._held for each in self.order.entries[self._at :])
+        is_expected = has_gap or bool(uncut) or self.scope is not None
 
         def give_up() -> None:
             rest = self.order.entries[self._at :]
@@ -503,10 +507,10 @@ class Journal:
     async def _write_with_order(self, change: Change) -> bool:
         if self.is_closed:
             return not change.operations or await self._commit(change)
-        *early, last = [*batches([*self._notes, *self.order.puts()], _ROWS_MAX, _ROW_BYTES_MAX, _size)] or [
-            []
-        ]
-        for rows in early:
+        pages = list(batches([*self._notes, *self.order.puts()], _ROWS_MAX, _ROW_BYTES_MAX, _size))
+        is_large = sum(map(_size, change.operations)) > _OUTCOME_BYTES_MAX  # it may just fit by itself
+        last = pages.pop() if pages and not is_large else []
+        for rows in pages:
             await self._commit(Change((), tuple(rows)))
         if is_stored := await self._commit(change + Change((), tuple(last))):
             self._has_order = True
@@ -515,8 +519,12 @@ class Journal:
         return is_stored
 
     async def _commit(self, change: Change) -> bool:
-        if change.compares:
-            return await self._run.commit(change)
+        if change.compares:  # it writes the key that it compares first
+            if await self._run.commit(change):
+                return True
+            own = next(each for each in change.operations if each.key == change.compares[0].key)
+            row = await self._run.rows.store.get(own.key)
+            return row is not None and row.value == own.value  # then only the answer was lost
         if await self._run.write_lasting(*change.operations, hoping=self._cancels.compares):
             self._cancels.note_none()
         self._run.require_claim()

@@ -23,7 +23,7 @@ _CALLS_MAX = 50
 """How many calls an entry lists. A page must fit into a transaction beside a large result."""
 
 OWN, OTHER, CUT = range(3)
-"""How a call is listed: the function's own task has made it, another task has, or it was cancelled."""
+"""How a call is listed: the function's own task has made it, another task has, or it got no outcome."""
 
 
 class Entry(NamedTuple):

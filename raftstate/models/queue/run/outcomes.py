@@ -235,10 +235,8 @@ class JobRun(RunState):
             raise error
         puts = Put(cancels.key, name), self.entry(TimelineRow("cancel", call.name))
         if not await call.journal.store(call, Change((unmoved(cancels.key, None),), puts)):
-            row = await self.rows.store.get(cancels.key)  # only the answer may have been lost
-            if row is None or row.value != name:
-                cancels.is_told = row is not None
-                return
+            cancels.is_told = await self.rows.store.get(cancels.key) is not None
+            return
         cancels.is_told = True
         await self.end_call(call, Change())
         raise self.note_error(call.journal, Raised(call, error))

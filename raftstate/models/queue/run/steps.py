@@ -22,7 +22,7 @@ from raftstate.models.base.change import Change
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.records import id_component, now_ms
 from raftstate.models.base.steps.blocks import block
-from raftstate.models.base.steps.kept import StepResult
+from raftstate.models.base.steps.kept import UNSTORABLE, StepResult
 from raftstate.models.base.steps.runner import Arguments, StepRunner
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.arguments import describe_arguments
@@ -162,12 +162,8 @@ class JobSteps(StepRunner):
         return function()
 
     def forget_step(self, name: str) -> None:
-        """Allow this run to repeat a failed step."""
+        """Allow this run to repeat a failed step, and end its call. Threads may call this."""
         super().forget_step(name)
-        self.leave(name)
-
-    def leave(self, name: str) -> None:
-        """End the call of a step that has no outcome. Threads may call this."""
         call, inner = self._calls.get(name), self._inner.pop(name, None)
         if call is None or call.is_over:
             return
@@ -249,6 +245,7 @@ class JobSteps(StepRunner):
             if (call := self._calls.get(name)) is None:
                 await run.write_lasting(*rows)
                 return
+            call.is_counted = error != UNSTORABLE  # another function may replace it, and a replay skips that
             # In an outage, the result waits behind another commit. If this process is killed meanwhile, its
             # parent finishes only the commits that it has got.
             copy = lambda: self._running.in_background(run.write_lasting(*rows))  # noqa: E731

@@ -131,7 +131,9 @@ def _cancel_as_error() -> Generator[None]:
     """Turn `JobCancelled` back into `JobCancelledError` within a step, as it is in a plain job."""
     try:
         yield
-    except JobCancelled as error:
+    except (JobCancelled, BaseExceptionGroup) as error:
+        if isinstance(error, BaseExceptionGroup) and error.subgroup(JobCancelled) is None:
+            raise
         raise unwrap_error(error) from None
 
 

@@ -82,6 +82,49 @@ async def test_the_older_message_wins_a_race_and_the_loser_s_stays(store, first)
     assert await job.result(0) == [1, 2]
 
 
+async def test_a_lost_answer_does_not_change_the_winner_of_a_race(store, monkeypatch):
+    execute, lost = store._execute, []
+
+    async def losing(operation, *args, **named):
+        done = await execute(operation, *args, **named)
+        if not lost and any(b"step waited" in each.key for each in getattr(operation, "success", ())):
+            lost.append(await added.send(B, 2))
+            await asyncio.sleep(0.6)  # the other wait finds its message
+            raise raftstate.IndefiniteError("no answer")
+        return done
+
+    @raftstate.job
+    async def race(job: AsyncJobContext) -> int:
+        tasks = [asyncio.create_task(job.receive(topic)) for topic in (A, B)]
+        [winner], [loser] = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        loser.cancel()
+        return winner.result()
+
+    added = await store.queue(race).add()
+    await added.send(A, 1)
+    monkeypatch.setattr(store, "_execute", losing)
+    await run(store, race)
+    assert (await added.result(0), lost) == (1, [True])
+
+
+@pytest.mark.parametrize("form", ["by hand", "after an unstorable result"])
+async def test_unchanged_code_of_a_plain_job_is_not_blamed(store, form):
+    async def function(job):
+        if form == "by hand":
+            await job.begin_step("a") or await job.end_step("a", 1)
+        else:
+            try:
+                await job.step("a", set)
+            except raftstate.InvalidArgumentError:
+                await job.step("a", list)
+        await job.step("b", int)
+        await job.sleep("pause", DAY)
+
+    job = await store.queue("q").add()
+    await JobDriver().run_async({store.queue("q"): function})
+    assert (await job.result(0), "changed" in await kinds_of(job)) == (None, False)
+
+
 async def test_a_wide_gather_fits_into_the_order(store):
     seen = []
 
@@ -459,6 +502,32 @@ async def test_a_tidy_cancel_keeps_the_result_of_a_child_that_has_begun(store, f
     await run(store, order, payment, skip=0)
     await added.refresh()
     assert (added.status, ledger) == ("cancelled", [999, -999])
+
+
+@pytest.mark.parametrize("is_typed", [False, True])
+async def test_a_task_group_within_a_step_hides_no_cancel(store, is_typed):
+    flaky = Flaky()
+
+    async def outer(job):
+        flaky("outer")
+        await added.cancel(tidy=True)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(job.step("ship", flaky, "ship"))
+
+    async def order(job):
+        try:
+            await job.with_options(retries=1, wait=0).step("outer", outer, job)
+        except (raftstate.JobCancelled, raftstate.JobCancelledError):
+            await job.step("refund", flaky, "refund")
+            await job.sleep("pause", DAY)
+            raise
+
+    added = await store.queue("order").add()
+    await (
+        run(store, raftstate.job(order)) if is_typed else JobDriver().run_async({store.queue("order"): order})
+    )
+    await added.refresh()
+    assert (added.status, flaky.calls) == ("cancelled", {"outer": 1, "refund": 1})
 
 
 @pytest.mark.parametrize("star", [False, True])
