@@ -22,7 +22,8 @@ IfStale = Literal["forward", "wait", "fail"]
 """The behaviour of a bounded read if the node can't prove that its state is at most `max_lag_ms` old.
 
 "forward" (the default) asks another node. "wait" waits for this node until the deadline. "fail" raises
-`DeadlineError` after `max_lag_ms`.
+`DeadlineError` after `max_lag_ms`. If the nodes are too far apart for `max_lag_ms`, only "wait" waits, and
+the others raise `DeadlineError` at once.
 """
 
 SortBy = Literal["key", "version", "create", "mod", "value"]
@@ -49,7 +50,7 @@ class _Aged(msgspec.Struct, frozen=True, kw_only=True):
 class KeyValue(_Aged, frozen=True):
     """A key at one revision. `version` is 1 at creation and grows by one with each put. `lease` 0 means none.
 
-    `staleness_ms`: set on a pair that `get` returned. It is the maximum age when the node answered: every
+    `staleness_ms`: set on a pair that `get` returned. It is the maximum age when the node read it: every
     write acknowledged earlier than that is included. None: unknown, or the read named a revision.
     """
 
@@ -275,7 +276,8 @@ class MemberStatus(msgspec.Struct, frozen=True):
 
 class PeerProgress(msgspec.Struct, frozen=True):
     """The leader's view of another member. `lag_entries`: the log entries that the member has not confirmed.
-    `lag_ms`: the age of the oldest of them.
+    `lag_ms`: the age of the oldest of them. `round_trip_ms`: the shortest of the last few round trips to it;
+    0: unknown.
     """
 
     id: int
@@ -285,6 +287,7 @@ class PeerProgress(msgspec.Struct, frozen=True):
     recently_active: bool
     lag_entries: int = 0
     lag_ms: int = 0
+    round_trip_ms: float = 0.0
 
 
 class MemberList(msgspec.Struct, frozen=True):

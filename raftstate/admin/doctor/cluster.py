@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
@@ -10,12 +11,14 @@ from typing import NamedTuple
 
 from raftstate._connect import connect
 from raftstate.admin.doctor import access, jobs, postgres, sqlite
-from raftstate.admin.doctor.finding import Finding, all_of, failed, note, ok, warning
+from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note, ok, warning
 from raftstate.admin.looking import allow_making, missing_store
-from raftstate.client import Client, KeyValue, NodeStatus
+from raftstate.client import AsyncClient, Client, KeyValue, NodeStatus
 from raftstate.client.connection.engine import engine_of
+from raftstate.client.connection.methods import GET
 from raftstate.client.connection.url import StoreUrl, parse_url
-from raftstate.errors import NoLeaderError, RaftstateError
+from raftstate.errors import NoLeaderError, PermissionDeniedError, RaftstateError, UnauthenticatedError
+from raftstate.pb.v1 import kv_pb2
 from raftstate.protocol.backup_note import (
     FAILED_PREFIX,
     HOURS_MAX,
@@ -74,7 +77,9 @@ def diagnose(
                 yield note("cluster", "no node answers", "start them, or give --url")
             return
         backup = _check_backup(client)
+        reads = client._run(check_reads(client._async, answers.nodes, timeout_s))
     yield from judge(answers)
+    yield reads
     yield backup
     yield from all_of("access", access.diagnose(url, timeout_s, answers.nodes, tls))
     if any(node.role == "leader" for node in answers.nodes):
@@ -84,6 +89,29 @@ def diagnose(
 def diagnose_database(url: StoreUrl, *, verifies: bool = False) -> list[Finding]:
     """Return findings about a PostgreSQL or a SQLite file. `verifies`: read all of such a file."""
     return postgres.diagnose(url.postgres) if url.postgres else sqlite.diagnose(url.sqlite, verifies=verifies)
+
+
+async def check_reads(client: AsyncClient, nodes: Sequence[NodeStatus], timeout_s: float) -> Finding:
+    """Make a linearizable read at each node that has answered. A status needs no other node, so it can look
+    well while no read succeeds.
+    """
+    loop = asyncio.get_running_loop()
+
+    async def read(node: NodeStatus) -> Finding:
+        began_s, request = loop.time(), kv_pb2.GetRequest(key=LAST_KEY)
+        try:
+            await client._ask_once(node.endpoint, GET, request, began_s + timeout_s, write=False)
+        except (PermissionDeniedError, UnauthenticatedError) as error:
+            return note("reads", f"{node.name}: {error.message}", "ask as a user who may read that key")
+        except RaftstateError as error:
+            advice = "check the connections between the nodes, and their round trips (raftstate status)"
+            return failed("reads", f"{node.name}: {error.message}", advice)
+        return ok("reads", f"{node.name} in {(loop.time() - began_s) * 1_000:,.0f} ms")
+
+    findings = await asyncio.gather(*(read(node) for node in nodes if not node.error))
+    worst = max(findings, key=lambda finding: list(Verdict).index(finding.verdict))
+    found = "; ".join(finding.found for finding in findings if finding.verdict is worst.verdict)
+    return worst._replace(found=found)
 
 
 def _check_backup(client: Client) -> Finding:

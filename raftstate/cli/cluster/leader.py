@@ -11,7 +11,7 @@ from raftstate.cli._shared.remote import ClusterOptions
 
 def transfer_leader(
     options: ClusterOptions,
-    target: Annotated[str | None, typer.Argument(show_default="the most up-to-date one")] = None,
+    target: Annotated[str | None, typer.Argument(show_default="the nearest up-to-date one")] = None,
 ) -> None:
     """Hand leadership to another voter.
 

@@ -230,7 +230,7 @@ def _followers_tables(nodes: list[NodeStatus]) -> list[Table]:
         return []
     leader = max(leaders, key=lambda node: node.term)
     names = {member.id: member.name for member in leader.members}
-    numbers = ("match", "entries behind", "ms behind")
+    numbers = ("match", "entries behind", "ms behind", "round trip ms")
     table = new_table("follower", "replication", "active", *numbers, right=numbers)
     for peer in leader.progress:
         table.add_row(
@@ -240,6 +240,7 @@ def _followers_tables(nodes: list[NodeStatus]) -> list[Table]:
             str(peer.match_index),
             str(peer.lag_entries),
             f"{peer.lag_ms:,}",
+            f"{peer.round_trip_ms:,.1f}" if peer.round_trip_ms else "-",
         )
     return [table]
 

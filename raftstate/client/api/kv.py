@@ -292,7 +292,8 @@ class KvCalls(ValueCalls):
             max_lag_ms: the maximum age for a bounded read, in milliseconds.
             if_stale: what to do when the node can't prove that a bounded read is fresh enough. "forward" asks
                 another node. "wait" waits for this node until the timeout. "fail" raises `DeadlineError`
-                after `max_lag_ms`; the error says how old the node's data may be.
+                after `max_lag_ms`; the error says how old the node's data may be. If the nodes are too far
+                apart for `max_lag_ms`, only "wait" waits, and the others raise `DeadlineError` at once.
             timeout: seconds for the whole call; None: the client's.
 
         Returns:

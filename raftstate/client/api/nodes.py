@@ -95,7 +95,7 @@ class NodeCalls(BaseClient):
         """Hand leadership to another voter.
 
         Args:
-            target: the voter's id or name; None: the most up-to-date one.
+            target: the voter's id or name; None: the nearest one that is up to date.
             timeout: seconds for the whole call; None: the client's.
 
         Returns:

@@ -161,12 +161,16 @@ class Reads:
         silent_s = max(_SILENT_S_MIN, timeout_s / _SILENT_PARTS)
         attempt = 0
         previous: RpcFailure | None = None
+        too_far: dict[str, common_pb2.Error] = {}
         while True:
             if linearizable:
                 address, find = tracker.leader, tracker.find
             else:
                 address, find = tracker.home, tracker.find_home
             address = address or await _find_node(find, deadline, timeout_s, tracker, previous)
+            if address in too_far:  # all other nodes have had their turn
+                nearest = min(too_far, key=lambda each: too_far[each].least_staleness_ms)
+                raise DeadlineError(f"{nearest}: {too_far[nearest].message}", field="max_lag_ms")
             left_s = deadline - loop.time()
             seen_index = tracker.applied_index if linearizable else 0
             try:
@@ -178,6 +182,8 @@ class Reads:
                 too_old = _why_too_old(failure)
                 if too_old and if_stale == "fail":
                     raise DeadlineError(f"{address}: {too_old}", field="max_lag_ms") from failure
+                if if_stale == "forward" and failure.error is not None and failure.error.least_staleness_ms:
+                    too_far[address] = failure.error
                 had_no_chance = left_s < LATE_S and failure.status is StatusCode.DEADLINE_EXCEEDED
                 if had_no_chance and previous is not None:
                     raise _timeout_error(tracker, previous, timeout_s) from previous

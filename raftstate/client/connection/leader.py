@@ -475,7 +475,8 @@ def other_cluster_text(cluster_id: int, own_id: int) -> str:
 
 def _hears_leader(reply: cluster_pb2.StatusResponse) -> bool:
     """Return whether a node can forward writes to the leader."""
-    return bool(_leader_address(reply)) and reply.leader_silent_ms <= _SILENT_MS_MAX
+    silent_ms_max = max(_SILENT_MS_MAX, 2.5 * reply.heartbeat_ms)
+    return bool(_leader_address(reply)) and reply.leader_silent_ms <= silent_ms_max
 
 
 def _leader_address(reply: cluster_pb2.StatusResponse) -> str:

@@ -68,7 +68,7 @@ STREAM_ENDS_S = 2.0
 
 _SILENT_MS_MAX = 2_000
 """A leader that a node has not heard from for this long no longer counts as its leader. This is several
-election timeouts.
+default election timeouts. With rare heartbeats, the limit is five of them.
 """
 
 DECODE_EVENTS = 256
@@ -415,5 +415,5 @@ def _refuses_token(failure: RpcFailure) -> bool:
 
 def _hears_no_leader(status: cluster_pb2.StatusResponse) -> bool:
     return status.role != cluster_pb2.ROLE_LEADER and (
-        not status.leader_id or status.leader_silent_ms > _SILENT_MS_MAX
+        not status.leader_id or status.leader_silent_ms > max(_SILENT_MS_MAX, 5 * status.heartbeat_ms)
     )

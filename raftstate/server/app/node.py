@@ -17,7 +17,7 @@ from raftstate._util.logs import get_logger, name_nodes
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import FailedPreconditionError, ListenError, StorageError
 from raftstate.server.app.directory_watch import DirectoryWatch
-from raftstate.server.app.parameters import peer_addresses
+from raftstate.server.app.parameters import peer_addresses, timing_of
 from raftstate.server.app.ports import client_server, open_metrics, open_streams
 from raftstate.server.app.security import NO_PORTS, port_security
 from raftstate.server.app.stores import Stores
@@ -26,7 +26,7 @@ from raftstate.server.node.clock import LoopClock
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.consensus.leader_logging import LeaderLogging
-from raftstate.server.node.environment import GoneError, Timing, World
+from raftstate.server.node.environment import GoneError, World
 from raftstate.server.node.files.applier import ApplierEvents, StateApplier
 from raftstate.server.node.files.defragment import Defragmenter
 from raftstate.server.node.files.disk_space import DiskSettings, DiskWatch
@@ -66,6 +66,8 @@ HANDOVER_S_MAX = 0.3
 """How long a stopping leader tries to hand leadership over. It takes about 10 ms if the other node is alive,
 and is impossible if all nodes stop at once.
 """
+STRETCHED_HANDOVER_S_MAX = 3.0
+"""The limit with any election timeout, so that a service manager doesn't kill the node meanwhile."""
 
 
 class Node(DriverPart):
@@ -176,7 +178,7 @@ class Node(DriverPart):
         world = World(
             self._clock, self._links, self._log_writer, self._applier, rng, self._halt, self._snapshot_disk
         )
-        timing = Timing(settings.cluster.heartbeat_ms, settings.cluster.election_timeout_ms)
+        timing = timing_of(settings)
         storage = StartStorage(
             self._stores.log,
             machine.conf_state(),
@@ -201,6 +203,7 @@ class Node(DriverPart):
                 security=self._security.peers if self._listen_peers else None,
                 birth=stores.machine.birth or self._noted_birth(),
                 peer_address=settings.own_peer_address,
+                stretch=timing_of(settings).stretch,
             ),
             peer_addresses(settings, stores.machine.members or self._noted_members()),
             LinkEvents(
@@ -397,8 +400,11 @@ class Node(DriverPart):
             and raft.state is Role.LEADER
             and len(self._stores.machine.conf_state().voters) > 1
         ):
+            # The offer, the votes and the new leader's first message take two round trips.
+            farthest_s = max(map(self.driver.round_trips.to_ns, self.driver.raw.raft.peers), default=0) / 1e9
+            timeout_s = HANDOVER_S_MAX * self.driver.timing.stretch + 2 * farthest_s
             try:
-                await self.service.transfer_leader(NONE, timeout_s=HANDOVER_S_MAX)
+                await self.service.transfer_leader(NONE, timeout_s=min(timeout_s, STRETCHED_HANDOVER_S_MAX))
             except FailedPreconditionError as error:
                 log.warning("stopping while leading", reason=str(error))
 

@@ -10,7 +10,13 @@ from types import MappingProxyType
 from raftstate._util.address import is_loopback, is_wildcard, join_address, split_address
 from raftstate.config.settings import ClusterConfig, NodeSettings
 from raftstate.server.machine.types import Member
+from raftstate.server.node.environment import Timing
 from raftstate.server.node.peers.messages import Announce
+
+
+def timing_of(settings: NodeSettings) -> Timing:
+    """Return the cluster's times."""
+    return Timing(settings.cluster.heartbeat_ms, settings.cluster.election_timeout_ms)
 
 
 def initial_members(cluster: ClusterConfig) -> list[Member]:

@@ -18,7 +18,7 @@ from raftstate._util.permissions import data_opener
 from raftstate._util.threads import Workers
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import FailedPreconditionError
-from raftstate.server.app.parameters import peer_addresses
+from raftstate.server.app.parameters import peer_addresses, timing_of
 from raftstate.server.app.ports import waiting_probes
 from raftstate.server.app.security import port_security
 from raftstate.server.app.stores import StateLostError, Stores, is_waiting, make_data
@@ -129,6 +129,7 @@ def _local_peer(
         wiped=wiped,
         security=port_security(settings).peers,
         birth=noted_birth(directory.path, identity.cluster_id),
+        stretch=timing_of(settings).stretch,
     )
 
 

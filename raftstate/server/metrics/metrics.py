@@ -203,6 +203,12 @@ def raftstate_server_follower_lag_seconds(p: Parts) -> Found:
 
 
 @gauge("To")
+def raftstate_server_follower_round_trip_seconds(p: Parts) -> Found:
+    """On the leader: the shortest of the last few round trips to a member; 0: unknown."""
+    return [((str(peer),), p.driver.round_trips.to_ns(peer) / 1e9) for peer, _ in _followers(p)]
+
+
+@gauge("To")
 def raftstate_server_follower_active(p: Parts) -> Found:
     """On the leader: 1 if the member was heard from since the last quorum check."""
     return [((str(peer),), int(item.recent_active)) for peer, item in _followers(p)]

@@ -33,7 +33,7 @@ def alive(driver: Driver, now_ns: int) -> Iterator[Check]:
     """Yield the liveness checks. `now_ns` is monotonic."""
     yield Check("driver", f"the node has halted: {driver.halted}" if driver.halted is not None else "")
     silent_ns = now_ns - driver.ticked_ns
-    stuck = driver.running and silent_ns > TICKS_SILENT_NS_MAX
+    stuck = driver.running and silent_ns > max(TICKS_SILENT_NS_MAX, 2_000_000 * driver.timing.heartbeat_ms)
     yield Check("ticks", f"the driver last ticked {silent_ns / 1e9:.1f} s ago" if stuck else "")
 
 

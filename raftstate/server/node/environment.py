@@ -226,6 +226,9 @@ class Network(Protocol):
         """Send a message. Return False if it was certainly not sent."""
 
 
+ELECTION_TIMEOUT_MS_DEFAULT = 400
+
+
 @dataclass(frozen=True, slots=True)
 class Timing:
     """The cluster's times: all its nodes must use the same."""
@@ -241,6 +244,16 @@ class Timing:
         may come at once.
         """
         return 1 + ceil(self.election_timeout_ms / self.heartbeat_ms)
+
+    @property
+    def stretch(self) -> float:
+        """The factor for each limit on the wait for a peer's answer or for an election.
+
+        Those constants suit the default election timeout, and a longer one says that peers take longer. They
+        never shrink, because a busy node is no faster for it. An interval at which a question is only
+        repeated needs no factor, as long as the late answer still counts.
+        """
+        return max(1.0, self.election_timeout_ms / ELECTION_TIMEOUT_MS_DEFAULT)
 
 
 @dataclass(frozen=True, slots=True)

@@ -105,7 +105,15 @@ class LocalService(DriverPart):
         self._version = version
         self._committed_at_start = driver.committed_index
         """The last index that this node knew to be committed at its start. No read returns an older state."""
-        self.freshness = Freshness(clock, driver.read, lambda: driver.applied_index, self._error)
+        self.timing = driver.timing
+        self.freshness = Freshness(
+            clock,
+            driver.read,
+            lambda: driver.applied_index,
+            self._error,
+            driver.round_trips.confirmation_ns,
+            driver.timing.stretch,
+        )
         self.checked = driver.machine.checked
         """Spares the machine a second check of the batches that arrive here."""
         self.open_reads = 0
@@ -218,18 +226,18 @@ class LocalService(DriverPart):
         return self._driver.applied.users
 
     async def confirm_users(self, max_age_ms: int, *, timeout_s: float) -> None:
-        """Wait until `users` are at most `max_age_ms` old; 0: until they include every change that was
-        acknowledged before this call.
+        """Wait until `users` include every change that was acknowledged more than `max_age_ms` before this
+        call. `timeout_s` is for near nodes and the default election timeout, and grows with both.
 
         Raises `NoLeaderError` if that can't be confirmed in time, and `ClosedError` if the node stops.
         """
+        timeout_s = timeout_s * self.timing.stretch + self._driver.round_trips.confirmation_ns() / 1e9
         try:
             if max_age_ms:
-                deadline_ns = self._clock.boot_ns() + int(timeout_s * 1e9)
-                await self.freshness.find(max_age_ms, deadline_ns)
+                await self.freshness.confirm_unless_young(max_age_ms, timeout_s)
             else:
                 await self.freshness.confirm(timeout_s)
-        except (NoLeaderError, DeadlineError) as error:
+        except NoLeaderError as error:
             raise NoLeaderError(
                 f"this node can't confirm users and rights at present: {error.message}", detail=error.detail
             ) from error
@@ -322,7 +330,7 @@ class LocalService(DriverPart):
                     )
                 yield LocalReader(
                     reader,
-                    lambda: None if confirmed is None else self.freshness.bound_us(confirmed),
+                    lambda: self._bound_us(confirmed, consistency, max_staleness_ms),
                     self._driver.lease_clock_ms,
                     self._reads,
                     self._short_ranges,
@@ -331,6 +339,19 @@ class LocalService(DriverPart):
                 )
         finally:
             self.open_reads -= 1
+
+    def _bound_us(
+        self, confirmed: Confirmed | None, consistency: ReadConsistency, max_staleness_ms: int
+    ) -> int | None:
+        """Return the age to report for a read; None: unknown.
+
+        A bounded read was within its bound when its transaction began, however long the reading takes. That
+        moment lies between the call and its answer, and a caller can't know more of any reported age.
+        """
+        bound_us = None if confirmed is None else self.freshness.bound_us(confirmed)
+        if bound_us is None or consistency is not ReadConsistency.BOUNDED:
+            return bound_us
+        return min(bound_us, max_staleness_ms * 1_000)
 
     def _require_may_read(self) -> None:
         if not self._driver.health.may_read:
@@ -458,6 +479,7 @@ class LocalService(DriverPart):
             scrub_period_ms=scrub_period_ms,
             stream_port=self.stream_port,
             stream_token=self.stream_token,
+            heartbeat_ms=self.timing.heartbeat_ms,
         )
 
     def _progress(self) -> list[cluster_pb2.PeerProgress]:
@@ -474,6 +496,7 @@ class LocalService(DriverPart):
                 recently_active=item.recent_active,
                 lag_entries=max(0, last - item.match),
                 lag_ms=self._driver.follower_lag_ns(item.match) // 1_000_000,
+                round_trip_ms=round(self._driver.round_trips.to_ns(peer) / 1e6, 3),
             )
             for peer, item in raft.tracker.visit()
             if peer != raft.id
@@ -488,7 +511,7 @@ class LocalService(DriverPart):
         return self.defragmenter.begin("defragment", lambda _: None)
 
     async def transfer_leader(self, target_id: int, *, timeout_s: float) -> int:
-        """Hand leadership to `target_id` (0: the most up-to-date voter). Return the new leader's id.
+        """Hand leadership to `target_id` (0: the nearest up-to-date voter). Return the new leader's id.
 
         Raises `InvalidArgumentError` (no such voter), `NoLeaderError`, or `FailedPreconditionError` (nobody
         can take over, or the transfer was cancelled).

@@ -32,9 +32,7 @@ from raftstate.server.node.local_service import LocalService
 from raftstate.server.rpc.required_rights import COMMANDS, METHODS
 
 RIGHTS_MS_MAX = 700
-"""The maximum age of the rights by which a request is judged. With the time to serve a call, it is below a
-second.
-"""
+"""A request is judged by rights that include every change up to this long before it arrived."""
 POLL_S = 0.2
 """How often to check whether users or roles have changed, while streams are open."""
 CONFIRM_S = 0.5

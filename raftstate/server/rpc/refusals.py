@@ -130,6 +130,7 @@ def refusal_of_error(error: Exception, *, write: bool) -> Refusal:
         leader_address=str(detail.get("leader_address") or ""),
         leader_silent_ms=_number(detail, "leader_silent_ms"),
         compacted_revision=_number(detail, "compacted_revision"),
+        least_staleness_ms=_number(detail, "least_staleness_ms"),
     )
     return Refusal(row.status, message)
 

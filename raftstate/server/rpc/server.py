@@ -173,7 +173,8 @@ class RpcServer:
         """Return how many more seconds a lost leader still counts; None: no leader was lost."""
         if self._leader_lost_s is None or not self._has_leader:
             return None
-        return max(0.0, self._leader_lost_s + LEADERLESS_S - asyncio.get_running_loop().time())
+        grace_s = LEADERLESS_S * self._service.timing.stretch
+        return max(0.0, self._leader_lost_s + grace_s - asyncio.get_running_loop().time())
 
     def _has_or_expects_leader(self) -> bool:
         """Return whether there is a leader, or soon will be. Requests wait for a new leader, and clients that

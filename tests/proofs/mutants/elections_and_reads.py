@@ -120,13 +120,11 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit(
             "raftstate/server/node/consensus/read_index.py",
             """\
-                self._round = None
-                self._confirmed.append((state.index, round_))
+                    self._confirmed.append((state.index, round_))
 """,
             """\
-                self._round = None
-                self._sequence += 1
-                self._confirmed.append((state.index, round_))
+                    self._sequence += 1
+                    self._confirmed.append((state.index, round_))
 """,
         ),
         caught_by="test_a_late_answer_to_the_first_of_two_requests_confirms_no_read_that_began_in_between",

@@ -28,6 +28,7 @@ from raftstate.server.node.consensus.ready import ReadyWork
 from raftstate.server.node.consensus.replication import LogAges
 from raftstate.server.node.consensus.request import Request
 from raftstate.server.node.consensus.requests import Requests, last_stamp
+from raftstate.server.node.consensus.round_trips import RoundTrips
 from raftstate.server.node.consensus.upkeep import Upkeep
 from raftstate.server.node.environment import Timing, World
 from raftstate.server.node.health import Health
@@ -56,6 +57,10 @@ Ts = TypeVarTuple("Ts")
 STAMP_NS = 150_000_000
 """The interval at which a leader sends its lease clock, while there are leases or sessions. So the next
 leader's clock is only a little behind.
+"""
+LEASE_STEP_NS = 200_000_000
+"""The longest time between two steps of the lease clock on a running node. With rarer heartbeats it has a
+timer of its own, because it takes a long step for a pause (`LeaseClock.STEP_MS_MAX`).
 """
 DEADLINES_NS = 20_000_000
 """The time between two checks of the deadlines, while requests or reads are waiting."""
@@ -96,6 +101,7 @@ class Driver:
         self.leadership = Leadership(self)
         self.requests = Requests(self)
         self.upkeep = Upkeep(self)
+        self.round_trips = RoundTrips(raw, world.clock.monotonic_ns, self.upkeep.connected)
         nonce = world.random.getrandbits(64).to_bytes(8, "big")
         self.reads = Reads(raw, world.clock.boot_ns, nonce, self.leadership.describe_leader)
         self.applied_index = raw.raft.raft_log.applied
@@ -172,6 +178,8 @@ class Driver:
         if self.applied.conf_state.voters == (self.raw.raft.id,):
             self.guard(self.raw.campaign)
         self._schedule_tick()
+        if self._tick_ns > LEASE_STEP_NS:
+            self._step_lease_clock()
         self.schedule_turn()
 
     def stop(self) -> None:
@@ -348,6 +356,7 @@ class Driver:
         if message.type is MessageType.READ_INDEX:
             self._ready.appends.asked(sender)
         self.guard(self._step_peer, message)
+        self.round_trips.received(message)
         if sender == self.raw.raft.lead:
             self.leadership.heard_leader()
             if message.type is MessageType.APP and message.term == self.raw.raft.term:
@@ -445,6 +454,11 @@ class Driver:
         self._schedule_tick()
         self.turn()
 
+    def _step_lease_clock(self) -> None:
+        if self.running:
+            self.lease_clock.step(self._clock.monotonic_ns())
+            self._clock.call_later(LEASE_STEP_NS / 1e9, self._step_lease_clock)
+
     def _schedule_deadline_check(self) -> None:
         """Look at the deadlines soon, if anything is waiting. An idle node needs no timer for them."""
         if not self._deadline_check_scheduled and (self.requests.has_deadlines or self.reads.is_waiting):
@@ -456,7 +470,7 @@ class Driver:
         if self.running:
             self.requests.expire()
             self.reads.expire(self.applied_index)
-            if self.requests.held or self.reads.unasked:
+            if self.requests.held or self.reads.needs_round:
                 self.schedule_turn()
             self._schedule_deadline_check()
 
@@ -504,7 +518,7 @@ class Driver:
     @property
     def has_work(self) -> bool:
         """Whether a turn would do anything."""
-        return bool(self.requests.held or self.reads.unasked) or self.raw.has_ready()
+        return bool(self.requests.held) or self.reads.needs_round or self.raw.has_ready()
 
     def schedule_turn(self) -> None:
         """Take a turn soon, but not at once, so that requests that arrive together share an entry."""
@@ -529,7 +543,7 @@ class Driver:
         self._note_leader()  # first, because a new leader must set its lease clock before it stamps entries
         if self.requests.held:
             self.guard(self.requests.flush)
-        if self.reads.unasked:
+        if self.reads.needs_round:
             self.guard(self.reads.flush)
         applied_before = self.applied_index
         while self.running and raw.has_ready():
@@ -565,6 +579,7 @@ class Driver:
             self._role = raft.state
         if raft.lead != self._lead:
             self._lead = raft.lead
+            self.round_trips.clear()
             if raft.lead != NONE:
                 self.leadership.led_by(raft.lead)
                 self.requests.led_by(raft.lead)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from math import ceil
 from typing import NamedTuple
 
 from raftstate.errors import DeadlineError, NoLeaderError, RaftstateError
@@ -65,6 +66,8 @@ class Freshness:
         read: confirms a linearizable read (`Driver.read`).
         applied_index: returns the index of the last entry applied here.
         error_of: returns the error to raise for a refusal.
+        confirmation_ns: returns the least time that a confirmation takes; 0: unknown.
+        stretch: see `Timing.stretch`.
     """
 
     def __init__(
@@ -73,7 +76,11 @@ class Freshness:
         read: Callable[[int, ReadDone], None],
         applied_index: Callable[[], int],
         error_of: Callable[[Rejected], RaftstateError],
+        confirmation_ns: Callable[[], int] = lambda: 0,
+        stretch: float = 1.0,
     ) -> None:
+        self._confirmation_ns = confirmation_ns
+        self._answer_ns_max = int(ANSWER_NS_MAX * stretch)
         self._clock = clock
         self._read = read
         self._applied_index = applied_index
@@ -115,6 +122,14 @@ class Freshness:
             raise self._error_of(outcome)
         return outcome
 
+    async def confirm_unless_young(self, age_ms_max: int, timeout_s: float) -> None:
+        """Do the same as `confirm`, unless the state is known to be at most this old."""
+        if self._young_enough(age_ms_max) is None:
+            self.waited += 1
+            await self.confirm(timeout_s)
+        else:
+            self.young += 1
+
     async def within(self, staleness_ms_max: int, deadline_ns: int) -> Confirmed:
         """Return a young enough confirmation. If there is none yet, ask until there is.
 
@@ -122,18 +137,16 @@ class Freshness:
         (`_keep_fresh`).
 
         Raises `NoLeaderError` if nothing is confirmed by `deadline_ns` (boot time), and `DeadlineError` if
-        each confirmation takes too long. Both say how old the state may be.
+        each confirmation takes too long. Both say how old the state may be. If the other nodes are too far
+        away for any confirmation to be young enough, `DeadlineError` is raised at once.
         """
         self._keep_fresh()
-        return await self.find(staleness_ms_max, deadline_ns)
-
-    async def find(self, staleness_ms_max: int, deadline_ns: int) -> Confirmed:
-        """Do the same as `within`, but without renewals. For callers that ask seldom or allow a high age."""
         if (known := self._young_enough(staleness_ms_max)) is not None:
             self.young += 1
             return known
         self.waited += 1
         while True:
+            self._require_near(staleness_ms_max)
             refusal: NoLeaderError | None = None
             try:
                 await self.confirm(max(0, deadline_ns - self._clock.boot_ns()) / 1e9)
@@ -147,9 +160,22 @@ class Freshness:
                 raise NoLeaderError(message, field="max_staleness_ms", detail=refusal.detail) from refusal
             if self._clock.boot_ns() >= deadline_ns:
                 raise DeadlineError(
-                    f"{self._describe_too_old(staleness_ms_max)}: the leader answers too late; allow more",
+                    f"{self._describe_too_old(staleness_ms_max)}: the leader answers too late; raise"
+                    " max_lag_ms",
                     field="max_staleness_ms",
                 )
+
+    def _require_near(self, staleness_ms_max: int) -> None:
+        least_ms = ceil(self._confirmation_ns() * DRIFT / 1e6)
+        if least_ms > staleness_ms_max:
+            # While one confirmation is on its way, the one before it gets twice as old.
+            raise DeadlineError(
+                f"the round trips between the nodes are too long for this node to prove an age below"
+                f" {least_ms:,} ms, and at most {staleness_ms_max:,} ms are allowed; raise max_lag_ms"
+                f" (max_staleness_ms in gRPC) to about {3 * least_ms:,}, or read linearizably",
+                field="max_staleness_ms",
+                detail={"least_staleness_ms": least_ms},
+            )
 
     def _wall_ahead_ns(self) -> int:
         for _ in range(CLOCK_READS_MAX):
@@ -199,7 +225,7 @@ class Freshness:
             self._renew()
 
     def _renew(self) -> None:
-        self._ask(ANSWER_NS_MAX, self._renewed)
+        self._ask(self._answer_ns_max, self._renewed)
 
     def _renewed(self, outcome: Confirmed | Rejected) -> None:
         assert self._last_read_ns is not None

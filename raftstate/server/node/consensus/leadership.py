@@ -11,7 +11,9 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from raftstate._util.logs import get_logger
+from raftstate.server.node.consensus.round_trips import NEAR_NS
 from raftstate.server.node.peers.messages import TransferLeader
+from raftstate.server.raft.progress import ProgressState
 from raftstate.server.raft.quorum import VoteResult
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE
@@ -44,6 +46,10 @@ accept the next offer.
 """
 PAUSE_ELECTION_TIMEOUTS_MAX = 20
 """This pause doubles after each unsuccessful round, up to this many election timeouts."""
+UP_TO_DATE_NS = 100_000_000
+"""A voter counts as up to date if it is at most this far behind, besides its round trip. Under load, none has
+the whole log.
+"""
 EARLY_CAMPAIGN_S = 0.02
 """A follower waits this long after the connection to the leader broke. If the leader is alive, it says so at
 once, because it has noticed that, too.
@@ -157,7 +163,7 @@ class Leadership:
             return True  # activity is counted again at each election timeout; nobody was heard yet
         self._declined &= self._active_voters()
         # Nodes that were asked before and still don't lead may be no healthier than this one.
-        successor = self._most_up_to_date(avoid=self._asked)
+        successor = self._best_successor(avoid=self._asked)
         if successor not in self._asked:
             if stalled_ns:
                 log.warning("log write stalled; handing leadership over", stalled_ms=stalled_ns // 1_000_000)
@@ -190,14 +196,14 @@ class Leadership:
         """
         raft = self._raw.raft
         if raft.state is Role.LEADER:
-            chosen = target or self._most_up_to_date()
+            chosen = target or self._best_successor()
             if chosen != NONE:
                 self.transferred_to = chosen
                 self._driver.guard(lambda: self._raw.transfer_leader(chosen))
         elif raft.lead != NONE:
             self._driver.world.network.send(raft.lead, TransferLeader(target, knows_users))
 
-    def _most_up_to_date(self, *, avoid: Collection[int] = ()) -> int:
+    def _best_successor(self, *, avoid: Collection[int] = ()) -> int:
         """Return the voter that should take leadership; NONE: there is no other. `avoid`: voters to avoid if
         possible.
         """
@@ -206,8 +212,15 @@ class Leadership:
         voters = set(tracker.conf_state().voters) - {self._raw.raft.id}
 
         # A node that does not answer can't take over, however much of the log it had when it was last heard.
-        def rank(peer: int) -> tuple[bool, bool, int, int]:
-            return tracker.progress[peer].recent_active, peer not in avoid, tracker.progress[peer].match, peer
+        # A near one keeps the leader where the clients and the majority are likely to be.
+        def rank(peer: int) -> tuple[bool, bool, bool, int, int, int]:
+            progress, round_trip_ns = tracker.progress[peer], self._driver.round_trips.to_ns(peer)
+            is_up_to_date = (
+                progress.state is ProgressState.REPLICATE
+                and self._driver.follower_lag_ns(progress.match) <= round_trip_ns + UP_TO_DATE_NS
+            )
+            nearness = -(round_trip_ns // NEAR_NS) if is_up_to_date else 0
+            return progress.recent_active, peer not in avoid, is_up_to_date, nearness, progress.match, peer
 
         return max(voters, key=rank, default=NONE)
 
@@ -254,7 +267,7 @@ class Leadership:
         self._driver.guard(self._raw.forget_leader)
         survivors = sorted({*self._driver.applied.conf_state.voters, raft.id} - {lost_leader})
         delay_s = EARLY_CAMPAIGN_S + EARLY_CAMPAIGN_STEP_S * survivors.index(raft.id)
-        self._clock.call_later(delay_s, self._campaign_if_leaderless)
+        self._clock.call_later(delay_s * self._driver.timing.stretch, self._campaign_if_leaderless)
 
     def _campaign_if_leaderless(self) -> None:
         raft = self._raw.raft

@@ -1,12 +1,21 @@
 """Lets reads wait until they are confirmed to be linearizable, or until an entry is applied.
 
 Many linearizable reads share one read-index round. A read joins the next round, never the current one,
-because the leader must be asked for the index after the read began. There is only one round at a time. Once
-the core has returned the index, the round's reads wait until that index is applied here.
+because the leader must be asked for the index after the read began. The next round begins when the current
+one is answered or overdue. Once the core has returned the index, the round's reads wait until that index is
+applied here.
 
-A round without an answer is repeated under a new context: the leader may be gone, or has not committed
-anything in its term yet. A context is never used twice. Otherwise a late answer could confirm a read that
-began after the leader was asked (etcd issues 20418 and 21399).
+An overdue round is repeated under a new context: the leader may be gone, or has not committed anything in its
+term yet. But it may also be far away, so the overdue round's answer still counts.
+
+**An answer confirms exactly the reads that began before its question**, however late it comes. The index is
+the leader's commit index at some moment after the question was asked, and a quorum has shown since that no
+later leader had been elected by then. So the index covers every write that was acknowledged before the
+question, and thus before those reads began. No step of this depends on how long the answer took, or on who
+leads when it arrives. The state's age counts from the question, too, so a late answer reports a high age.
+
+Those reads are the ones of the answered round and of all earlier rounds. For a read of a later round, the
+index may be too old. So a context is never used twice (etcd issues 20418 and 21399).
 """
 
 from __future__ import annotations
@@ -20,9 +29,11 @@ from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.types import NONE, ReadState
 
 ROUND_NS_MAX = 100_000_000
-"""A round is repeated after this time without an answer. That allows a few round trips under load, and is
-much shorter than clients' timeouts.
+"""A round is overdue after this time without an answer. That is much shorter than clients' timeouts. It need
+not grow with the distance, because it gives up nothing, and it limits a new read's wait for its round.
 """
+OVERDUE_ROUNDS_MAX = 128
+"""Beyond this many, the oldest round leaves its reads to the next one. It was asked over 12 s ago."""
 
 ReadDone = Callable[[int | Rejected], None]
 """Called with a boot time (ns): when the leader was asked, or when the awaited index was applied. If the read
@@ -67,6 +78,8 @@ class Reads:
         self.unasked: list[_Read] = []
         """Reads that wait for the next round."""
         self._round: _Round | None = None
+        self._overdue: list[_Round] = []
+        """Earlier rounds without an answer, oldest first. Each read is in the first round after it began."""
         self._confirmed: list[tuple[int, _Round]] = []
         """(read index, round), until the index is applied."""
         self._indexed: list[_Read] = []
@@ -80,15 +93,23 @@ class Reads:
     @property
     def waiting(self) -> int:
         """The number of reads that wait for a confirmation, or for an entry to be applied."""
-        return len(self._all())
+        return sum(read.done is not None for read in self._all())
 
     @property
     def is_waiting(self) -> bool:
         """Whether any read waits."""
-        return bool(self.unasked or self._indexed or self._confirmed or self._round)
+        return bool(self.unasked or self._indexed or self._confirmed or self._round or self._overdue)
+
+    @property
+    def needs_round(self) -> bool:
+        """Whether reads wait for their first round, or for an overdue one to be repeated."""
+        return bool(self.unasked or (self._overdue and self._round is None))
+
+    def _unanswered(self) -> list[_Round]:
+        return [*self._overdue, self._round] if self._round else [*self._overdue]
 
     def _all(self) -> list[_Read]:
-        rounds = [round_ for _, round_ in self._confirmed] + ([self._round] if self._round else [])
+        rounds = [round_ for _, round_ in self._confirmed] + self._unanswered()
         return [*self.unasked, *self._indexed, *(read for round_ in rounds for read in round_.reads)]
 
     def submit(self, timeout_ns: int, done: ReadDone) -> None:
@@ -104,11 +125,11 @@ class Reads:
             self._indexed.append(read)
 
     def flush(self) -> None:
-        """Start a round if reads are waiting for one and there is a leader to ask. A round without reads (see
-        `ask`) is given up, because its answer may never come.
+        """Start a round if reads are waiting for one and there is a leader to ask. They don't wait for a
+        round without reads of its own (see `ask`), because its answer may never come.
         """
         is_free = self._round is None or not self._round.reads
-        if is_free and self.unasked and self._raw.raft.lead != NONE:
+        if is_free and self.needs_round and self._raw.raft.lead != NONE:
             waiting, self.unasked = self.unasked, []
             self._ask(waiting)
 
@@ -124,9 +145,23 @@ class Reads:
     def leader_changed(self) -> None:
         """Let `ask` ask the new leader, although the previous one has not answered."""
         if self._round is not None and not self._round.reads:
-            self._round = None
+            self._set_round_aside()
+
+    def _set_round_aside(self) -> None:
+        """Make room for the next round, and keep the overdue ones whose answers would confirm a read."""
+        self._overdue, self._round = self._unanswered(), None
+        if len(self._overdue) > OVERDUE_ROUNDS_MAX:
+            oldest = self._overdue.pop(0)
+            self._overdue[0].reads[:0] = oldest.reads
+        self._drop_unneeded_rounds()
+
+    def _drop_unneeded_rounds(self) -> None:
+        while self._overdue and all(read.done is None for read in self._overdue[0].reads):
+            del self._overdue[0]
 
     def _ask(self, reads: list[_Read]) -> None:
+        if self._round is not None:
+            self._set_round_aside()
         self._sequence += 1
         context = self._raw.raft.id.to_bytes(8, "big") + self._nonce + self._sequence.to_bytes(8, "big")
         self._round = _Round(context, self._now_ns(), reads)
@@ -135,10 +170,16 @@ class Reads:
     def confirmed(self, states: list[ReadState], applied_index: int) -> None:
         """Handle the core's answers. Ignore answers to contexts that nobody waits for any more."""
         for state in states:
-            round_ = self._round
-            if round_ is not None and state.context == round_.context:
-                self._round = None
-                self._confirmed.append((state.index, round_))
+            rounds = self._unanswered()
+            for count, round_ in enumerate(rounds, 1):
+                if state.context == round_.context:
+                    round_.reads = [read for each in rounds[:count] for read in each.reads]
+                    self._confirmed.append((state.index, round_))
+                    del self._overdue[:count]
+                    self._drop_unneeded_rounds()
+                    if round_ is self._round:
+                        self._round = None
+                    break
         self.applied(applied_index)
 
     @property
@@ -162,7 +203,7 @@ class Reads:
 
     def expire(self, applied_index: int) -> None:
         """Repeat a round that got no answer, and refuse reads that have waited too long."""
-        if self._round is None and not (self.unasked or self._indexed or self._confirmed):
+        if not self.is_waiting:
             return
         now_ns = self._now_ns()
         for read in [read for read in self._indexed if read.deadline_ns <= now_ns]:
@@ -173,26 +214,20 @@ class Reads:
                 f"{self._describe_leader()}"
             )
             read.finish(refused(Code.OUT_OF_RANGE, message))
-        for reads in (
-            self.unasked,
-            *(round_.reads for _, round_ in self._confirmed),
-            self._round.reads if self._round else [],
-        ):
-            for read in reads:
-                if read.deadline_ns <= now_ns and read.done is not None:
-                    self.failed += 1
-                    message = f"the read could not be confirmed in time; {self._describe_leader()}"
-                    read.finish(refused(Code.NO_LEADER, message))
+        for read in self._all():
+            if read.deadline_ns <= now_ns and read.done is not None:
+                self.failed += 1
+                message = f"the read could not be confirmed in time; {self._describe_leader()}"
+                read.finish(refused(Code.NO_LEADER, message))
         self.unasked = [read for read in self.unasked if read.done is not None]
-        round_ = self._round
-        if round_ is not None and now_ns - round_.asked_ns > ROUND_NS_MAX:
-            self._round = None
-            self.rounds_repeated += bool(round_.reads)
-            self.unasked[:0] = [read for read in round_.reads if read.done is not None]
+        self._drop_unneeded_rounds()
+        if self._round is not None and now_ns - self._round.asked_ns > ROUND_NS_MAX:
+            self._set_round_aside()
+            self.rounds_repeated += bool(self._overdue)
 
     def stop(self, reason: str) -> None:
         """Refuse all waiting reads."""
         rejected = refused(Code.NO_LEADER, reason)
         for read in self._all():
             read.finish(rejected)
-        self.unasked, self._indexed, self._round, self._confirmed = [], [], None, []
+        self.unasked, self._indexed, self._round, self._overdue, self._confirmed = [], [], None, [], []

@@ -80,6 +80,7 @@ class ReadyWork:
         elif message.type is MessageType.SNAP:
             self._driver.snapshots.sender.send(message)
         else:
+            self._driver.round_trips.sending(message)
             self._world.network.send(message.to, message)
 
     # -- the log

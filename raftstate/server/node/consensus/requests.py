@@ -100,6 +100,7 @@ class Requests:
         self._raw = driver.raw
         self._network = driver.world.network
         self._now_ns = driver.world.clock.monotonic_ns
+        self.hold_ns_max = int(HOLD_NS_MAX * driver.timing.stretch)
         self.gate = Gate(driver.check_disk_space)
         """Decides which writes are proposed here when disk space is low."""
         self.held = Backlog()
@@ -160,7 +161,7 @@ class Requests:
                 reply(refused(Code.RESOURCE_EXHAUSTED, overload))
                 return None
         deadline_ns = now_ns + min(timeout_ns, WAIT_NS_MAX)
-        hold_until_ns = min(deadline_ns, now_ns + HOLD_NS_MAX)
+        hold_until_ns = min(deadline_ns, now_ns + self.hold_ns_max)
         request = Request(
             item,
             commands,
@@ -372,7 +373,7 @@ class Requests:
         """Limit the wait for answers from previous leaders. Such a leader may be dead although its
         connections are still open.
         """
-        soon_ns = self._now_ns() + REPLACED_NS_MAX
+        soon_ns = self._now_ns() + int(REPLACED_NS_MAX * self._driver.timing.stretch)
         for request in self._forwarded.values():
             if request.sent_to != leader and request.deadline_ns > soon_ns:
                 request.deadline_ns = soon_ns
@@ -390,7 +391,7 @@ class Requests:
             if request.sent_to == NONE and self._waits_for_turns():
                 if now_ns < request.deadline_ns:
                     # It waits for its turn, not for a leader.
-                    again_ns = min(request.deadline_ns, now_ns + HOLD_NS_MAX)
+                    again_ns = min(request.deadline_ns, now_ns + self.hold_ns_max)
                     heapq.heappush(self._deadlines, (again_ns, next(self._sequence), request))
                     continue
                 message = (

@@ -37,9 +37,7 @@ GRACE_MS_MAX = 4_000
 with a leader count, because nobody can renew during a stall or an outage.
 """
 CHECK_NS = 250_000_000
-"""The interval between checks for expired leases. It is short compared to a second, the unit of leases'
-lifetimes.
-"""
+"""The minimum time between two checks for the other proposals. Leases are checked with every heartbeat."""
 TICK_NS = 1_000_000_000
 """The interval between ticks of the lease clock, while there are leases or sessions."""
 LEASE_ENTRIES_MAX = 4
@@ -164,6 +162,8 @@ class Upkeep:
 
     def check(self, now_ns: int, applied_index: int) -> None:
         """Propose what is due. Called with every heartbeat."""
+        if self._leases_index <= applied_index:
+            self._end_leases(now_ns)
         if now_ns < self._check_due_ns:
             return
         self._check_due_ns = now_ns + CHECK_NS
@@ -171,8 +171,6 @@ class Upkeep:
             self._propose_version_and_birth()
         if self._compaction_index <= applied_index:
             self._propose_compaction(now_ns)
-        if self._leases_index <= applied_index:
-            self._end_leases(now_ns)
         needs_ticks = self._machine.session_count or self._machine.lease_count
         if now_ns >= self._tick_due_ns and needs_ticks and self._tick_index <= applied_index:
             # The process that runs an embedded node may end within a tick, and the time after its last

@@ -26,7 +26,7 @@ from raftstate.server.machine.types import Code, EntryResult, Fault, exhausted, 
 from raftstate.server.node.applied import AppliedState
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
-from raftstate.server.node.consensus.requests import HOLD_NS_MAX, WAIT_NS_MAX
+from raftstate.server.node.consensus.requests import WAIT_NS_MAX
 from raftstate.server.node.environment import GoneError
 from raftstate.server.node.members.addresses import ANNOUNCE_NS, Addresses
 from raftstate.server.node.members.change_rules import View, plan
@@ -148,7 +148,7 @@ class Membership(DriverPart):
             return
         now_ns = self._clock.monotonic_ns()
         deadline_ns = now_ns + min(timeout_ns, WAIT_NS_MAX)
-        hold_until_ns = min(deadline_ns, now_ns + HOLD_NS_MAX)
+        hold_until_ns = min(deadline_ns, now_ns + self._driver.requests.hold_ns_max)
         knows_users = self._driver.knows_users if forwarded is None else forwarded.knows_users
         waiting = _Pending(request, deadline_ns, hold_until_ns, reply, forwarded is not None, knows_users)
         self._held.append(waiting)
@@ -399,7 +399,8 @@ class Membership(DriverPart):
             log.warning("no member any more", node=self._own.node_id, reason=reason)
             self._driver.health.limit("membership", reason, may_lead=False)
             self._driver.retire(reason)
-            self._clock.call_later(LINGER_S, lambda: self._driver.halt(GoneError(reason)))
+            linger_s = LINGER_S * self._driver.timing.stretch
+            self._clock.call_later(linger_s, lambda: self._driver.halt(GoneError(reason)))
 
     # -- the leader's own changes
 

@@ -181,7 +181,9 @@ class WipedPeers(DriverPart):
             self._network.send(sender, ReplaceReply(incarnation, refusal, request.id))
 
         self._membership.submit(
-            ReplaceMember(record.name, incarnation=record.incarnation), REPLACE_NS_MAX, done
+            ReplaceMember(record.name, incarnation=record.incarnation),
+            int(REPLACE_NS_MAX * self._driver.timing.stretch),
+            done,
         )
 
     def _founds_with(self, sender: int, request: ReplaceRequest, record: Member | None) -> bool:
@@ -242,7 +244,7 @@ class WipedPeers(DriverPart):
         if not is_its_own and not record.promote:  # such a learner may be silent for long
             what = f"{present}, which replaced this one, was not heard of yet"
             return f"{what}; if nobody runs it, replace it (`raftstate member replace {record.name}`)"
-        timeout_ns = AWAY_NS if is_its_own else SILENT_NS
+        timeout_ns = int((AWAY_NS if is_its_own else SILENT_NS) * self._driver.timing.stretch)
         if silent_ns > timeout_ns:
             return ""
         return f"{present} is replaced when nothing has been heard of it for {timeout_ns // 10**9} s"

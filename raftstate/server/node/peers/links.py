@@ -114,6 +114,8 @@ class LocalPeer:
     """The birth of its cluster, if known."""
     peer_address: str = ""
     """host:port where peers reach it."""
+    stretch: float = 1.0
+    """See `Timing.stretch`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -333,12 +335,12 @@ class PeerLinks:
             self.birth,
             local.peer_address,
         )
-        async with asyncio.timeout(HELLO_TIMEOUT_S):
+        async with asyncio.timeout(HELLO_TIMEOUT_S * local.stretch):
             transport, outbound, welcome = await self._greet(hello, address)
         if welcome.refusal:
             transport.abort()
             raise _RefusedError(welcome)
-        _set_user_timeout(transport)
+        _set_user_timeout(transport, int(UNACKNOWLEDGED_MS_MAX * local.stretch))
         self._outbound[peer, channel] = transport
         try:
             self._events.met(peer, welcome.machine_version)
@@ -401,12 +403,12 @@ def _describe(error: Exception, address: str) -> str:
     return str(error) or type(error).__name__
 
 
-def _set_user_timeout(transport: asyncio.Transport) -> None:
-    """Make the kernel close a connection whose data is not acknowledged for `UNACKNOWLEDGED_MS_MAX`."""
+def _set_user_timeout(transport: asyncio.Transport, timeout_ms: int) -> None:
+    """Make the kernel close a connection whose data is not acknowledged for this long."""
     connection = transport.get_extra_info("socket")
     option = getattr(socket, "TCP_USER_TIMEOUT", None)  # only on Linux; other systems use their own timeout
     if connection is not None and option is not None:
-        connection.setsockopt(socket.IPPROTO_TCP, option, UNACKNOWLEDGED_MS_MAX)
+        connection.setsockopt(socket.IPPROTO_TCP, option, timeout_ms)
 
 
 class _RefusedError(Exception):
@@ -480,7 +482,8 @@ class _Inbound(asyncio.Protocol):
                 self._transport.abort()
                 return
         self._links._inbound.add(self)
-        self._hello_timer = asyncio.get_running_loop().call_later(HELLO_TIMEOUT_S, self.abort)
+        timeout_s = HELLO_TIMEOUT_S * self._links._local.stretch
+        self._hello_timer = asyncio.get_running_loop().call_later(timeout_s, self.abort)
 
     def data_received(self, data: bytes) -> None:
         links = self._links

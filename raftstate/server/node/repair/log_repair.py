@@ -167,7 +167,7 @@ class Refill(DriverPart):
             request = RecordsRequest(*wanted)
             self._wanted, self._asked = wanted, peer
             self._network.send(peer, request)  # if this is lost, the timer makes this node ask another peer
-            self._wait(REPLY_S)
+            self._wait(REPLY_S * self._driver.timing.stretch)
             return
         if self._compacted and not self._not_compacted:
             self._need_snapshot(damaged[-1])

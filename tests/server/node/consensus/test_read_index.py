@@ -8,7 +8,7 @@ import pytest
 from chaos.sim.world.cluster import SimCluster, SimNode, was_applied
 from chaos.sim.world.members import MS, MemberCluster
 from raftstate.server.machine.reader import Reader
-from raftstate.server.node.consensus.read_index import ROUND_NS_MAX, Reads
+from raftstate.server.node.consensus.read_index import OVERDUE_ROUNDS_MAX, ROUND_NS_MAX, Reads
 from raftstate.server.node.peers.messages import Executed, Outcome, PeerBody, Rejected
 from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.types import Message, MessageType, ReadState
@@ -45,9 +45,30 @@ def test_a_late_answer_to_the_first_of_two_requests_confirms_no_read_that_began_
     [second] = read_index_contexts(node)
     # The leader chose this commit index before the second read began.
     reads.confirmed([ReadState(5, first)], 9)
-    assert (early, late) == ([], [])
+    assert (early, late) == ([1_000], [])
     reads.confirmed([ReadState(7, second)], 9)
-    assert (early, late) == ([now_ns], [now_ns])
+    assert (early, late) == ([1_000], [now_ns])
+
+
+@pytest.mark.parametrize("rounds", [3, OVERDUE_ROUNDS_MAX + 5])
+def test_an_answer_confirms_the_reads_of_all_earlier_rounds_whose_answers_were_lost(rounds: int) -> None:
+    node, now_ns = follower(), 0
+    reads = Reads(node, lambda: now_ns, bytes(8), lambda: "")
+    outcomes: list[int | Rejected] = []
+    asked: list[tuple[bytes, int]] = []
+    for _ in range(rounds):
+        reads.submit(PATIENCE_NS, outcomes.append)
+        reads.flush()
+        asked += [(context, now_ns) for context in read_index_contexts(node)]
+        now_ns += ROUND_NS_MAX + 1
+        reads.expire(9)
+    context, asked_ns = asked[-2]
+    reads.confirmed([ReadState(5, context)], 9)
+    assert (outcomes, reads.waiting) == ([asked_ns] * (rounds - 1), 1)
+    now_ns += PATIENCE_NS
+    reads.expire(9)
+    assert isinstance(outcomes[-1], Rejected)
+    assert (reads.is_waiting, reads.needs_round) == (False, False)
 
 
 def test_a_read_does_not_wait_for_the_answer_to_a_question_that_no_read_asked() -> None:

@@ -215,8 +215,8 @@ def test_a_lease_outlives_its_leader_and_does_not_end_early(seed: int, dies: boo
 def test_no_lease_ends_just_after_an_election_as_renewals_may_be_on_their_way() -> None:
     cluster = SimCluster(3, 5)
     leader = cluster.elect()
-    granted(cluster, leader.id)
-    cluster.run_for((TTL_MS - 20) / 1_000)
+    asked_ms = granted(cluster, leader.id)
+    cluster.run_for((asked_ms + TTL_MS - 20 - cluster.time.now_ns // MS) / 1_000)
     cluster.crash(leader.id)
     new = cluster.elect()
     cluster.run_for(1.8)

@@ -1,0 +1,82 @@
+"""Measures the round trips between a leader and its followers.
+
+The measurements travel in fields of heartbeats that the core doesn't use. So they cost no messages, and older
+releases ignore them:
+
+    heartbeat   `index`: when it was sent (us, the leader's clock); 0: it is not timed
+                `log_term`: the least time in which the leader can confirm a read at this follower (us)
+    its answer  `index`: the heartbeat's
+
+Safety never depends on them. They choose a successor, and tell which bounded reads have no chance.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable
+
+from raftstate.server.raft.rawnode import RawNode
+from raftstate.server.raft.roles import Role
+from raftstate.server.raft.types import Message, MessageType
+
+SAMPLE_NS, SAMPLES = 150_000_000, 5
+"""The minimum time between two samples, and how many are kept. The shortest counts, because a busy node
+delays some answers, and distance delays all.
+"""
+NEAR_NS = 10_000_000
+"""Shorter times say more about the nodes' load than about their distance."""
+
+
+class RoundTrips:
+    """One node's knowledge of its distance to the others. `now_ns` is monotonic."""
+
+    def __init__(self, raw: RawNode, now_ns: Callable[[], int], connected: Callable[[], set[int]]) -> None:
+        self._raft = raw.raft
+        self._now_ns = now_ns
+        self._connected = connected
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget everything, because the leader has changed."""
+        self._samples_ns: dict[int, deque[int]] = defaultdict(lambda: deque(maxlen=SAMPLES))
+        self._due_ns: dict[int, int] = {}
+        self._echo_us: dict[int, int] = {}
+        self._told_ns = 0
+
+    def sending(self, message: Message) -> None:
+        """Add this node's part to a message, if it is a heartbeat or the answer to one."""
+        peer = message.to
+        if message.type is MessageType.HEARTBEAT_RESP:
+            message.index = self._echo_us.pop(peer, 0)
+        elif message.type is MessageType.HEARTBEAT:
+            now_ns = self._now_ns()
+            if now_ns >= self._due_ns.get(peer, 0):
+                self._due_ns[peer] = now_ns + SAMPLE_NS
+                message.index = now_ns // 1_000
+                message.log_term = (self.to_ns(peer) + self._to_quorum_ns()) // 1_000
+
+    def received(self, message: Message) -> None:
+        """Learn from a heartbeat or the answer to one, after the core has handled it."""
+        if not message.index or message.term != self._raft.term:
+            return
+        if message.type is MessageType.HEARTBEAT:
+            self._echo_us[message.from_] = message.index
+            self._told_ns = message.log_term * 1_000
+        elif message.type is MessageType.HEARTBEAT_RESP:
+            self._samples_ns[message.from_].append(max(1, self._now_ns() - message.index * 1_000))
+
+    def to_ns(self, peer: int) -> int:
+        """On a leader: return the round trip to a member; 0: unknown."""
+        return min(self._samples_ns.get(peer, ()), default=0)
+
+    def confirmation_ns(self) -> int:
+        """Return the least time that the confirmation of a read takes here; 0: unknown, or nodes are near."""
+        least_ns = self._to_quorum_ns() if self._raft.state is Role.LEADER else self._told_ns
+        return least_ns if least_ns >= NEAR_NS else 0
+
+    def _to_quorum_ns(self) -> int:
+        """Return the round trip to the nearest majority of connected voters; 0: unknown."""
+        voters = self._raft.tracker.conf_state().voters
+        times_ns = sorted(map(self.to_ns, {self._raft.id, *self._connected()}.intersection(voters)))
+        middle = len(voters) // 2
+        return times_ns[middle] if middle < len(times_ns) else 0
