@@ -21,7 +21,7 @@ from chaos.history import write_history
 from chaos.live.play import play
 from chaos.live.released import released_command
 from chaos.live.report import render
-from chaos.live.scenarios import SCENARIOS, Scenario
+from chaos.live.scenarios import SCENARIOS, TIMINGS_MS, Scenario
 from chaos.live.verdict import Run, Verdict, judge
 from chaos.logs import keeping_logs
 from chaos.models import command as models
@@ -110,7 +110,7 @@ def run(options: argparse.Namespace) -> int:
         return int(own.run(options.out, seed=seed, seconds=options.seconds, tell=_tell))
     try:
         with tempfile.TemporaryDirectory(prefix="raftstate-chaos-") as folder:
-            cluster = _make_cluster(Path(folder), SCENARIOS[options.scenario], options)
+            cluster = _make_cluster(Path(folder), SCENARIOS[options.scenario], options, seed)
             cluster.start()
             try:
                 with keeping_logs(options.out, partial(_logs, cluster)):
@@ -156,7 +156,7 @@ def _logs(cluster: Cluster) -> dict[str, str]:
     return logs
 
 
-def _make_cluster(folder: Path, scenario: Scenario, options: argparse.Namespace) -> Cluster:
+def _make_cluster(folder: Path, scenario: Scenario, options: argparse.Namespace, seed: int) -> Cluster:
     nodes, needs = options.nodes, scenario.needs
     if options.cluster == "docker":
         if nodes != NODES_DEFAULT or "old" in needs:
@@ -164,6 +164,15 @@ def _make_cluster(folder: Path, scenario: Scenario, options: argparse.Namespace)
         build()
         return DockerNodes(folder.name)
     command = released_command(folder / "released") if "old" in needs else SERVE_COMMAND
+    if "timing" in needs:
+        heartbeat_ms, election_timeout_ms = TIMINGS_MS[seed % len(TIMINGS_MS)]
+        _tell(f"heartbeat_ms {heartbeat_ms}, election_timeout_ms {election_timeout_ms}")
+        command = (
+            "env",
+            f"RAFTSTATE_CLUSTER__HEARTBEAT_MS={heartbeat_ms}",
+            f"RAFTSTATE_CLUSTER__ELECTION_TIMEOUT_MS={election_timeout_ms}",
+            *command,
+        )
     return LocalServices(
         folder / "cluster", nodes=nodes, command=command, power="power" in needs, clocks="clocks" in needs
     )

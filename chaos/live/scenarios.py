@@ -6,8 +6,10 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
+from itertools import combinations
 from typing import NamedTuple
 
+from chaos.live.progress import check_progress
 from chaos.live.stage import Stage
 from cluster.interface import around, between
 
@@ -17,6 +19,13 @@ FAULT_S = 6.0
 """Length of a fault, so that clients on both sides of a cut get answers."""
 SHORT_OVERLOAD_S = 3.0
 """Length of an overload among other faults. The nodes keep all its writes, on a small disk."""
+
+TO_MIDDLE_MS = (0, 10, 25, 40, 40)
+"""The delay between two distant nodes is the sum of their times, so up to 80 ms each way."""
+DISTANT_LAG_MS = 1_200
+"""The manual's `max_lag_ms` for that distance."""
+TIMINGS_MS = ((80, 400), (80, 1_000), (600, 3_000))
+"""Choices for `heartbeat_ms` and `election_timeout_ms`."""
 
 LOOK_S = 0.1
 SPARE = "n4"
@@ -32,7 +41,8 @@ Round = Callable[[Stage, random.Random], Awaitable[None]]
 class Scenario(NamedTuple):
     """`round` is repeated until time is up, with a few steady seconds in between.
 
-    `needs`: what the cluster must support: "power", "clocks", "old" (its nodes begin with released code).
+    `needs`: what the cluster must support: "power", "clocks", "old" (its nodes begin with released code),
+    "timing" (its settings are drawn from `TIMINGS_MS`).
     """
 
     help: str
@@ -90,6 +100,20 @@ async def _one_way(stage: Stage, rng: random.Random) -> None:
 async def _slow_links(stage: Stage, rng: random.Random) -> None:
     await stage.slow(between([rng.choice(stage.names)], stage.names), rng.choice([20, 100, 400]), 20)
     await asyncio.sleep(FAULT_S)
+    await stage.heal()
+
+
+async def _distance(stage: Stage, rng: random.Random) -> None:
+    """Spread the nodes, and kill the leader. They must work at that distance, before and after."""
+    to_middle_ms = {name: rng.choice(TO_MIDDLE_MS) for name in stage.names}
+    for one, other in combinations(stage.names, 2):
+        await stage.slow(between([one], [other]), to_middle_ms[one] + to_middle_ms[other], 0)
+    await check_progress(stage.endpoints.values(), DISTANT_LAG_MS)
+    leader = await stage.leader()
+    await stage.kill(leader)
+    await stage.restart(leader)
+    await stage.caught_up()
+    await check_progress(stage.endpoints.values(), DISTANT_LAG_MS)
     await stage.heal()
 
 
@@ -201,6 +225,7 @@ SCENARIOS = {
     "bridge": Scenario("cut two nodes off from each other, while both reach the third", _bridge),
     "one-way": Scenario("let the leader only send, or only receive", _one_way),
     "slow-links": Scenario("delay all messages to and from a node", _slow_links),
+    "distance": Scenario("put the nodes far apart, with other settings", _distance, frozenset({"timing"})),
     "leader-pause": Scenario("pause the leader's process, and resume it", _pause_leader),
     "rolling-kill": Scenario("kill one node after the other", _rolling_kill),
     "all-kill": Scenario("kill all nodes at once", _kill_all),

@@ -220,8 +220,14 @@ class ObservedCluster(MemberCluster):
         if seed % CROWDED_EVERY == CROWDED_EVERY - 1:
             self.proposed_commands_max = CROWDED_COMMANDS
         super().__init__(
-            size, seed, retention_s=retention_s, machine_version=self.release, log_margin=log_margin
+            size,
+            seed,
+            retention_s=retention_s,
+            machine_version=self.release,
+            log_margin=log_margin,
+            timing=simulation.distances.timing,
         )
+        self.distance_s = simulation.distances.one_way_s
         self.release = MACHINE_VERSION
         self.crashes_keep_writes = True
         self.max_applying_bytes, self.apply_delay_s = MAX_APPLYING_BYTES, APPLY_DELAY_S

@@ -36,6 +36,7 @@ from chaos.invariants.state_machine_safety import StateMachineSafety
 from chaos.invariants.views import Views
 from chaos.invariants.watches import Change, check_watch
 from chaos.sim.run.clients import Client, LeaseHolder
+from chaos.sim.run.distances import SIDE_BY_SIDE, Distances, draw_distances
 from chaos.sim.run.events import KEYS, Event, operations, short
 from chaos.sim.run.faults import Fault, Injector, plan
 from chaos.sim.run.inside import Inside
@@ -83,6 +84,8 @@ away.
 """
 WATCH_S_MAX = 10.0
 """How long a watch may take after the heal if it has to begin again on another node."""
+EXPIRY_S_MAX = 8.0
+"""How long the last leases may last after the heal: their time to live, all their grace, and a bit."""
 ALONE_EVERY = 8
 """Every eighth seed begins with a single node. Others join it, as in any run."""
 CLIENTS, SLOTS = 3, 3
@@ -131,10 +134,18 @@ class Simulation:
         seed: determines everything random.
         seconds: simulated time before the heal phase.
         faults: the plan; None: the one that `plan` draws.
+        distances: None: those of the seed.
     """
 
-    def __init__(self, seed: int, seconds: float, faults: Sequence[Fault] | None = None) -> None:
+    def __init__(
+        self,
+        seed: int,
+        seconds: float,
+        faults: Sequence[Fault] | None = None,
+        distances: Distances | None = None,
+    ) -> None:
         self.seed = seed
+        self.distances = distances or draw_distances(seed)
         self.healing = False
         self.think_s = CLIENTS * SLOTS / OPERATIONS_PER_S
         self.session_reads = SessionReads()
@@ -377,6 +388,8 @@ class Simulation:
                 self._fault_phase()
                 self._heal()
                 self._judge()
+                if self.distances != SIDE_BY_SIDE:
+                    self._check_expiries()
         except Violation as violation:
             self.tell(f"VIOLATION {violation}")
             run.violation = str(violation)
@@ -477,6 +490,19 @@ class Simulation:
         check_atomicity(changes, self.programs.transactions)
         self._check_watch(leader)
         self._check_linearizability()
+
+    def _check_expiries(self) -> None:
+        """Wait until the holders' leases have ended. Nobody has renewed them since the heal began."""
+
+        def have_ended() -> bool:
+            nodes = self.operators.expected(self.cluster.elect())
+            leases = [holder.lease for holder in self._holders]
+            return all(Reader(node.tables).lease(lease, 0) is None for node in nodes for lease in leases)
+
+        try:
+            self.cluster.run_until(have_ended, EXPIRY_S_MAX)
+        except NotWithinError as error:
+            raise Violation("leases", f"a lease that nobody renews does not end: {error}") from error
 
     def _check_watch(self, leader: ObservedNode) -> None:
         """Wait until the library's watch has delivered all changes, and compare. There are no more writes."""

@@ -139,7 +139,7 @@ class SimNode:
             lambda: self.driver.snapshots.own.snapshot(),
         )
         config = replace(
-            core_config(self.id, storage, TIMING, self.machine.applied_index, rng),
+            core_config(self.id, storage, self.cluster.timing, self.machine.applied_index, rng),
             max_message_bytes=self.cluster.max_message_bytes,
             max_applying_bytes=self.cluster.max_applying_bytes,
         )
@@ -160,7 +160,7 @@ class SimNode:
             RawNode(config),
             self.machine,
             world,
-            TIMING,
+            self.cluster.timing,
             history_retention_ns=self.cluster.retention_s * 1_000 * MS,
         )
         self.driver.requests.proposed_commands_max = self.cluster.proposed_commands_max
@@ -301,7 +301,11 @@ class SimCluster:
         log_margin: int | None = None,
         first_id: int = 1,
         time: SimTime | None = None,
+        timing: Timing | None = None,
     ) -> None:
+        self.timing = timing or TIMING
+        self.distance_s: Callable[[int, int], float] = lambda _sender, _to: 0.0
+        """Returns the steady delay of all messages from one node to another, besides any other delay."""
         self.log_margin = log_margin
         self.on_send: Callable[[Any, int, PeerBody], None] | None = None
         """Called with (node, to, body) of each message."""

@@ -13,6 +13,7 @@ from chaos.sim.world.memory_tables import MemoryTables
 from raftstate.errors import FailedPreconditionError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.types import BIRTH_SINCE, MACHINE_VERSION, Birth, Member
+from raftstate.server.node.environment import Timing
 from raftstate.server.node.members.membership import Membership
 from raftstate.server.node.members.peer_access import OwnMember
 from raftstate.server.node.peers.frames import Channel, Hello
@@ -74,6 +75,7 @@ class MemberCluster(SimCluster):
         log_margin: int = 20,
         first_id: int = 1,
         time: SimTime | None = None,
+        timing: Timing | None = None,
     ) -> None:
         self.refusals: list[tuple[int, str]] = []
         self.drop_appends_to: set[int] = set()
@@ -85,6 +87,7 @@ class MemberCluster(SimCluster):
             log_margin=log_margin,
             first_id=first_id,
             time=time,
+            timing=timing,
         )
 
     def make_node(self, node_id: int) -> MemberNode:

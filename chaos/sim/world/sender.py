@@ -47,5 +47,5 @@ class Sender:
                 cluster.deliver(sender, to, decode(sent))
 
         for delay_s in delays:
-            cluster.time.call_later(delay_s, arrive)
+            cluster.time.call_later(delay_s + cluster.distance_s(sender, to), arrive)
         return True
