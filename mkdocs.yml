@@ -71,6 +71,7 @@ nav:
       - integrations/pytest.md
   - Operations:
       - operations/cluster.md
+      - operations/distance.md
       - operations/docker.md
       - operations/kubernetes.md
       - operations/nodes.md

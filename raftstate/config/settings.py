@@ -122,7 +122,8 @@ class ClusterConfig(_Section):
     election_timeout_ms: int = Field(default=400, ge=10, le=100_000)
     """A follower that hears nothing starts an election after a random time between this and twice this, in ms
     (Raft paper, section 9.3). Choose it well above the time of a broadcast, and above the longest stall of a
-    busy event loop.
+    busy event loop. Between regions, it should be at least 2.5 round trips. Above the default, the nodes'
+    other limits on waiting for each other grow with it.
     """
     heartbeat_ms: int = Field(
         default_factory=_heartbeat_ms,
@@ -132,7 +133,8 @@ class ClusterConfig(_Section):
         json_schema_extra={"default": 80},
     )
     """Time between the leader's heartbeats, in ms. A follower that nobody reads from may learn that late what
-    was committed last. Default: a fifth of `election_timeout_ms`, at most 80.
+    was committed last, and leases end up to two heartbeats late. Default: a fifth of
+    `election_timeout_ms`, at most 80.
     """
     history_retention_s: int = Field(default=3_600, ge=0, le=HISTORY_RETENTION_S_MAX)
     """History is kept at least this long, in seconds: you can read the store as of any time within it, and

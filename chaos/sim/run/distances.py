@@ -21,6 +21,12 @@ class Distances(NamedTuple):
     to_middle_ms: tuple[float, ...] = (0.0,)
     timing: Timing | None = None
 
+    @property
+    def max_lag_ms(self) -> int:
+        """The bound that the manual advises for reads."""
+        round_trip_ms = 4 * max(self.to_middle_ms)
+        return int(6 * round_trip_ms + 200) if round_trip_ms else 50
+
     def one_way_s(self, sender: int, to: int) -> float:
         """Return the steady delay of a message."""
         times_ms = self.to_middle_ms

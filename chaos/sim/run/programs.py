@@ -179,8 +179,9 @@ class LibraryClient:
         value, invoke_ns = self._sim.new_value(), self._sim.now_ns
         written = await self._client.put(key, value)
         self._sim.ended(Event(process, "write", key, value, invoke_ns, self._sim.now_ns, "ok"))
+        max_lag_ms = self._sim.distances.max_lag_ms
         for consistency in get_args(Consistency):
-            pair = await self._client.get(key, consistency=consistency)
+            pair = await self._client.get(key, consistency=consistency, max_lag_ms=max_lag_ms)
             if consistency in ("linearizable", "session") and (pair is None or pair.value != value):
                 raise Violation("session_reads", f"{pair} is read ({consistency}) after {written} was told")
 

@@ -161,6 +161,7 @@ class Reads:
         silent_s = max(_SILENT_S_MIN, timeout_s / _SILENT_PARTS)
         attempt = 0
         previous: RpcFailure | None = None
+        tried: set[str] = set()
         too_far: dict[str, common_pb2.Error] = {}
         while True:
             if linearizable:
@@ -168,9 +169,9 @@ class Reads:
             else:
                 address, find = tracker.home, tracker.find_home
             address = address or await _find_node(find, deadline, timeout_s, tracker, previous)
-            if address in too_far:  # all other nodes have had their turn
-                nearest = min(too_far, key=lambda each: too_far[each].least_staleness_ms)
-                raise DeadlineError(f"{nearest}: {too_far[nearest].message}", field="max_lag_ms")
+            if address in too_far:
+                address = _try_another(tracker, tried, too_far)
+            tried.add(address)
             left_s = deadline - loop.time()
             seen_index = tracker.applied_index if linearizable else 0
             try:
@@ -182,14 +183,14 @@ class Reads:
                 too_old = _why_too_old(failure)
                 if too_old and if_stale == "fail":
                     raise DeadlineError(f"{address}: {too_old}", field="max_lag_ms") from failure
-                if if_stale == "forward" and failure.error is not None and failure.error.least_staleness_ms:
-                    too_far[address] = failure.error
                 had_no_chance = left_s < LATE_S and failure.status is StatusCode.DEADLINE_EXCEEDED
                 if had_no_chance and previous is not None:
                     raise _timeout_error(tracker, previous, timeout_s) from previous
                 previous = failure
                 tracker.note_failure(address, failure.text)
-                if not too_old or if_stale == "forward":
+                if if_stale == "forward" and failure.error is not None and failure.error.least_staleness_ms:
+                    too_far[address] = failure.error  # the node is fine for other calls
+                elif not too_old or if_stale == "forward":
                     tracker.forget(address)
                 pause_s = backoff_s(attempt)
                 if loop.time() + pause_s >= deadline:
@@ -215,6 +216,18 @@ async def _find_node(
         if previous is None:
             raise
         raise _timeout_error(tracker, previous, timeout_s) from error
+
+
+def _try_another(tracker: LeaderTracker, tried: set[str], too_far: dict[str, common_pb2.Error]) -> str:
+    """Return the next node for a bounded read, after some have said that they are too far from the others.
+    Raises `DeadlineError` if all were tried, because waiting brings no node nearer.
+    """
+    for address in tracker.endpoints:
+        if address not in tried:
+            tracker.set_home(address)
+            return address
+    nearest = min(too_far, key=lambda each: too_far[each].least_staleness_ms)
+    raise DeadlineError(f"{nearest}: {too_far[nearest].message}", field="max_lag_ms")
 
 
 def _is_retryable(failure: RpcFailure) -> bool:

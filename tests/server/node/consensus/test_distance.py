@@ -40,13 +40,17 @@ def spread(*to_middle_ms: float, timing: Timing = DEFAULT) -> tuple[SimCluster, 
     return cluster, leader
 
 
+def connect(sim: Simulation, endpoints: tuple[str, ...]) -> AsyncClient:
+    return AsyncClient(endpoints, transport=lambda: SimWire(sim, random.Random(1)))
+
+
 def play(one_way_ms: float, act: Callable[[Simulation, AsyncClient], Awaitable[None]]) -> None:
     """Run a program with the client library against three equally distant nodes."""
     sim = Simulation(1, 0, [], Distances((one_way_ms / 2,)))
     endpoints = tuple(node.addresses[1] for node in sim.cluster.nodes.values())
 
     async def program() -> None:
-        async with AsyncClient(endpoints, transport=lambda: SimWire(sim, random.Random(1))) as client:
+        async with connect(sim, endpoints) as client:
             await client.put("k", b"v")
             await asyncio.sleep(1)
             await act(sim, client)
@@ -87,9 +91,10 @@ def test_a_bounded_read_that_distance_rules_out_fails_at_once_unless_it_is_to_wa
 def test_a_bounded_read_goes_on_to_the_leader_if_only_the_followers_are_too_far() -> None:
     async def act(sim: Simulation, client: AsyncClient) -> None:
         for endpoint in client.endpoints:
-            assert client._connected().tracker.set_home(endpoint)
-            began_ns = sim.now_ns
-            pair = await client.get("k", consistency="bounded", max_lag_ms=100)
+            async with connect(sim, (endpoint,)) as knows_one:
+                await knows_one.status()
+                began_ns = sim.now_ns
+                pair = await knows_one.get("k", consistency="bounded", max_lag_ms=100)
             assert pair is not None
             assert pair.staleness_ms is not None
             assert (pair.staleness_ms <= 100, sim.now_ns - began_ns < 250 * MS) == (True, True)
