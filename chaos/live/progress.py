@@ -38,10 +38,10 @@ async def _try_until_done(endpoint: str, max_lag_ms: int) -> None:
 
 async def _use(client: AsyncClient, endpoint: str, max_lag_ms: int) -> None:
     key = f"progress/{secrets.token_hex(8)}"
+    await client.get(key, consistency="bounded", max_lag_ms=max_lag_ms, if_stale="wait")
     # The library would send a linearizable read to the leader.
     deadline = asyncio.get_running_loop().time() + client.timeout_s
     await client._ask_once(endpoint, GET, kv_pb2.GetRequest(key=key.encode()), deadline, write=False)
-    await client.get(key, consistency="bounded", max_lag_ms=max_lag_ms, if_stale="wait")
     lease = await client.lease(LEASE_TTL_S).grant()
     written = await client.put(key, b"", lease=lease)
     async for event in client.watch(key, start_revision=written.revision):

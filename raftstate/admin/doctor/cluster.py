@@ -105,7 +105,8 @@ async def check_reads(client: AsyncClient, nodes: Sequence[NodeStatus], timeout_
             return note("reads", f"{node.name}: {error.message}", "ask as a user who may read that key")
         except RaftstateError as error:
             advice = "check the connections between the nodes, and their round trips (raftstate status)"
-            return failed("reads", f"{node.name}: {error.message}", advice)
+            make_finding = warning if node.role == "learner" else failed  # it may still be joining
+            return make_finding("reads", f"{node.name}: {error.message}", advice)
         return ok("reads", f"{node.name} in {(loop.time() - began_s) * 1_000:,.0f} ms")
 
     findings = await asyncio.gather(*(read(node) for node in nodes if not node.error))

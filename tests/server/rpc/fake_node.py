@@ -15,6 +15,7 @@ from raftstate.server.machine.reader import LeaseStatus, RangePage, Reader, Sort
 from raftstate.server.machine.times import TimeFound
 from raftstate.server.machine.types import Envelope, Item, ItemResult, KeyValue, Member
 from raftstate.server.machine.users import Users
+from raftstate.server.node.environment import Timing
 from raftstate.server.node.peers.messages import MemberRequest, MembersChanged
 from raftstate.server.node.reader import LocalReader
 from raftstate.server.node.service import ReadConsistency, member_message
