@@ -56,6 +56,8 @@ class FakeNode:
     with `members_error`. `behind` has changes of users that this node learns of only when it asks.
     """
 
+    timing = Timing(heartbeat_ms=80, election_timeout_ms=400)
+
     def __init__(self) -> None:
         self.cluster_id = CLUSTER_ID
         self.node_id = NODE_ID
