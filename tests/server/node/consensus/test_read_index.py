@@ -43,8 +43,8 @@ def test_a_late_answer_to_the_first_of_two_requests_confirms_no_read_that_began_
     reads.submit(PATIENCE_NS, late.append)
     reads.flush()
     [second] = read_index_contexts(node)
-    # The leader chose this commit index before the second read began.
-    reads.confirmed([ReadState(5, first)], 9)
+    # The leader chose this commit index before the second read began. Its answer may also arrive twice.
+    reads.confirmed([ReadState(5, first)] * 2, 9)
     assert (early, late) == ([1_000], [])
     reads.confirmed([ReadState(7, second)], 9)
     assert (early, late) == ([1_000], [now_ns])
