@@ -15,6 +15,7 @@ from raftstate.server.machine.reader import LeaseStatus, RangePage, Reader, Sort
 from raftstate.server.machine.times import TimeFound
 from raftstate.server.machine.types import Envelope, Item, ItemResult, KeyValue, Member
 from raftstate.server.machine.users import Users
+from raftstate.server.node.environment import Timing
 from raftstate.server.node.peers.messages import MemberRequest, MembersChanged
 from raftstate.server.node.reader import LocalReader
 from raftstate.server.node.service import ReadConsistency, member_message
@@ -54,6 +55,8 @@ class FakeNode:
     `member_requests` has all requests for changes of the members. Each is answered with `changed`, or fails
     with `members_error`. `behind` has changes of users that this node learns of only when it asks.
     """
+
+    timing = Timing(heartbeat_ms=80, election_timeout_ms=400)
 
     def __init__(self) -> None:
         self.cluster_id = CLUSTER_ID
