@@ -170,7 +170,11 @@ class WorkerCalls:
 
     async def end_step(self, name: str, result: object) -> Any:
         """Store the result of a step, and return it as later tries get it."""
-        return (await self._steps.end_step(name, result)).result()
+        try:
+            return (await self._steps.end_step(name, result)).result()
+        except BaseException:
+            self._steps.forget_step(name)  # or later calls would wait for this one
+            raise
 
     def forget_step(self, name: str) -> None:
         """Let this try use the name of a step again, because the step has failed."""

@@ -275,6 +275,8 @@ class Journal:
         counts = not is_report or (self._reports_left > 0 and bool(self._turns or self._busy))
         self._reports_left -= counts and is_report
         self._busy += counts
+        if counts:
+            self._stop_timer()
         try:
             yield
         finally:
@@ -324,13 +326,16 @@ class Journal:
 
     def _wake(self) -> None:
         """Go on, once the function's tasks have reacted to what has happened."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._stop_timer()
         if not self._is_alone() and not self.is_closed:
             self._turns = TURNS
         if self._open or self._ended or self._turns:
             self._tick_soon()
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     def _tick_soon(self) -> None:
         if not self._is_ticking or self.is_closed:
@@ -511,7 +516,7 @@ class Journal:
         is_large = sum(map(_size, change.operations)) > _OUTCOME_BYTES_MAX  # it may just fit by itself
         last = pages.pop() if pages and not is_large else []
         for rows in pages:
-            await self._commit(Change((), tuple(rows)))
+            await self._run.write_lasting(*rows)
         if is_stored := await self._commit(change + Change((), tuple(last))):
             self._has_order = True
             self._notes.clear()

@@ -191,7 +191,9 @@ class JobSteps(StepRunner):
         run, keys = self.run, self.run.keys
         if not run.journal.is_loaded:
             await run.load()
-        if await run.stored(keys.named("step child", name)) is not None:
+        with run.journal.busy(is_report=False):
+            child = await run.stored(keys.named("step child", name))
+        if child is not None:
             return await self._join_child(name)
         call, found = await run.begin_call(name, "step", partial(self._stored_result, name))
         self._calls[name] = call

@@ -16,6 +16,7 @@ from raftstate.models.queue.run import cancel, journal
 from raftstate.testing import JobDriver
 from tests.models.queue.typed.running import DAY, run
 from tests.models.queue.typed.test_calls import Flaky
+from tests.support.waiting import until_async
 
 A, B = raftstate.Topic("a", int), raftstate.Topic("b", int)
 
@@ -123,6 +124,71 @@ async def test_unchanged_code_of_a_plain_job_is_not_blamed(store, form):
     job = await store.queue("q").add()
     await JobDriver().run_async({store.queue("q"): function})
     assert (await job.result(0), "changed" in await kinds_of(job)) == (None, False)
+
+
+async def test_a_slow_read_does_not_change_the_order(store, monkeypatch):
+    monkeypatch.setattr(journal, "CALL_TIMEOUT_S", 0.01)
+    flaky, get, orders, is_back = Flaky("fast"), store.get, [], asyncio.Event()
+
+    async def slowly(key, **named):
+        await asyncio.sleep(0.05 * (b"step child" in key))
+        return await get(key, **named)
+
+    @raftstate.job
+    async def pay_run(job: AsyncJobContext) -> None:
+        async def fast():
+            with suppress(ConnectionError):
+                await job.step("fast", flaky, "fast")
+            due.append(await job.step("fast", flaky, "fast"))
+            is_back.set()
+
+        async def slow():
+            await job.step("slow", is_back.wait)
+            due.append("slow")
+
+        due = []
+        await asyncio.gather(slow(), fast())
+        orders.append(due)
+        await job.sleep("pause", DAY)
+
+    monkeypatch.setattr(store, "get", slowly)
+    await finished(store, pay_run)
+    assert orders == [["fast", "slow"]] * 2
+
+
+async def test_a_large_result_is_stored_although_its_try_has_ended(store):
+    flaky = Flaky()
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> None:
+        def charge() -> bytes:
+            job._job.is_stopped = flaky.calls["charge"] == 0  # as a timeout does while the store is away
+            return flaky("charge").encode() * 100_000
+
+        await job.sleep("first", 0)
+        await job.step("charge", charge)
+
+    job = await store.queue(order).add()
+    async with store.worker(order):
+        await until_async(partial(has_step, job))
+    assert flaky.calls == {"charge": 1}
+
+
+async def has_step(job):
+    return "step" in await kinds_of(job)
+
+
+async def test_a_cancel_within_end_step_holds_up_no_other_call(store):
+    async def function(job):
+        await job.begin_step("a")
+        ending = asyncio.create_task(job.end_step("a", 1))
+        await asyncio.sleep(0)
+        ending.cancel()
+        return await job.step("b", int)
+
+    job = await store.queue("q").add()
+    await JobDriver().run_async({store.queue("q"): function})
+    assert await job.result(0) == 0
 
 
 async def test_a_wide_gather_fits_into_the_order(store):
