@@ -161,7 +161,7 @@ class Reads:
         silent_s = max(_SILENT_S_MIN, timeout_s / _SILENT_PARTS)
         attempt = 0
         previous: RpcFailure | None = None
-        tried: set[str] = set()
+        ruled_out: set[str] = set()
         too_far: dict[str, common_pb2.Error] = {}
         while True:
             if linearizable:
@@ -170,8 +170,7 @@ class Reads:
                 address, find = tracker.home, tracker.find_home
             address = address or await _find_node(find, deadline, timeout_s, tracker, previous)
             if address in too_far:
-                address = _try_another(tracker, tried, too_far)
-            tried.add(address)
+                address = _try_another(tracker, ruled_out, too_far)
             left_s = deadline - loop.time()
             seen_index = tracker.applied_index if linearizable else 0
             try:
@@ -188,9 +187,15 @@ class Reads:
                     raise _timeout_error(tracker, previous, timeout_s) from previous
                 previous = failure
                 tracker.note_failure(address, failure.text)
+                ruled_out.add(address)
                 if if_stale == "forward" and failure.error is not None and failure.error.least_staleness_ms:
                     too_far[address] = failure.error  # the node is fine for other calls
-                elif not too_old or if_stale == "forward":
+                    continue
+                if failure.error is not None or failure.status is not StatusCode.UNAVAILABLE:
+                    # This node is not down, so it may answer next time. And the leader may move meanwhile.
+                    ruled_out.clear()
+                    too_far.clear()
+                if not too_old or if_stale == "forward":
                     tracker.forget(address)
                 pause_s = backoff_s(attempt)
                 if loop.time() + pause_s >= deadline:
@@ -218,12 +223,12 @@ async def _find_node(
         raise _timeout_error(tracker, previous, timeout_s) from error
 
 
-def _try_another(tracker: LeaderTracker, tried: set[str], too_far: dict[str, common_pb2.Error]) -> str:
+def _try_another(tracker: LeaderTracker, ruled_out: set[str], too_far: dict[str, common_pb2.Error]) -> str:
     """Return the next node for a bounded read, after some have said that they are too far from the others.
-    Raises `DeadlineError` if all were tried, because waiting brings no node nearer.
+    Raises `DeadlineError` if all are too far or down, because waiting brings no node nearer.
     """
     for address in tracker.endpoints:
-        if address not in tried:
+        if address not in ruled_out:
             tracker.set_home(address)
             return address
     nearest = min(too_far, key=lambda each: too_far[each].least_staleness_ms)

@@ -424,6 +424,7 @@ class Driver:
         if not self.running:
             return
         late_ns = self._clock.monotonic_ns() - self._tick_due_ns
+        self.round_trips.note_tick(late_ns)
         if late_ns > self._tick_ns:
             # After a stall, read the sockets first: a heartbeat that waits there shows that the leader is
             # alive. The loop polls its sockets between two turns, so the tick is postponed by two turns.

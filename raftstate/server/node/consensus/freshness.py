@@ -123,12 +123,23 @@ class Freshness:
         return outcome
 
     async def confirm_unless_young(self, age_ms_max: int, timeout_s: float) -> None:
-        """Do the same as `confirm`, unless the state is known to be at most this old."""
-        if self._young_enough(age_ms_max) is None:
-            self.waited += 1
-            await self.confirm(timeout_s)
-        else:
+        """Do the same as `confirm`, unless the state is known to be at most this old.
+
+        A new confirmation may be older by the time that distance alone makes it take. One that is older than
+        that doesn't count, because this node or the answer has stalled.
+        """
+        if self._young_enough(age_ms_max) is not None:
             self.young += 1
+            return
+        self.waited += 1
+        deadline_ns = self._clock.boot_ns() + int(timeout_s * 1e9)
+        while True:
+            await self.confirm(max(0, deadline_ns - self._clock.boot_ns()) / 1e9)
+            allowed_ms = age_ms_max + self._least_age_ms()
+            if self._young_enough(allowed_ms) is not None:
+                return
+            if self._clock.boot_ns() >= deadline_ns:
+                raise NoLeaderError(f"{self._describe_too_old(allowed_ms)}: the leader answers too late")
 
     async def within(self, staleness_ms_max: int, deadline_ns: int) -> Confirmed:
         """Return a young enough confirmation. If there is none yet, ask until there is.
@@ -165,8 +176,11 @@ class Freshness:
                     field="max_staleness_ms",
                 )
 
+    def _least_age_ms(self) -> int:
+        return ceil(self._confirmation_ns() * DRIFT / 1e6)
+
     def _require_near(self, staleness_ms_max: int) -> None:
-        least_ms = ceil(self._confirmation_ns() * DRIFT / 1e6)
+        least_ms = self._least_age_ms()
         if least_ms > staleness_ms_max:
             # While one confirmation is on its way, the one before it gets twice as old.
             raise DeadlineError(

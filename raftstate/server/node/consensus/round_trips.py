@@ -6,6 +6,7 @@ releases ignore them:
     heartbeat   `index`: when it was sent (us, the leader's clock); 0: it is not timed
                 `log_term`: the least time in which the leader can confirm a read at this follower (us)
     its answer  `index`: the heartbeat's
+                `log_term`: how late the follower's event loop has been recently (us)
 
 Safety never depends on them. They choose a successor, and tell which bounded reads have no chance.
 """
@@ -25,6 +26,11 @@ delays some answers, and distance delays all.
 """
 NEAR_NS = 10_000_000
 """Shorter times say more about the nodes' load than about their distance."""
+LATE_TICKS, LATE_FACTOR = 10, 4
+"""A node that is busy for long delays all answers, too. But unlike distance, it also delays its own ticks. So
+a round trip is put down to load if it is at most `LATE_FACTOR` times the sum of both ends' longest delays in
+their last ticks. The factor is needed because a tick waits for only a part of one turn of the event loop.
+"""
 
 
 class RoundTrips:
@@ -34,6 +40,7 @@ class RoundTrips:
         self._raft = raw.raft
         self._now_ns = now_ns
         self._connected = connected
+        self._late_ns = deque([0], maxlen=LATE_TICKS)
         self.clear()
 
     def clear(self) -> None:
@@ -43,17 +50,22 @@ class RoundTrips:
         self._echo_us: dict[int, int] = {}
         self._told_ns = 0
 
+    def note_tick(self, late_ns: int) -> None:
+        """Take note of how late a tick's timer has fired."""
+        self._late_ns.append(max(0, late_ns))
+
     def sending(self, message: Message) -> None:
         """Add this node's part to a message, if it is a heartbeat or the answer to one."""
         peer = message.to
         if message.type is MessageType.HEARTBEAT_RESP:
             message.index = self._echo_us.pop(peer, 0)
+            message.log_term = max(self._late_ns) // 1_000 if message.index else 0
         elif message.type is MessageType.HEARTBEAT:
             now_ns = self._now_ns()
             if now_ns >= self._due_ns.get(peer, 0):
                 self._due_ns[peer] = now_ns + SAMPLE_NS
                 message.index = now_ns // 1_000
-                message.log_term = (self.to_ns(peer) + self._to_quorum_ns()) // 1_000
+                message.log_term = (self._steady_ns(peer) + self._to_quorum_ns()) // 1_000
 
     def received(self, message: Message) -> None:
         """Learn from a heartbeat or the answer to one, after the core has handled it."""
@@ -63,11 +75,18 @@ class RoundTrips:
             self._echo_us[message.from_] = message.index
             self._told_ns = message.log_term * 1_000
         elif message.type is MessageType.HEARTBEAT_RESP:
-            self._samples_ns[message.from_].append(max(1, self._now_ns() - message.index * 1_000))
+            sample_ns = max(1, self._now_ns() - message.index * 1_000)
+            late_ns = message.log_term * 1_000 + max(self._late_ns)
+            if sample_ns > LATE_FACTOR * late_ns or sample_ns < max(NEAR_NS, self.to_ns(message.from_)):
+                self._samples_ns[message.from_].append(sample_ns)
 
     def to_ns(self, peer: int) -> int:
         """On a leader: return the round trip to a member; 0: unknown."""
         return min(self._samples_ns.get(peer, ()), default=0)
+
+    def _steady_ns(self, peer: int) -> int:
+        """Return the round trip to a member, or 0 while a single stall may have caused all its samples."""
+        return self.to_ns(peer) if len(self._samples_ns.get(peer, ())) == SAMPLES else 0
 
     def confirmation_ns(self) -> int:
         """Return the least time that the confirmation of a read takes here; 0: unknown, or nodes are near."""
@@ -77,6 +96,6 @@ class RoundTrips:
     def _to_quorum_ns(self) -> int:
         """Return the round trip to the nearest majority of connected voters; 0: unknown."""
         voters = self._raft.tracker.conf_state().voters
-        times_ns = sorted(map(self.to_ns, {self._raft.id, *self._connected()}.intersection(voters)))
+        times_ns = sorted(map(self._steady_ns, {self._raft.id, *self._connected()}.intersection(voters)))
         middle = len(voters) // 2
         return times_ns[middle] if middle < len(times_ns) else 0

@@ -13,11 +13,11 @@ from chaos.sim.run.distances import Distances
 from chaos.sim.run.simulation import Simulation
 from chaos.sim.run.wire import SimWire
 from chaos.sim.world.clock import MS
-from chaos.sim.world.cluster import SimCluster, SimNode
+from chaos.sim.world.cluster import NotWithinError, SimCluster, SimNode
 from raftstate.admin.doctor.cluster import check_reads
 from raftstate.admin.doctor.finding import Verdict
 from raftstate.client import AsyncClient
-from raftstate.errors import DeadlineError
+from raftstate.errors import DeadlineError, NoLeaderError
 from raftstate.server.metrics.probes import alive
 from raftstate.server.node.environment import Timing
 from raftstate.server.node.peers.messages import PeerBody
@@ -100,6 +100,75 @@ def test_a_bounded_read_goes_on_to_the_leader_if_only_the_followers_are_too_far(
             assert (pair.staleness_ms <= 100, sim.now_ns - began_ns < 250 * MS) == (True, True)
 
     play(30, act)
+
+
+def test_a_bounded_read_outlasts_a_stall_of_the_only_node_that_is_near_enough() -> None:
+    async def act(sim: Simulation, client: AsyncClient) -> None:
+        sim.cluster.elect().pause()
+        pair = await client.get("k", consistency="bounded", max_lag_ms=100, timeout=10)
+        assert pair is not None
+
+    play(30, act)
+
+
+def test_a_bounded_read_that_distance_rules_out_does_not_wait_for_a_node_that_is_down() -> None:
+    async def act(sim: Simulation, client: AsyncClient) -> None:
+        sim.cluster.crash(sim.cluster.elect().id % 3 + 1)
+        began_ns = sim.now_ns
+        with pytest.raises(DeadlineError, match="raise max_lag_ms"):
+            await client.get("k", consistency="bounded", timeout=10)
+        assert sim.now_ns - began_ns < 500 * MS
+
+    play(30, act)
+
+
+def seems_far(cluster: SimCluster) -> bool:
+    return any(node.driver.round_trips.confirmation_ns() for node in cluster.nodes.values())
+
+
+@pytest.mark.parametrize("busy", [(1,), (2,), (2, 3), (1, 2, 3)])
+def test_busy_nodes_are_not_taken_for_distant_ones(busy: tuple[int, ...]) -> None:
+    cluster, _ = spread(0, 0, 0)
+    for turn in range(40):
+        for node_id in busy:
+            cluster.nodes[node_id].pause()
+        cluster.run_for(0.1 + turn % 3 / 100)
+        for node_id in busy:
+            cluster.nodes[node_id].resume()
+        assert not seems_far(cluster)
+
+
+@pytest.mark.parametrize("pause_ms", range(1_000, 1_160, 40))
+def test_a_follower_that_was_paused_is_not_taken_for_a_distant_one(pause_ms: int) -> None:
+    cluster, _ = spread(0, 0, 0)
+    cluster.nodes[2].pause()
+    cluster.run_for(pause_ms / 1_000)
+    cluster.nodes[2].resume()
+    with pytest.raises(NotWithinError):
+        cluster.run_until(lambda: seems_far(cluster), 1)
+
+
+def test_the_first_slow_answers_to_a_new_leader_are_not_taken_for_distance() -> None:
+    cluster, leader = spread(0, 0, 0)
+    leader.driver.round_trips.clear()
+    cluster.distance_s = lambda _sender, _to: 0.03
+    cluster.run_until(lambda: leader.driver.round_trips.to_ns(2))
+    cluster.distance_s = lambda _sender, _to: 0.0
+    with pytest.raises(NotWithinError):
+        cluster.run_until(lambda: seems_far(cluster), 1)
+
+
+def test_a_near_node_does_not_judge_by_rights_whose_confirmation_has_stalled() -> None:
+    async def act(sim: Simulation, _client: AsyncClient) -> None:
+        def delay_answers(_sender: int, _to: int, body: PeerBody) -> list[float]:
+            return [1.0 if isinstance(body, Message) and body.type is MessageType.READ_INDEX_RESP else 0.001]
+
+        sim.cluster.tamper = delay_answers
+        follower = sim.cluster.nodes[sim.cluster.elect().id % 3 + 1]
+        with pytest.raises(NoLeaderError, match="can't confirm users"):
+            await follower.serving.service.confirm_users(700, timeout_s=2.5)
+
+    play(0, act)
 
 
 def test_a_slow_bounded_read_reports_no_more_than_its_bound() -> None:
