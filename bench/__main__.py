@@ -3,6 +3,7 @@
     python -m bench all --json bench/results.json
     python -m bench compare --workload get --concurrency 1,64 --peers etcd,redis --seconds 5 --json -
     python -m bench compare --workload put-unary --concurrency 1,64 --peers etcd
+    python -m bench compare --workload put --concurrency 1 --runs 7 --against 99c2b6cc
     python -m bench write --concurrency 1,64,256,1024 --seconds 5
     python -m bench idle --peers etcd
     python -m bench agents --json -
@@ -18,6 +19,7 @@
     python -m bench postgres --parts put,jobs
     python -m bench sqlite --parts calls start
     python -m bench lag --runs 3 --peers etcd-batched,etcd,release
+    python -m bench lag --rates 2000,8000,12000 --runs 7 --peers etcd-batched --against 99c2b6cc
     python -m bench overload --runs 3
     python -m bench failover --times 25 --peers etcd
     python -m bench growth
@@ -94,7 +96,7 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     commands = parser.add_subparsers(dest="command", required=True)
     compare.add_arguments(commands.add_parser("compare", help=compare.HELP))
     write = commands.add_parser("write", help="measure puts on three durable local nodes")
-    write.set_defaults(workload="put", peers="")
+    write.set_defaults(workload="put", peers="", against=None)
     compare.add_load_arguments(write)
     for name, module in ALONE.items():
         module.add_arguments(commands.add_parser(name, help=module.HELP))

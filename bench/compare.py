@@ -2,7 +2,7 @@
 
 Each run starts a system from scratch in its own processes. The systems take turns, so that disturbances of
 the machine affect all of them. The figures are medians of the runs. `spread` has the lowest and the highest
-value.
+value. With `--against`, `pairs` compares each run of that commit with raftstate's of the same number.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import uvloop
 from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
 
+from bench import against
 from bench.load import WORKLOADS, Keys, Measurement, prefill, run_closed
 from bench.options import keys, numbers, positive, positive_int
 from bench.output import commit, describe_machine, progress
@@ -48,6 +48,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     meanings = "; ".join(f"{name}: {meaning}" for name, meaning in WORKLOADS.items())
     parser.add_argument("--workload", choices=WORKLOADS, default="put", help=meanings.replace("%", "%%"))
     parser.add_argument("--peers", default="", help=f"comma-separated, of: {', '.join(PEERS)}")
+    against.add_option(parser)
     add_load_arguments(parser)
 
 
@@ -70,28 +71,42 @@ def run(args: argparse.Namespace) -> list[dict[str, Any]]:
     for name in peers:
         if args.workload not in (known := system(name).WORKLOADS):
             raise UnavailableError(f"{name} has no {args.workload} here; it has {', '.join(known)}")
-    return measure(cases, peers, args.keys, seconds=args.seconds, runs=args.runs)
+    return measure(cases, peers, args.keys, seconds=args.seconds, runs=args.runs, other=args.against)
 
 
 def measure(
-    cases: Sequence[Case], peers: Sequence[str], keys: Keys, *, seconds: float, runs: int
+    cases: Sequence[Case],
+    peers: Sequence[str],
+    keys: Keys,
+    *,
+    seconds: float,
+    runs: int,
+    other: str | None = None,
 ) -> list[dict[str, Any]]:
-    """Measure raftstate and `peers` in turns, and return the figures of each case.
+    """Measure raftstate, the commit `other` and `peers` in turns, and return the figures of each case.
 
     A peer is left out of the cases whose workload it lacks.
     """
-    names = [OURS, *peers]
-    results: Results = {
-        case: {name: [] for name in names if case.workload in system(name).WORKLOADS} for case in cases
-    }
+    results: Results = {case: {} for case in cases}
     settings = {}
-    for number, name in in_turns(names, runs):
-        its_cases = [case for case in cases if name in results[case]]
-        progress(f"run {number} of {runs}: {name}, {len(its_cases)} x {seconds:g} s")
-        settings[name], measured = uvloop.run(_measure_system(name, its_cases, keys, seconds))
-        for case, measurement in measured.items():
-            results[case][name].append(measurement)
-    return [figures_of(case, keys, settings, of_case) for case, of_case in results.items()]
+    with against.versions(other, peers) as codes:
+        for number, name in in_turns([*codes, *peers], runs):
+            kind = OURS if name in codes else name
+            its_cases = [case for case in cases if case.workload in system(kind).WORKLOADS]
+            progress(f"run {number} of {runs}: {name}, {len(its_cases)} x {seconds:g} s")
+            settings[name], measured = against.run_with(
+                codes.get(name, codes[OURS]), name, _measure_system, kind, its_cases, keys.spec, seconds
+            )
+            for case, figures in zip(its_cases, measured, strict=True):
+                results[case].setdefault(name, []).append(Measurement(**figures))
+    rows = []
+    for case, of_case in results.items():
+        row = figures_of(case, keys, settings, of_case)
+        if other:
+            ours, theirs = ([asdict(each) for each in of_case[name]] for name in (OURS, other))
+            row |= {"against": other, "pairs": against.pairs(ours, theirs)}
+        rows.append(row)
+    return rows
 
 
 def in_turns(names: Sequence[str], runs: int) -> Iterator[tuple[int, str]]:
@@ -102,29 +117,31 @@ def in_turns(names: Sequence[str], runs: int) -> Iterator[tuple[int, str]]:
 
 
 async def _measure_system(
-    name: str, cases: Sequence[Case], keys: Keys, seconds: float
-) -> tuple[str, dict[Case, Measurement]]:
+    name: str, cases: Sequence[tuple[str, int]], key_spec: str, seconds: float
+) -> tuple[str, list[dict[str, float]]]:
     """Start a new instance of a system, prefill it, and run each case. Returns (settings, results).
 
     Raises `UnavailableError` if it does not start, or stops answering.
     """
+    keys = Keys(key_spec)
     with tempfile.TemporaryDirectory(prefix="raftstate-bench-") as scratch:
         async with system(name).start(Path(scratch)) as store:
-            results = {}
+            results: list[tuple[Case, Measurement]] = []
             try:
                 async with asyncio.timeout(TIMEOUT_S):
                     await prefill(store.put, keys, SEED)
-                for case in cases:
+                for case in map(Case._make, cases):
                     async with asyncio.timeout(seconds + TIMEOUT_S):
-                        results[case] = await run_closed(
+                        measured = await run_closed(
                             store, case.workload, keys, case.concurrency, seconds, SEED
                         )
+                    results.append((case, measured))
             except TimeoutError:
-                done = ", ".join(f"{case.workload} x {case.concurrency}" for case in results) or "nothing"
+                done = ", ".join(f"{case.workload} x {case.concurrency}" for case, _ in results) or "nothing"
                 raise UnavailableError(
                     f"{name} left requests without an answer for {TIMEOUT_S:g} s; measured before: {done}"
                 ) from None
-            return store.settings, results
+            return store.settings, [asdict(measured) for _, measured in results]
 
 
 def figures_of(
@@ -187,3 +204,8 @@ def print_figures(console: Console, rows: list[dict[str, Any]]) -> None:
                 "" if name == OURS else f"{row['ratio'][name]['ops_per_s']:.2f}",
             )
     console.print(table)
+    headings = {"ops_per_s": "ops/s", "p50_ms": "p50 ms", "p99_ms": "p99 ms"}
+    for row in rows:
+        if "pairs" in row:
+            title = f"{row['workload']} x {row['concurrency']}: {OURS}/{row['against']}, and their ratio"
+            against.print_pairs(console, title, row["pairs"], headings)

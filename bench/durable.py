@@ -18,10 +18,6 @@ settings are the defaults, except that a worker runs 32 jobs at once. The system
 from __future__ import annotations
 
 import argparse
-import json
-import os
-import subprocess
-import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -32,11 +28,9 @@ from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
 
-from bench import options, savers
+from bench import against, durable_client, options, savers
 from bench.compare import in_turns, summary
-from bench.durable_client import Run
-from bench.folder import unpack_release
-from bench.output import ROOT, describe_machine, progress
+from bench.output import describe_machine, progress
 from bench.systems import OURS, UnavailableError, parse_peers
 from bench.workflows import AT_ONCE, STEPS
 from raftstate.supervisor import LocalCluster
@@ -56,11 +50,10 @@ _TITLES = {
 
 
 class Subject(NamedTuple):
-    """A module of `bench.workflows`, the folder with its raftstate, and the command for that one's nodes."""
+    """A module of `bench.workflows`, and the raftstate that it gets."""
 
     system: str
-    code: Path = ROOT
-    node_command: Sequence[str] | None = None
+    code: against.Code
 
 
 def _some_of(known: Sequence[str]) -> Callable[[str], list[str]]:
@@ -78,7 +71,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name, known in (("engines", ENGINES), ("cases", CASES)):
         listed = ",".join(known)
         parser.add_argument(f"--{name}", type=_some_of(known), default=listed, help=f"some of {listed}")
-    parser.add_argument("--against", metavar="COMMIT", help="also measure this commit, with its own code")
+    against.add_option(parser)
     parser.add_argument("--peers", default=",".join(PEERS), help="on PostgreSQL only; '' for none")
     parser.add_argument("--runs", type=options.positive_int, default=3, help="runs of each system")
     parser.add_argument("--seconds", type=options.positive, default=1.0, help="for lone, many and plain")
@@ -97,13 +90,10 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     if has_postgres and (missing := savers.missing_postgres() or savers.missing_module("psycopg")):
         raise UnavailableError(missing)
     figures = {}
-    with tempfile.TemporaryDirectory(prefix="raftstate-bench-") as scratch:
-        ours = {OURS: Subject(OURS)}
-        if args.against:
-            code = Path(scratch, "code")
-            ours[args.against] = Subject(OURS, code, unpack_release(code, args.against))
+    with against.versions(args.against, peers) as codes:
+        ours = {name: Subject(OURS, code) for name, code in codes.items()}
         for engine in args.engines:
-            others = {peer: Subject(peer) for peer in peers if engine == "postgres"}
+            others = {peer: Subject(peer, codes[OURS]) for peer in peers if engine == "postgres"}
             figures[engine] = _measure_engine(engine, ours | others, args)
     return {"figures": figures}
 
@@ -148,38 +138,19 @@ def _new_store(engine: str, subject: Subject) -> Iterator[str]:
         elif engine == "folder":
             yield f"embedded:{scratch}/raftstate"
         else:
-            command = {"command": subject.node_command} if subject.node_command else {}
-            with LocalCluster(Path(scratch, "raftstate"), nodes=3, port=0, **command) as cluster:
+            command = subject.code.node_command
+            with LocalCluster(Path(scratch, "raftstate"), nodes=3, port=0, command=command) as cluster:
                 cluster.wait_for_leader()
                 yield cluster.url
 
 
 def _run_once(name: str, subject: Subject, url: str, args: argparse.Namespace) -> dict[str, float]:
     """Return the figures of a new process. Raises `UnavailableError` if it fails or is stuck."""
-    wanted = Run(
-        subject.system, str(subject.code), url, args.cases, args.seconds, args.exchanges, args.one_by_one
+    wanted = durable_client.Run(
+        subject.system, url, args.cases, args.seconds, args.exchanges, args.one_by_one
     )
     limit_s = TIMEOUT_S + len(args.cases) * args.seconds
-    try:
-        done = subprocess.run(
-            # -P: without it, the current folder would come first.
-            [sys.executable, "-P", "-m", "bench.durable_client"],
-            input=json.dumps(wanted._asdict()),  # not as an argument, because the URL may have a password
-            env=os.environ | {"PYTHONPATH": f"{subject.code}{os.pathsep}{ROOT}"},
-            stdout=subprocess.PIPE,
-            text=True,
-            timeout=limit_s,
-            check=False,
-        )
-    except subprocess.TimeoutExpired:
-        raise UnavailableError(f"a run of {name} has not ended within {limit_s:g} s") from None
-    if done.returncode:
-        raise UnavailableError(f"a run of {name} ended with exit code {done.returncode}; its error is above")
-    return json.loads(done.stdout)
-
-
-def _short(figure: float) -> str:
-    return f"{figure:,.0f}" if figure >= 100 else f"{figure:.3g}"
+    return against.run_with(subject.code, name, durable_client.measure, wanted._asdict(), limit_s=limit_s)
 
 
 def print_figures(console: Console, args: argparse.Namespace, figures: dict[str, Any]) -> None:
@@ -204,7 +175,11 @@ def print_figures(console: Console, args: argparse.Namespace, figures: dict[str,
                     case = (engine, titles[key]) if name == OURS else ("", "")
                     ratio = "" if name == OURS else f"{measured['ratio'][name][key]:.2f}"
                     table.add_row(
-                        *case, name, _short(its[key]), "-".join(map(_short, its["spread"][key])), ratio
+                        *case,
+                        name,
+                        against.short(its[key]),
+                        "-".join(map(against.short, its["spread"][key])),
+                        ratio,
                     )
         table.add_section()
     console.print(table)

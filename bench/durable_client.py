@@ -1,4 +1,4 @@
-"""One run of `bench.durable`. It reads a `Run` as JSON from stdin, and prints its figures as JSON.
+"""One run of `bench.durable`.
 
 The `raftstate` on its path may be that of an earlier commit, so it imports only `bench.workflows`.
 """
@@ -6,15 +6,10 @@ The `raftstate` on its path may be that of an earlier commit, so it imports only
 from __future__ import annotations
 
 import asyncio
-import json
 import statistics
-import sys
 import time
 from importlib import import_module
-from pathlib import Path
-from typing import NamedTuple
-
-import uvloop
+from typing import Any, NamedTuple
 
 from bench.workflows import AT_ONCE, STEPS, RunJob, Workflows
 
@@ -26,10 +21,9 @@ PAUSE_S = 0.03
 
 
 class Run(NamedTuple):
-    """What to measure. `system`: a module of `bench.workflows`. `code`: the folder with its raftstate."""
+    """What to measure. `system`: a module of `bench.workflows`."""
 
     system: str
-    code: str
     url: str
     cases: list[str]
     seconds: float
@@ -97,10 +91,10 @@ async def _exchange_ms(system: Workflows, had: int, one_by_one: bool) -> float:
     return statistics.median(times_s[-(2 * around + 1) :]) * 1e3
 
 
-async def _measure(run: Run) -> dict[str, float]:
+async def measure(wanted: dict[str, Any]) -> dict[str, float]:
+    """Return the figures of a `Run`, which is given by its fields."""
+    run = Run(**wanted)
     module = import_module(f"bench.workflows.{run.system}")
-    if run.system == "raftstate" and Path(module.raftstate.__file__).parents[1] != Path(run.code):
-        raise RuntimeError(f"this process imported {module.raftstate.__file__}, not the code in {run.code}")
     figures: dict[str, float] = {}
     async with module.connect(run.url) as system:
         if "lone" in run.cases:
@@ -113,7 +107,3 @@ async def _measure(run: Run) -> dict[str, float]:
         if "plain" in run.cases:
             figures["plain_per_s"] = await _jobs_per_s(system, 0, run.seconds)
     return figures
-
-
-if __name__ == "__main__":
-    print(json.dumps(uvloop.run(_measure(Run(**json.load(sys.stdin))))))

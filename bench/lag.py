@@ -1,55 +1,51 @@
 """Measures how soon a follower shows a write, and how much the nodes write to disk meanwhile.
 
-`lag_probe` times single writes, while another process writes at a share of the highest load. That is the load
-which 256 writers reach beside the same probe. Each run starts a system afresh, the systems take turns, and
-the times of all runs are pooled.
+The probe of `raftstate lag` times single writes, while another process writes at a share of the highest load.
+That is the load which 256 writers reach beside the same probe. Each run starts a system afresh, the systems
+take turns, and the times of all runs are pooled.
 
     raftstate      idle, at 50 % and 80 % of its highest load, and with more than it can carry
     etcd-batched   at the same rates, with the puts that are issued together in one transaction
     etcd           with a call for each put, at shares of its own highest load, in one run
     release        an earlier release of raftstate, at the same rates, in one run
+
+A share rises with every gain in speed. `--rates` gives all systems the same fixed rates instead. `--against`
+adds a commit with the loads of raftstate, and compares each of its runs with raftstate's of the same number.
 """
 
 from __future__ import annotations
 
 import argparse
-import asyncio
 import tempfile
-import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from dataclasses import dataclass, field
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import uvloop
 from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
 
+from bench import against, lag_run
 from bench.compare import in_turns
 from bench.folder import RELEASE, unpack_release
-from bench.lag_probe import KEY, Probe
-from bench.load import percentile, without_garbage_collection
-from bench.load_client import BackgroundLoad, Loaded, background_load
-from bench.options import positive, positive_int
+from bench.options import numbers, positive, positive_int
 from bench.output import progress
-from bench.processes import disk_bytes_written, stolen_seconds
-from bench.systems import OURS, Followed, UnavailableError, etcd, parse_peers, raftstate
+from bench.systems import OURS, etcd, parse_peers
+from raftstate.admin.lag_probe import summary
 
 HELP = "measure how soon a follower shows a write, beside etcd"
 BATCHED, RELEASED = "etcd-batched", "release"
 PEERS = (BATCHED, "etcd", RELEASED)
 SHARES = {"idle": 0.0, "load50": 0.5, "load80": 0.8, "overload": 1.5}
-WARM_UP_S = 0.5
 STOLEN_PERCENT_MAX = 2
-
-
-@asynccontextmanager
-async def _start_release(scratch: Path) -> AsyncIterator[Followed]:
-    async with raftstate.start(scratch, command=unpack_release(scratch / "code", RELEASE)) as store:
-        yield store
+REACHED_SHARE_MIN = 0.95
+_PAIRED = {
+    "propagation_p50_ms": "p50",
+    "propagation_p99_ms": "p99",
+    "after_acknowledgement_p99_ms": "ack p99",
+    "bound_p99_ms": "bound",
+}
 
 
 class Subject(NamedTuple):
@@ -57,7 +53,6 @@ class Subject(NamedTuple):
     shares of the highest load of the system `rated_by`.
     """
 
-    start: Callable[[Path], AbstractAsyncContextManager[Followed]]
     client: str
     rated_by: str
     loads: tuple[str, ...] = ("load50", "load80")
@@ -65,34 +60,11 @@ class Subject(NamedTuple):
 
 
 SUBJECTS = {
-    OURS: Subject(raftstate.start, OURS, OURS, tuple(SHARES)),
-    BATCHED: Subject(etcd.start, BATCHED, OURS),
-    "etcd": Subject(etcd.start, "etcd", "etcd", ("idle", "load50", "load80"), is_repeated=False),
-    RELEASED: Subject(_start_release, OURS, OURS, is_repeated=False),
+    OURS: Subject(OURS, OURS, tuple(SHARES)),
+    BATCHED: Subject(BATCHED, OURS),
+    "etcd": Subject("etcd", "etcd", ("idle", "load50", "load80"), is_repeated=False),
+    RELEASED: Subject(OURS, OURS, is_repeated=False),
 }
-
-
-@dataclass
-class Pool:
-    """What all runs of a system have measured under one load."""
-
-    times_ms: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
-    loads: list[Loaded] = field(default_factory=list)
-    disk_bytes: int = 0
-    stolen_s: float = 0.0
-    seconds: float = 0.0
-
-    def figures(self) -> dict[str, Any]:
-        """Return the figures of all runs together."""
-        load_s = sum(each.seconds for each in self.loads)
-        return {
-            "load_per_s": round(sum(each.acknowledged for each in self.loads) / load_s) if load_s else 0,
-            "unwritten": sum(each.unwritten for each in self.loads),
-            "disk_mb_per_s": round(self.disk_bytes / self.seconds / 1e6, 2),
-            "stolen_percent": round(100 * self.stolen_s / self.seconds, 1),
-            "writes": len(self.times_ms["propagation_ms"]),
-            **{name: _summary(times) for name, times in self.times_ms.items() if times},
-        }
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -100,6 +72,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seconds", type=positive, default=12.0, help="duration of each load in a run")
     parser.add_argument("--runs", type=positive_int, default=1, help="runs of each system")
     parser.add_argument("--peers", default="", help=f"comma-separated, of: {', '.join(PEERS)}")
+    parser.add_argument(
+        "--rates", type=numbers, help="comma-separated writes a second, instead of shares of the highest load"
+    )
+    against.add_option(parser)
 
 
 def systems(peers: str) -> list[str]:
@@ -113,74 +89,69 @@ def systems(peers: str) -> list[str]:
 
 def run(args: argparse.Namespace) -> dict[str, Any]:
     """Measure the systems in turns, and return the figures."""
-    names = systems(args.peers)
-    pools = {name: {load: Pool() for load in SUBJECTS[name].loads} for name in names}
+    peers = systems(args.peers)[1:]
+    runs: dict[str, dict[str, list[dict[str, Any]]]] = defaultdict(lambda: defaultdict(list))
     highest: dict[str, float] = {}
-    for number, name in in_turns(names, args.runs):
-        if number > 1 and not SUBJECTS[name].is_repeated:
-            continue
-        progress(f"run {number} of {args.runs}: {name}, {', '.join(pools[name])}")
-        try:
-            uvloop.run(_measure_system(name, pools[name], highest, args.seconds))
-        except TimeoutError:
-            raise UnavailableError(f"a write to {name} has not arrived at its follower") from None
-    return {
+    with against.versions(args.against, peers) as codes:
+        for number, name in in_turns([*codes, *peers], args.runs):
+            subject = SUBJECTS[OURS if name in codes else name]
+            if number > 1 and not subject.is_repeated:
+                continue
+            finds_highest = not args.rates and subject.rated_by not in highest
+            loads = _loads(subject, args, highest.get(subject.rated_by, 1.0))
+            progress(f"run {number} of {args.runs}: {name}, {', '.join(loads)}")
+            is_release = name == RELEASED and name not in codes
+            wanted = subject.client, is_release, list(loads.values()), args.seconds if finds_highest else None
+            measured = against.run_with(codes.get(name, codes[OURS]), name, lag_run.measure, *wanted)
+            if finds_highest:
+                highest[name] = measured["highest"]
+            for load, each in zip(loads, measured["loads"], strict=True):
+                runs[name][load].append(each)
+    figures = {
         "release": RELEASE,
         "highest_per_s": {name: round(per_s) for name, per_s in highest.items()},
-        "systems": {
-            name: {load: pool.figures() for load, pool in its.items()} for name, its in pools.items()
-        },
+        "systems": {name: {load: pooled(each) for load, each in its.items()} for name, its in runs.items()},
     }
+    if args.against:
+        figures["pairs"] = {
+            load: against.pairs(_of_each(ours), _of_each(runs[args.against][load]))
+            for load, ours in runs[OURS].items()
+        }
+    return figures
 
 
-async def _measure_system(
-    name: str, pools: dict[str, Pool], highest: dict[str, float], seconds: float
-) -> None:
-    """Add a run to the pools. The first run of a system may add its highest load."""
-    subject = SUBJECTS[name]
-    with tempfile.TemporaryDirectory(prefix="raftstate-bench-") as scratch:
-        async with (
-            subject.start(Path(scratch)) as store,
-            background_load(subject.client, store.address) as load,
-        ):
-            await store.put_for_revision(KEY)  # clients connect at their first call
-            await store.read_at_follower(KEY)
-            if subject.rated_by not in highest:
-                pool = Pool()
-                await _under_load(store, load, None, seconds, pool)
-                highest[name] = pool.figures()["load_per_s"]
-            for each, pool in pools.items():
-                share = SHARES[each]
-                duration_s = seconds if 0 < share < 1 else seconds / 2
-                await _under_load(store, load, highest[subject.rated_by] * share, duration_s, pool)
-
-
-async def _under_load(
-    store: Followed, load: BackgroundLoad, per_s: float | None, seconds: float, pool: Pool
-) -> None:
-    """Run the probe under a load (None: the highest), and add the results to the pool."""
-    with without_garbage_collection():
-        loading = asyncio.create_task(load.write(per_s, WARM_UP_S + seconds))
-        try:
-            await asyncio.sleep(WARM_UP_S)
-            began, written, stolen_s = time.perf_counter(), disk_bytes_written(), stolen_seconds()
-            for kind, times in (await Probe(store).run(seconds)).items():
-                pool.times_ms[kind] += times
-            pool.disk_bytes += disk_bytes_written() - written
-            pool.stolen_s += stolen_seconds() - stolen_s
-            pool.seconds += time.perf_counter() - began
-            pool.loads.append(await loading)
-        finally:
-            loading.cancel()
-
-
-def _summary(values: list[float]) -> dict[str, float]:
-    values.sort()
+def _loads(subject: Subject, args: argparse.Namespace, highest: float) -> dict[str, tuple[float, float]]:
+    """Return the writes per second of each load, and its seconds."""
+    if args.rates:
+        return {f"rate{rate}": (rate, args.seconds) for rate in args.rates}
     return {
-        "p50": round(percentile(values, 0.5), 3),
-        "p99": round(percentile(values, 0.99), 3),
-        "max": round(values[-1], 3),
+        load: (SHARES[load] * highest, args.seconds if 0 < SHARES[load] < 1 else args.seconds / 2)
+        for load in subject.loads
     }
+
+
+def pooled(runs: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Return the figures of some runs under one load together."""
+    total = {name: sum(run[name] for run in runs) for name in runs[0] if name != "times_ms"}
+    times_ms = {kind: [ms for run in runs for ms in run["times_ms"][kind]] for kind in runs[0]["times_ms"]}
+    return {
+        "load_per_s": round(total["acknowledged"] / total["load_s"]),
+        "unwritten": total["unwritten"],
+        "disk_mb_per_s": round(total["disk_bytes"] / total["seconds"] / 1e6, 2),
+        "stolen_percent": round(100 * total["stolen_s"] / total["seconds"], 1),
+        "writes": len(times_ms["propagation_ms"]),
+        **{kind: summary(times) for kind, times in times_ms.items() if times},
+    }
+
+
+def _of_each(runs: Sequence[dict[str, Any]]) -> list[dict[str, float]]:
+    """Return the figures of each run that are compared in pairs."""
+    kinds = ("propagation", "after_acknowledgement", "bound")
+    return [
+        {f"{kind}_{rank}_ms": row[f"{kind}_ms"][rank] for kind in kinds for rank in ("p50", "p99")}
+        | {"load_per_s": row["load_per_s"]}
+        for row in (pooled([run]) for run in runs)
+    ]
 
 
 def print_figures(console: Console, args: argparse.Namespace, figures: dict[str, Any]) -> None:
@@ -202,6 +173,14 @@ def print_figures(console: Console, args: argparse.Namespace, figures: dict[str,
             texts = ("" if cell is None else f"{cell:.1f}" for cell in cells)
             table.add_row(name, load, f"{row['load_per_s']:,}", *texts)
     console.print(table)
+    for load, compared in figures.get("pairs", {}).items():
+        against.print_pairs(
+            console, f"{load}: ms of {OURS}/{args.against}, and their ratio", compared, _PAIRED
+        )
+    for name, loads in figures["systems"].items():
+        for load, row in loads.items():
+            if load not in SHARES and row["load_per_s"] < REACHED_SHARE_MIN * int(load.removeprefix("rate")):
+                console.print(f"{name} reached only {row['load_per_s']:,} writes/s at {load}.")
     stolen = max(row["stolen_percent"] for loads in figures["systems"].values() for row in loads.values())
     if stolen >= STOLEN_PERCENT_MAX:
         console.print(f"The machine's host took up to {stolen:.0f} % of its CPU time; that raises the lags.")

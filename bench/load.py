@@ -1,8 +1,8 @@
-"""The load generators: a seeded stream of keys, a closed loop that measures each request, and an open loop.
+"""The load generators: a seeded stream of keys, and a closed loop that measures each request.
 
 In the closed loop, each of C workers sends its next request when the last one is answered. So latency and
-throughput belong together (throughput = C / mean latency), and a stalled system gets no more requests. In the
-open loop, writes are sent at a fixed rate, whether or not answers arrive in time.
+throughput belong together (throughput = C / mean latency), and a stalled system gets no more requests. The
+open loop, which sends at a fixed rate, is `write_at` in `raftstate.admin.lag_probe`.
 """
 
 from __future__ import annotations
@@ -39,9 +39,6 @@ OVER_GRPC = ("put-unary", "get-unary", "put-pipeline")
 """The workloads that use no client library, like a program in another language."""
 YIELD_EVERY = 100
 """Requests after which a worker yields to others, since a store without a network never waits."""
-PACE_S = 0.005
-"""Writes of an open loop that are due within this time are sent together."""
-UNDER_WAY_MAX = 4096
 WARM_UP_S = 0.5
 
 
@@ -176,36 +173,3 @@ async def write_flat_out(put: Put, keys: Iterator[bytes], seconds: float, worker
 
     await asyncio.gather(*(work() for _ in range(workers)))
     return done
-
-
-async def write_at(
-    put: Put, keys: Iterator[bytes], per_s: float, seconds: float, errors: type[Exception]
-) -> tuple[int, int]:
-    """Send writes at a fixed rate, however long the answers take. Returns how many were acknowledged, and how
-    many were not: refused, or not sent because `UNDER_WAY_MAX` were under way.
-    """
-    acknowledged = refused = 0
-    under_way: set[asyncio.Task[None]] = set()
-
-    async def write() -> None:
-        nonlocal acknowledged, refused
-        try:
-            await put(next(keys), bytes(VALUE_BYTES))
-            acknowledged += 1
-        except errors:
-            refused += 1
-
-    began = time.perf_counter()
-    sent = 0
-    while (now := time.perf_counter() - began) < seconds:
-        while sent < now * per_s:
-            sent += 1
-            if len(under_way) >= UNDER_WAY_MAX:
-                refused += 1
-                continue
-            task = asyncio.create_task(write())
-            under_way.add(task)
-            task.add_done_callback(under_way.discard)
-        await asyncio.sleep(PACE_S)
-    await asyncio.gather(*under_way)
-    return acknowledged, refused

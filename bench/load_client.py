@@ -20,9 +20,9 @@ from typing import NamedTuple
 
 import uvloop
 
-from bench.load import Keys, Put, prefill, without_garbage_collection, write_at, write_flat_out
-from bench.output import ROOT
+from bench.load import VALUE_BYTES, Keys, Put, prefill, without_garbage_collection, write_flat_out
 from bench.systems import OURS, UnavailableError, etcd, raftstate
+from raftstate.admin.lag_probe import write_at
 
 SEED = 20_250_102
 WORKERS = 256
@@ -66,13 +66,15 @@ class BackgroundLoad:
 
 @asynccontextmanager
 async def background_load(client: str, address: str) -> AsyncIterator[BackgroundLoad]:
-    """Start the process with one of `CLIENTS`, wait until it is ready, and end it afterwards."""
+    """Start the process with one of `CLIENTS`, wait until it is ready, and end it afterwards.
+
+    It inherits the folder and the path that `against.run_with` has set, and so imports the same raftstate.
+    """
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "bench.load_client", client, address),
         stdin=pipe,
         stdout=pipe,
-        cwd=ROOT,
         start_new_session=True,
     )
     try:
@@ -95,12 +97,14 @@ async def _serve(client: str, address: str) -> None:
         while line := await asyncio.to_thread(sys.stdin.readline):
             per_s, seconds = json.loads(line)
             with without_garbage_collection():
-                began = time.perf_counter()
                 if per_s is None:
-                    counts = await write_flat_out(put, stream, seconds, WORKERS), 0
+                    began = time.perf_counter()
+                    done = await write_flat_out(put, stream, seconds, WORKERS)
+                    loaded = done, 0, time.perf_counter() - began
                 else:
-                    counts = await write_at(put, stream, per_s, seconds, errors)
-                loaded = Loaded(*counts, time.perf_counter() - began)
+                    loaded = await write_at(
+                        lambda: put(next(stream), bytes(VALUE_BYTES)), per_s, seconds, errors
+                    )
             gc.collect()  # before the answer, which lets the next measurement begin
             print(json.dumps(loaded), flush=True)
 

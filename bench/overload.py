@@ -22,13 +22,14 @@ from rich.console import Console
 from rich.table import Table
 
 from bench.compare import in_turns
-from bench.load import PACE_S, percentile, without_garbage_collection
+from bench.load import percentile, without_garbage_collection
 from bench.options import positive, positive_int
 from bench.output import progress
 from bench.systems import UnavailableError, raftstate
 from chaos.live.bulk_writer import KINDS
 from chaos.live.overload import TTL_S, WRITERS, Overload, overload
 from raftstate import RaftstateError
+from raftstate.admin.lag_probe import PACE_S
 from raftstate.pb.v1 import kv_pb2, kv_pb2_grpc
 
 HELP = "measure plain gRPC reads, a lock and status calls beside three bulk writers"

@@ -56,7 +56,11 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     )
     of_jobs = argparse.Namespace(**jobs.SIZES, runs=args.runs, peers=",".join(jobs.PEERS))
     of_lag = argparse.Namespace(
-        seconds=args.seconds * LAG_SECONDS_PER_SECOND, runs=args.runs, peers=",".join(lag.PEERS)
+        seconds=args.seconds * LAG_SECONDS_PER_SECOND,
+        runs=args.runs,
+        peers=",".join(lag.PEERS),
+        rates=None,
+        against=None,
     )
     # Say now what is missing, not after minutes.
     agents.systems(of_agents.peers)

@@ -57,6 +57,7 @@ _COMMANDS = {
     "transfer-leader": _Source("cluster.leader", "transfer_leader"),
     "defragment": _Source("cluster.erase", "defragment"),
     "doctor": _Source("cluster.doctor", "doctor"),
+    "lag": _Source("cluster.lag", "lag"),
     "schema": _Source("cluster.schema", "schema"),
     "ui": _Source("run.ui", "ui"),
     "backup": _Source("cluster.backup", "backup"),

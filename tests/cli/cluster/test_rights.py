@@ -131,6 +131,7 @@ ROWS = (
     Row("user list", ("users",)),
     Row("user remove eve", ("users",)),
     Row("transfer-leader n1", ("transfer-leader",)),
+    Row("lag", ("status",), code=1),  # fails, because one node has no followers
     Row("defragment n1", ("defragment",)),
     Row("backup place", ("backup",)),
     Row("restore place --into URL --prefix k/", (READ, WRITE)),

@@ -9,22 +9,30 @@ from pathlib import Path
 
 import pytest
 
-from bench.lag_probe import Probe, Sighting, Write, lags
+from bench.against import pairs, versions
+from bench.lag_run import time_writes
 from bench.load import without_garbage_collection
-from bench.systems import etcd
+from bench.systems import UnavailableError, etcd
 from raftstate import connect_async
 from tests.tools.bench.test_agents import skip_if
 from tests.tools.bench.test_bench import bench
 
 
-def test_a_write_arrives_with_the_first_read_of_its_revision_or_a_later_one() -> None:
-    # The second write overtakes the first, and the follower shows the third before its writer hears of it.
-    writes = [Write(0, 3, 7), Write(1, 2, 5), Write(6, 9, 8)]
-    assert lags(writes, [Sighting(0, 0), Sighting(6, 4), Sighting(8, 7)]) == {
-        "acknowledged_ms": [3_000, 1_000, 3_000],
-        "propagation_ms": [7_000, 3_000, 1_000],
-        "after_acknowledgement_ms": [4_000, 2_000, 0],
+def test_the_median_of_pairs_is_that_of_their_ratios() -> None:
+    ours = [{"ms": 1, "none": 1}, {"ms": 6, "none": 0}, {"ms": 9, "none": 0}]
+    theirs = [{"ms": 2, "none": 0}, {"ms": 2, "none": 0}, {"ms": 10, "none": 0}]
+    assert pairs(ours, theirs) == {
+        "ms": {"values": [[1, 2], [6, 2], [9, 10]], "ratios": [0.5, 3, 0.9], "median": 0.9},
+        "none": {"values": [[1, 0], [0, 0], [0, 0]], "ratios": [None] * 3, "median": None},
     }
+
+
+@pytest.mark.parametrize(
+    ("commit", "says"), [("release", "also the name"), ("no-such", "can't get the code")]
+)
+def test_against_refuses_a_commit_that_is_unknown_or_named_like_a_system(commit: str, says: str) -> None:
+    with pytest.raises(UnavailableError, match=says), versions(commit, ["release"]):
+        pass
 
 
 async def test_a_refused_write_is_sent_again_and_measured() -> None:
@@ -43,7 +51,7 @@ async def test_a_refused_write_is_sent_again_and_measured() -> None:
 
     with without_garbage_collection():
         assert not gc.isenabled()
-        times = await Probe(Refusing()).run(0.001)
+        times = await time_writes(Refusing(), 0.001)
     assert gc.isenabled()
     assert len(times["propagation_ms"]) == 1
 
@@ -81,3 +89,28 @@ def test_lag_returns_the_delays_of_each_system_under_each_load() -> None:
         assert 0 <= row["stolen_percent"] < 100
     assert ours["idle"]["bound_ms"]["p50"] > 0
     assert ours["idle"]["load_per_s"] == 0 < ours["load50"]["load_per_s"]
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_lag_at_fixed_rates_compares_each_run_with_another_commit() -> None:
+    done = bench("lag", "--seconds", "0.2", "--rates", "100,300", "--against", "99c2b6cc", "--json", "-")
+    assert done.returncode == 0, done.stderr
+    figures = json.loads(done.stdout)
+    assert (figures["highest_per_s"], list(figures["pairs"])) == ({}, ["rate100", "rate300"])
+    for load, compared in figures["pairs"].items():
+        rows = [figures["systems"][name][load] for name in ("raftstate", "99c2b6cc")]
+        assert compared["propagation_p99_ms"]["values"] == [[row["propagation_ms"]["p99"] for row in rows]]
+        assert all(0 < row["load_per_s"] <= int(load.removeprefix("rate")) for row in rows)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_compare_reports_each_pair_of_runs() -> None:
+    sizes = "--seconds", "0.1", "--runs", "2", "--concurrency", "1", "--keys", "uniform:10"
+    done = bench("compare", *sizes, "--against", "99c2b6cc", "--json", "-")
+    assert done.returncode == 0, done.stderr
+    figures = json.loads(done.stdout)
+    of_each = zip(*figures["pairs"]["p50_ms"]["values"], strict=True)
+    for name, values in zip(("raftstate", "99c2b6cc"), of_each, strict=True):
+        assert figures["systems"][name]["spread"]["p50_ms"] == sorted(values)

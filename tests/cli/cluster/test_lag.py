@@ -1,0 +1,108 @@
+"""Tests `raftstate lag` on real nodes."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import raftstate
+from raftstate.admin import lag_probe
+from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
+from raftstate.supervisor import LocalCluster
+from tests.support.commands import Run
+
+
+@pytest.fixture
+def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCluster]:
+    with LocalCluster(tmp_path / "cluster", nodes=3, port=0) as cluster:
+        cluster.wait_for_leader()
+        monkeypatch.setenv("RAFTSTATE_URL", cluster.url)
+        yield cluster
+
+
+@pytest.mark.parametrize(
+    "url", ["embedded:store", "sqlite:///state.db", "postgresql://ann@127.0.0.1:1/db", "etcd://127.0.0.1:1"]
+)
+def test_a_store_without_followers_is_refused_and_not_made(
+    url: str, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    refused = run("lag", "--url", url)
+    assert (refused.code, refused.out, list(tmp_path.iterdir())) == (1, b"", [])
+    assert "has no followers to measure" in refused.err
+
+
+@pytest.mark.gate
+@pytest.mark.processes
+def test_each_node_that_is_up_is_measured_and_nothing_stays(
+    nodes: LocalCluster, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with raftstate.connect() as client:
+        client.put("raftstate-lag/mine", b"stays")
+        done = run("lag", "--seconds", 1, "--rate", 0, "--json")
+        assert done.code == 0, done.err
+        rows = json.loads(done.out)["nodes"]
+        assert sorted(row["role"] for row in rows) == ["follower", "follower", "leader"]
+        for row in rows:
+            assert 0 <= row["after_acknowledgement_ms"]["max"] < row["propagation_ms"]["max"]
+            assert row["bound_ms"]["max"] <= 50
+
+        down = next(row["name"] for row in rows if row["role"] == "follower")
+        nodes.kill(down)
+        monkeypatch.setattr(lag_probe, "UNDER_WAY_MAX", 1)
+        done = run("lag", "--seconds", 1, "--rate", 5_000)
+        cells = {line.split()[0]: line.split()[1:] for line in done.out.decode().splitlines()[1:]}
+        assert (done.code, cells.pop(down), [len(row) for row in cells.values()]) == (1, ["down"], [7, 7])
+        assert f"{down} was not measured" in done.err
+        assert "of 5,000 writes a second were reached" in done.err
+        assert ([pair.key for pair in client.range().kvs], client.leases()) == ([b"raftstate-lag/mine"], [])
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_user_of_an_encrypted_store_needs_rights_below_the_prefix(
+    nodes: LocalCluster, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(KEYS_VARIABLE, new_master_key("tests"))
+    with raftstate.connect() as client:
+        client.put("a", b"1")
+    leader = nodes.node(nodes.wait_for_leader())
+    owner = (leader.data / "data" / "owner-token").read_text().strip()
+    with raftstate.connect(leader.endpoint, token=owner) as root:
+        root.set_role("bob", ["status", "rw both/", "r read/", "w write/"])
+        monkeypatch.setenv("RAFTSTATE_TOKEN", root.add_user("bob", ["bob"]))
+        root.add_user("root", ["admin"])
+        for prefix in ("read/", "write/"):
+            refused = run("lag", "--prefix", prefix)
+            assert (refused.code, refused.out) == (1, b"")
+            assert "user bob lacks the right" in refused.err
+        done = run("lag", "--prefix", "both/", "--seconds", 1, "--rate", 0)
+        assert (done.code, root.leases()) == (0, []), done.err
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize(("name", "code"), [("SIGINT", 130), ("SIGTERM", 130), ("SIGKILL", -9)])
+def test_the_keys_go_after_a_signal(nodes: LocalCluster, name: str, code: int) -> None:
+    command = [sys.executable, "-m", "raftstate", "lag", "--seconds", "60"]
+    with (
+        raftstate.connect() as client,
+        client.watch(prefix="raftstate-lag/", kinds="delete") as deletes,
+        subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process,
+    ):
+        try:
+            assert "writing 200 a second" in process.stderr.readline()
+            assert "of 60 s" in process.stderr.readline()
+            process.send_signal(getattr(signal, name))
+            assert (process.wait(30), "Traceback" in process.stderr.read()) == (code, False)
+        finally:
+            process.kill()
+        if name == "SIGKILL":
+            next(iter(deletes))
+        assert (client.range(prefix="raftstate-lag/").kvs, client.leases()) == ((), [])
