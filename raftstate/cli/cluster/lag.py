@@ -16,7 +16,7 @@ from raftstate.client import AsyncClient
 from raftstate.client.connection.engine import CLUSTER, engine_of
 from raftstate.client.connection.methods import GET
 from raftstate.client.connection.url import endpoints_of
-from raftstate.errors import FailedPreconditionError, RaftstateError
+from raftstate.errors import FailedPreconditionError, NeededKeyMissingError, RaftstateError
 from raftstate.pb.v1.kv_pb2 import GetRequest
 from raftstate.protocol.limits import LAG_MS_MAX, MAX_LAG_MS_DEFAULT
 
@@ -101,6 +101,8 @@ async def _measure(
         writes = await probe(write, readers, seconds, client.timeout_s)
         written, unwritten, took_s = await loading
     except ExceptionGroup as errors:
+        if errors.subgroup(NeededKeyMissingError):  # encrypting an empty store would outlast this command
+            raise FailedPreconditionError("this store has no keys yet; run `raftstate keys init`") from None
         raise errors.exceptions[0] from None
     finally:
         loading.cancel()

@@ -70,12 +70,15 @@ def test_a_user_of_an_encrypted_store_needs_rights_below_the_prefix(
     nodes: LocalCluster, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(KEYS_VARIABLE, new_master_key("tests"))
-    with raftstate.connect() as client:
-        client.put("a", b"1")
+    refused = run("lag")
+    assert (refused.code, "run `raftstate keys init`" in refused.err) == (1, True)
+    with raftstate.connect(keys=False) as raw:
+        assert raw.range().kvs == ()
+    assert run("keys", "init").code == 0
     leader = nodes.node(nodes.wait_for_leader())
     owner = (leader.data / "data" / "owner-token").read_text().strip()
     with raftstate.connect(leader.endpoint, token=owner) as root:
-        root.set_role("bob", ["status", "rw both/", "r read/", "w write/"])
+        root.set_role("bob", ["status", r"r \x07keys", "rw both/", "r read/", "w write/"])
         monkeypatch.setenv("RAFTSTATE_TOKEN", root.add_user("bob", ["bob"]))
         root.add_user("root", ["admin"])
         for prefix in ("read/", "write/"):
