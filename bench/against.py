@@ -158,6 +158,9 @@ def _ratio(ratio: float | None) -> str:
 def _serve(module: str, function: str) -> None:
     if Path(raftstate.__file__).resolve().parents[1] != Path.cwd():
         raise RuntimeError(f"this process imported {raftstate.__file__}, not the code in {Path.cwd()}")
+    # A system may print, and so may its children. Only the answer goes to the parent.
+    to_parent = os.dup(1)
+    os.dup2(2, 1)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         answer = {"result": uvloop.run(getattr(import_module(module), function)(*json.load(sys.stdin)))}
@@ -165,7 +168,8 @@ def _serve(module: str, function: str) -> None:
         answer = {"unavailable": str(error)}
     except KeyboardInterrupt:
         sys.exit(130)
-    print(json.dumps(answer))
+    with open(to_parent, "w") as pipe:
+        json.dump(answer, pipe)
 
 
 if __name__ == "__main__":

@@ -52,7 +52,7 @@ def lag(
         names = {member.client_address: member.name for member in client.members()}
         if len(names) < 2:
             raise FailedPreconditionError("this cluster has only one node, so it has no followers to measure")
-        nodes = [
+        nodes: list[dict[str, Any]] = [
             {"name": each.name or names.get(each.endpoint, each.endpoint), "role": each.role or "down"}
             | {"endpoint": each.endpoint, "error": each.error}
             for each in client.status()
