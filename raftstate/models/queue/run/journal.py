@@ -152,6 +152,8 @@ class Journal:
         self._made: set[str] = set()
         self._unlisted: dict[str, int] = {}
         self._cut: set[str] = set()
+        self._optional: set[str] = set()
+        """The calls that unchanged code need not make."""
         self._unseen: list[int] = []
         """The entries whose calls were cancelled just before their delivery."""
         self._others: set[Caller] = set()
@@ -167,6 +169,13 @@ class Journal:
         self.order, self.is_loaded, self._has_order = order, True, bool(order.entries)
         shared = (at for at, entry in enumerate(order.entries, 1) if OTHER in entry.calls.values())
         self._straight_from = max(shared, default=0)
+        if self.check is not None:
+            last = {key: how for entry in order.entries for key, how in entry.calls.items()}
+            self._optional = {key for key, how in last.items() if how == CUT}
+
+    def is_optional(self, name: str) -> bool:
+        """Return whether a call may have depended on an outcome that is gone."""
+        return self.key_of(name) in self._optional
 
     # ---- for the callers
 
@@ -368,6 +377,9 @@ class Journal:
             return self._wait(GAP_TIMEOUT_S, self.old_errors.clear)
         if self._loose:
             self._append(self._loose[0][2])
+            may_be_refused = self._has_changed and self.check is not None  # then the old order must stay
+            if not self._is_alone() and not may_be_refused:
+                self._begin_write([])
             return True
         return self._begin_held()
 
@@ -412,7 +424,11 @@ class Journal:
                     self._add_loose(call, self._former.get(call.key, call.rank))
             self.order.truncate(self._at)
             self._straight_from = 0
-            if not is_expected:
+            if is_expected:
+                skipped = dict.fromkeys((key for each in rest for key in self._missing(each)), CUT)
+                self._unlisted |= skipped
+                self._optional.update(skipped)
+            else:
                 self._has_changed = True
                 name = missing[0].partition(" ")[2]
                 log.warning("%s has not come to its call %r, so its code has changed", self._run.what, name)
@@ -440,7 +456,7 @@ class Journal:
         if refusal is None and self._must_save_order():
             if self._unlisted:
                 self._append(None)
-            self._writing = asyncio.create_task(self._write([]), name="raftstate-step")
+            self._begin_write([])
         else:
             self._release_held(refusal)
         return True
@@ -483,8 +499,11 @@ class Journal:
             if not each.is_stored.done():  # else its caller was cancelled; a result's writer never is
                 batch.append(each)
         if batch:
-            self._writing = asyncio.create_task(self._write(batch), name="raftstate-step")
+            self._begin_write(batch)
         return False
+
+    def _begin_write(self, batch: list[_Ended]) -> None:
+        self._writing = asyncio.create_task(self._write(batch), name="raftstate-step")
 
     async def _write(self, batch: list[_Ended]) -> None:
         batch = [each for each in batch if not each.is_stored.done()]

@@ -209,7 +209,9 @@ class JobRun(RunState):
             calls.cancels.first_call = codec.decode(told.value)
         if self.rules.is_strict:
             history = await History.read(self.rows, self.record, 0, None)
-            calls.journal.check = StrictOrder(history, calls.order.began, self.what).refusal
+            calls.journal.check = StrictOrder(
+                history, calls.order.began, calls.journal.is_optional, self.what
+            ).refusal
 
     async def _delete_earlier(self) -> None:
         """Delete the rows from before the last `again`. They may be too many for that call's own commit."""

@@ -149,6 +149,13 @@ class RaisedErrors:
         elif _leads_to(_error_of(task), raised.error):
             raised.out_at = min(raised.out_at, next(self._clock))
 
+    def release(self) -> None:
+        """Forget the tasks of other jobs. Each may hold a run, which would hold still older ones."""
+        self._first_seen, self._last_seen = {}, {}
+        vars(self).pop("_ended_with", None)
+        for each in self.raised:
+            each.cancels = {}
+
     def calls_after(self, raised: Raised) -> list[Made]:
         """Return the calls that were made after an error."""
         return [call for call in self._calls if call.made_at > raised.at]

@@ -346,15 +346,21 @@ class RunState(JobClaim):
             await self.calls.tasks.cancel()
             await self.calls.steps.flush()
 
-    async def conclude(self, result: bytes | Failure | Ending) -> bytes | Failure | Ending:
-        """Return the `outcome` of a run that is closed. After a failure, prepare the next try."""
-        outcome = self.outcome(result)
-        if isinstance(outcome, bytes) and self.should_replay:
-            return Requeued((END,))
-        if not isinstance(outcome, Failure) or not self.has_calls or not self.calls.journal.is_loaded:
+    async def conclude(self, result: bytes | Failure | Ending | None) -> bytes | Failure | Ending | None:
+        """Return the `outcome` of a run that is closed; None: it has none. A failure prepares a retry."""
+        outcome = None if result is None else self.outcome(result)
+        if not self.has_calls:
             return outcome
         calls = self.calls
-        return await end_failed_try(self, calls.journal, calls.raised, calls.failures, self._error, outcome)
+        if isinstance(outcome, bytes) and self.should_replay:
+            outcome = Requeued((END,))
+        elif isinstance(outcome, Failure) and calls.journal.is_loaded:
+            outcome = await end_failed_try(
+                self, calls.journal, calls.raised, calls.failures, self._error, outcome
+            )
+        for journal in {journal for journal, _ in calls.raised}:
+            journal.errors.release()
+        return outcome
 
     def outcome(self, result: bytes | Failure | Ending) -> bytes | Failure | Ending:
         """Return how the try has ended, given what the function has returned or raised."""

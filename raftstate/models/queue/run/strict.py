@@ -6,7 +6,7 @@ otherwise do its work again. The `journal` first gives other tasks the time to a
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container
+from collections.abc import Callable, Collection, Container
 
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.base.records import id_component
@@ -15,9 +15,19 @@ from raftstate.models.queue.timeline.history import NEVER, Call, History, Moment
 
 
 class StrictOrder:
-    """The check for one run. `asked`: the names of its calls so far. `what`: the job's name in messages."""
+    """The check for one run.
 
-    def __init__(self, history: History, asked: Container[str], what: str) -> None:
+    Args:
+        history: the job's calls.
+        asked: the names of the run's calls so far.
+        is_optional: see `Journal.is_optional`.
+        what: the job's name in messages.
+    """
+
+    def __init__(
+        self, history: History, asked: Container[str], is_optional: Callable[[str], bool], what: str
+    ) -> None:
+        self._is_optional = is_optional
         self._history = history
         self._asked = asked
         self._what = what
@@ -62,6 +72,11 @@ class StrictOrder:
         """Return the stored calls that this run should have asked for by now."""
         asked = self._asked
         left = [call for call in self._unasked if call.name not in asked and call.map_name not in asked]
+        left = [
+            call
+            for call in left
+            if not self._is_optional(call.name) and not self._is_optional(call.map_name or call.name)
+        ]
         calls = self._history.calls.values() if left else ()
         steps = [it for it in calls if it.is_step and it.name in (asked if it.last("step") else self._begun)]
         spans = [(step.began, end) for step in steps if (end := _optional_until(step)) is not None]

@@ -56,7 +56,7 @@ class RunningJob:
         if outcome is None and not was_stopped:
             outcome = Failure(f"it took longer than {timeout_s} s")
         await run.close()
-        return None if outcome is None else await run.conclude(outcome)
+        return await run.conclude(outcome)
 
 
 async def until_ended(tries: Iterable[RunningJob], timeout_s: float | None) -> None:

@@ -260,6 +260,24 @@ async def test_strict_refuses_a_renamed_step_after_one_without_a_result(store, e
     assert (flaky.calls["charge"], "under 'pay'" in job.error) == (1, True)
 
 
+async def test_strict_lets_a_retry_leave_out_the_waits_of_a_handler(store):
+    @raftstate.job(strict=True, retries=0)
+    async def order(job: AsyncJobContext) -> None:
+        try:
+            await job.receive(A, timeout=DAY)
+        except raftstate.WaitTimeoutError:
+            await job.sleep("cool down", DAY)
+            raise
+        for number in range(2):
+            await job.sleep(f"pause {number}", DAY)
+
+    job = await finished(store, order)
+    await job.retry()
+    await job.send(A, 1)
+    await run(store, order)
+    assert await job.result(0) is None
+
+
 @pytest.mark.parametrize("wait", ["receive", "sleep"])
 async def test_strict_refuses_a_renamed_wait(store, wait):
     names = ["approval"]
