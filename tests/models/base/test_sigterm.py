@@ -118,10 +118,14 @@ def test_sigterm_ends_a_program_whose_block_was_entered_by_a_task_that_is_done(i
     def terminate() -> None:
         signal.raise_signal(signal.SIGTERM)
 
+    async def terminate_soon() -> None:
+        asyncio.get_running_loop().call_soon(terminate)
+        await asyncio.sleep(600)
+
     with asyncio.Runner() as runner:
         runner.run(enter())
         with pytest.raises(SystemExit):
-            runner.run(asyncio.to_thread(terminate)) if is_running else terminate()
+            runner.run(terminate_soon()) if is_running else terminate()
         runner.run(leave())
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
 

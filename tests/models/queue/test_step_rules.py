@@ -362,11 +362,13 @@ async def test_a_result_outlasts_a_child_process_that_is_killed_in_an_outage(
 ) -> None:
     queue, execute, is_out, is_back = store.queue("q", retries=0), store._execute, asyncio.Event(), []
 
-    stalled = []
+    stalled = set()
 
     async def unless_result(operation: Any, *args: Any, **named: Any) -> Any:
         if not is_back and any(b"charge" in each.key for each in getattr(operation, "success", ())):
-            stalled.append(operation)
+            stalled.update(
+                name for name in (b"charge a", b"charge b") for each in operation.success if name in each.key
+            )
             if len(stalled) == 2:
                 is_out.set()
             await asyncio.Future()

@@ -374,7 +374,7 @@ async def test_again_drops_the_history_and_keeps_unread_messages(
 
 
 @pytest.mark.parametrize("model", ["job", "workflow"])
-async def test_a_long_run_resumes_by_pages(
+async def test_a_long_run_resumes_with_one_read(
     store: raftstate.AsyncClient, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, model: str
 ) -> None:
     async def steps(run: Any) -> int:
@@ -398,12 +398,12 @@ async def test_a_long_run_resumes_by_pages(
     if model == "job":
         job = await queue.add()
         await settle(queue, function, 2 * DAY)
-        assert await job.result(0) == 2
+        assert await job.result(0) == 1
     else:
         for _ in range(2):
             async with store.workflow("w").claim() as run:
                 count = await steps(run)
-        assert count == 2
+        assert count == 1
 
 
 class DeclinedError(Exception):

@@ -24,6 +24,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import sys
+import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Generator
 from hashlib import blake2b
@@ -504,6 +505,12 @@ class Journal:
 
     def _begin_write(self, batch: list[_Ended]) -> None:
         self._writing = asyncio.create_task(self._write(batch), name="raftstate-step")
+        self._writing_since_s = time.monotonic()
+
+    @property
+    def writing_for_s(self) -> float:
+        """For how long the present commit has been under way; 0: there is none."""
+        return 0 if self._writing is None else time.monotonic() - self._writing_since_s
 
     async def _write(self, batch: list[_Ended]) -> None:
         batch = [each for each in batch if not each.is_stored.done()]

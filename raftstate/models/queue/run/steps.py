@@ -251,7 +251,8 @@ class JobSteps(StepRunner):
             # In an outage, the result waits behind another commit. If this process is killed meanwhile, its
             # parent finishes only the commits that it has got.
             copy = lambda: self._running.in_background(run.write_lasting(*rows))  # noqa: E731
-            timer = call.loop.call_later(_STALLED_S, copy) if run.may_be_killed else None
+            delay_s = _STALLED_S - call.journal.writing_for_s
+            timer = call.loop.call_later(delay_s, copy) if run.may_be_killed else None
             try:
                 await call.journal.store(call, Change((), rows))
             finally:

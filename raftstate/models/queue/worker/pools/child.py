@@ -263,7 +263,8 @@ async def _finish(job: AsyncJob, result: bytes | Failure) -> TryEnd | Last:
     await run.finish()
     has_step = run.has_calls and run.calls.steps.has_any
     await run.close()
-    outcome = await run.conclude(result) or result
+    outcome = await run.conclude(result)
+    assert outcome is not None
     return Last(outcome) if has_step else outcome
 
 
