@@ -60,12 +60,32 @@ class Twin:
         self.ended = 0
         self.run = self._run(program)
 
+    @property
+    def _is_cancel_due(self) -> bool:
+        return self.is_tidy and not self.is_told
+
+    def _check_cancel(self) -> None:
+        if self._is_cancel_due:
+            self.is_told = True
+            raise TwinCancelError
+
+    def _join(self, name: str, children: list[Twin], first: bool) -> Generator[Any, None, list[Twin]]:
+        """Return the children that count. A tidy cancel comes only if it has cancelled one of them."""
+        while True:
+            ended = sorted((child for child in children if child.ended), key=lambda child: child.ended)
+            winners = [child for child in ended if child.status != "cancelled" or not self._is_cancel_due]
+            if len(ended) == len(children) or (first and winners):
+                break
+            yield name, False
+        wanted = (winners or ended)[:1] if first else children
+        if any(child.status == "cancelled" for child in wanted):
+            self._check_cancel()
+        return wanted
+
     def _until(self, name: str, is_over: Callable[[], Any], is_timed: bool) -> Generator[Any, None, None]:
         self.is_woken = False
         while True:
-            if self.is_tidy and not self.is_told:
-                self.is_told = True
-                raise TwinCancelError
+            self._check_cancel()
             if self.is_woken or is_over():
                 return
             yield name, is_timed
@@ -77,6 +97,7 @@ class Twin:
                 name = f"{generation}.{number}"
                 if kind == "die":
                     return "dead", None
+                self._check_cancel()
                 if kind == "again":
                     self.children = []
                     return (yield from self._run(argument, generation + 1))
@@ -95,10 +116,7 @@ class Twin:
         if kind in ("all", "first"):
             children = [Twin(self.jobs, f"{self.path}/{name}-{n}", each) for n, each in enumerate(argument)]
             self.children += children
-            enough = all if kind == "all" else any
-            yield from self._until(name, lambda: enough(child.ended for child in children), False)
-            if kind == "first":
-                children = [min((child for child in children if child.ended), key=lambda child: child.ended)]
+            children = yield from self._join(name, children, kind == "first")
             return (
                 [child.result for child in children]
                 if all(c.status == "done" for c in children)
