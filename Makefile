@@ -123,7 +123,7 @@ chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, for some 
 	@$(PY) -m chaos run models --seconds 30 --out out/models
 
 .PHONY: replays
-replays: $(VENV)/.all  ## Replay 3,000 random concurrent jobs on SQLite, and 200 each on three nodes and PostgreSQL (five minutes).
+replays: $(VENV)/.all  ## Replay 3,000 random concurrent jobs on SQLite, and 200 each on three nodes and PostgreSQL (ten minutes).
 	@$(PY) -m tests.system.replays --programs 3000 --store sqlite
 	@$(PY) -m tests.system.replays --programs 200 --store cluster --first-seed 3000
 	@$(PY) -m tests.system.replays --programs 200 --store postgres --first-seed 3200
