@@ -141,7 +141,7 @@ async def test_a_cluster_of_one_is_used_only_after_the_other_addresses_had_time_
             await cluster.nodes[0].start()
             with pytest.raises(WrongClusterError):
                 await store.put("k", b"1", timeout=5)
-    monkeypatch.setattr(discovery, "CONFIRM_S", 0.1)
+    monkeypatch.setattr(discovery, "CONFIRM_S", 1.0)  # it must be longer than the backoff between rounds
     await cluster.nodes[0].stop()
     async with raftstate.connect_async(url) as store:
         assert await store.get("k") is None
