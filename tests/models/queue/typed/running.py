@@ -13,6 +13,7 @@ import raftstate
 from raftstate.testing import JobDriver
 
 DAY = timedelta(days=1)
+A, B = raftstate.Topic("a", int), raftstate.Topic("b", int)
 
 
 async def run(store: raftstate.AsyncClient, *definitions: raftstate.Definition, skip: Any = math.inf) -> None:
@@ -39,3 +40,14 @@ async def told(job: raftstate.AsyncJob, after: str | None = None) -> list[tuple[
         else:
             found.append((event.kind, event.source, event.data.status if event.kind == "end" else event.data))
     return found
+
+
+async def finished(store, definition, *others):
+    job = await store.queue(definition).add()
+    await run(store, definition, *others)
+    await job.refresh()
+    return job
+
+
+async def kinds_of(job):
+    return {event.kind for event in await job.timeline(limit=1_000)}

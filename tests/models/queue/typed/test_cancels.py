@@ -1,0 +1,156 @@
+"""Cancels, retries and `again` lose no work of a job's children, and leave none behind."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+import raftstate
+from raftstate import AsyncJobContext
+from raftstate.testing import JobDriver
+from tests.models.queue.typed.running import DAY, A, B, finished, run
+from tests.models.queue.typed.test_calls import Flaky
+
+
+@pytest.mark.parametrize("form", ["call", "join", "first"])
+async def test_a_tidy_cancel_keeps_the_result_of_a_child_that_has_begun(store, form):
+    ledger = []
+
+    async def charge() -> int:
+        await added.cancel(tidy=True)
+        await asyncio.sleep(0.1)  # the parent runs meanwhile
+        ledger.append(999)
+        return 999
+
+    @raftstate.job
+    async def payment(job: AsyncJobContext) -> int:
+        while not (await store.queue(order).job(added.id)).waiting_for:  # noqa: ASYNC110 - it has no event
+            await asyncio.sleep(0.01)
+        return await job.step("charge", charge)
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> None:
+        if form == "call":
+            await job.call("pay", payment)
+        else:
+            late = [await job.start("never", payment, delay=DAY)] if form == "first" else []
+            await job.join("paid", [*late, await job.start("pay", payment)], first=form == "first")
+        try:
+            await job.receive(A)
+        except raftstate.JobCancelled:
+            await job.step("refund", ledger.append, -999)
+            raise
+
+    added = await store.queue(order).add()
+    await run(store, order, payment, skip=0)
+    await added.refresh()
+    assert (added.status, ledger) == ("cancelled", [999, -999])
+
+
+@pytest.mark.parametrize("is_typed", [False, True])
+async def test_a_task_group_within_a_step_hides_no_cancel(store, is_typed):
+    flaky = Flaky()
+
+    async def outer(job):
+        flaky("outer")
+        await added.cancel(tidy=True)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(job.step("ship", flaky, "ship"))
+
+    async def order(job):
+        try:
+            await job.with_options(retries=1, wait=0).step("outer", outer, job)
+        except (raftstate.JobCancelled, raftstate.JobCancelledError):
+            await job.step("refund", flaky, "refund")
+            await job.sleep("pause", DAY)
+            raise
+
+    added = await store.queue("order").add()
+    await (
+        run(store, raftstate.job(order)) if is_typed else JobDriver().run_async({store.queue("order"): order})
+    )
+    await added.refresh()
+    assert (added.status, flaky.calls) == ("cancelled", {"outer": 1, "refund": 1})
+
+
+@pytest.mark.parametrize("star", [False, True])
+async def test_the_worker_warns_if_a_task_group_hides_a_cancel(store, caplog, star):
+    @raftstate.job
+    async def trip(job: AsyncJobContext) -> None:
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(job.receive(A)), group.create_task(job.receive(B))
+        except* raftstate.JobCancelled:
+            if star:
+                await job.step("release", int)
+            raise
+
+    job = await finished(store, trip)
+    await job.cancel(tidy=True)
+    await run(store, trip)
+    assert ("except*" in caplog.text) != star
+    assert "may have undone" in (await job.retry_plan()).obstacles[0]
+
+
+@pytest.mark.parametrize("form", ["call", "map", "join", "not handled"])
+async def test_the_retry_of_a_child_says_that_its_parent_has_handled_the_error(store, caplog, form):
+    @raftstate.job(retries=0)
+    async def shipping(job: AsyncJobContext, _: int) -> None:
+        raise ConnectionError
+
+    @raftstate.job(retries=0)
+    async def order(job: AsyncJobContext) -> None:
+        with suppress(() if form == "not handled" else ConnectionError):
+            if form == "join":
+                await job.join("shipped", [await job.start("ship", shipping, 1)])
+            await (job.map("ship", shipping, [1]) if form == "map" else job.call("ship", shipping, 1))
+        await job.step("refund", int)
+
+    [link] = await (await finished(store, order, shipping)).children()
+    child = await store.queue(shipping).job(link.id)
+    obstacles = " ".join((await child.retry_plan()).obstacles)
+    await child.retry()
+    assert ["has handled its error" in each for each in (obstacles, caplog.text)] == [
+        form != "not handled"
+    ] * 2
+
+
+@pytest.mark.parametrize("moment", ["before its try", "between its steps"])
+async def test_nothing_begins_below_a_cancel_that_is_still_on_its_way(store, monkeypatch, moment):
+    flaky = Flaky()
+
+    async def cancel_only_the_top() -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr("raftstate.models.queue.cancelling._finish_pending", lambda *_: asyncio.sleep(0))
+            await top.cancel()
+
+    @raftstate.job
+    async def payout(job: AsyncJobContext) -> None:
+        flaky("try")
+        await job.step("first", cancel_only_the_top)
+        await job.step("second", flaky, "second")
+
+    @raftstate.job
+    async def pay_run(job: AsyncJobContext, depth: int) -> None:
+        await (job.call("below", pay_run, depth - 1) if depth else job.call("payout", payout))
+
+    top = await store.queue(pay_run).add(1)
+    await run(store, pay_run)
+    if moment == "before its try":
+        await cancel_only_the_top()
+    await run(store, payout)
+    assert [job.status async for job in store.queue(payout).jobs()] == ["cancelled"]
+    assert flaky.calls == ({} if moment == "before its try" else {"try": 1})
+
+
+async def test_again_frees_the_old_steps_whatever_comes_first(store):
+    @raftstate.job
+    async def watch(job: AsyncJobContext, number: int) -> None:
+        await job.progress(number)
+        await job.step("fetch", str, f"page {number}")
+        await (job.again(number + 1) if number < 3 else job.receive(A))
+
+    await store.queue(watch).add(0)
+    await run(store, watch)
+    rows = (await store.range(*store.queue(watch)._rows.span())).kvs
+    assert sum(b"page " in row.value for row in rows) == 1
