@@ -159,6 +159,12 @@ TITLES: dict[int, str] = {
     128: "a job's outcome reaches its code before the next one is delivered",
     129: "an error that has escaped a function stays stored if a step has followed it on its way out",
     130: "a try that has got less far than an earlier one forgets no error",
+    # Less work for each read and write
+    131: "a follower's question confirms its read only if it and the leader are a quorum",
+    132: "in a joint configuration, they must be a quorum of both halves",
+    133: "a follower's question confirms no other read",
+    134: "the short way for a batch of puts runs no serial twice",
+    135: "a checkpoint contains the changes that waited in memory",
 }
 """A new case gets the next free number, and stands below its topic. No number is used twice."""
 

@@ -103,6 +103,8 @@ def _handle_timeout_now(raft: Raft, _message: Message) -> None:
 def _handle_read_index_response(raft: Raft, message: Message) -> None:
     if len(message.entries) == 1:
         raft.read_states.append(ReadState(index=message.index, context=message.entries[0].data))
+        # The index is committed. An entry of the leader's term there shows that this log matches up to it.
+        raft.raft_log.maybe_commit(message.index, raft.term)
 
 
 HANDLERS: dict[MessageType, Callable[[Raft, Message], None]] = {

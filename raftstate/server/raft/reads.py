@@ -4,6 +4,20 @@ May live here: whether a request waits, for what, and its answer; `read_only` co
 index is the commit index at the moment when the request arrived. Only a node that led at that moment or later
 may give it. Requests can get lost, for instance when the role or the configuration changes, so clients repeat
 them.
+
+**Why the index covers every write that was acknowledged before the question.** Let the leader be in term T,
+with a commit of its own. Its commit index then covers all that was committed in T or earlier. So it is enough
+to show that no later term had a leader when the question was asked. Such a leader has the votes of a quorum,
+and a node that has voted in a later term never returns to T, not even by a restart. Quorums overlap. So the
+proof is a quorum of nodes that were each still in T at some moment *since the question*.
+
+An answer to a later heartbeat shows such a moment. So does the question itself: its `log_term` is the term in
+which its sender asked. And the leader is in T when it handles the question. If these two nodes are a quorum,
+as any two of three voters are, the leader answers at once. Otherwise it sends heartbeats, as it does for a
+learner, and for an older release, whose `log_term` is 0.
+
+The argument needs no order between those moments, and no limit on a delay. But a question's term says nothing
+about reads that begin later. So it counts for this one question, and never in `read_only`.
 """
 
 from __future__ import annotations
@@ -12,6 +26,7 @@ from typing import TYPE_CHECKING
 
 from raftstate.server.raft import replication
 from raftstate.server.raft.config import ReadOnlyOption
+from raftstate.server.raft.quorum import VoteResult
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE, Message, MessageType, ReadState
 
@@ -59,9 +74,15 @@ def answer(raft: Raft, request: Message, index: int) -> None:
         )
 
 
+def is_quorum_with(raft: Raft, peer: int) -> bool:
+    """Return whether this node and `peer` are a quorum, also in both halves of a joint configuration."""
+    return raft.tracker.config.voters.vote_result({raft.id: True, peer: True}) is VoteResult.WON
+
+
 def _begin(raft: Raft, message: Message) -> None:
     committed = raft.raft_log.committed
-    if raft.tracker.is_singleton() or raft.read_only.option is ReadOnlyOption.LEASE_BASED:
+    is_shown = message.log_term == raft.term and is_quorum_with(raft, message.from_)
+    if is_shown or raft.tracker.is_singleton() or raft.read_only.option is ReadOnlyOption.LEASE_BASED:
         answer(raft, message, committed)
         return
     raft.read_only.add(committed, message)

@@ -111,7 +111,8 @@ class Message(msgspec.Struct, array_like=True):
     """A message to a node, or to a node's storage. `type` decides which fields are used.
 
     In STORAGE_APPEND, `term`, `vote` and `commit` carry the hard state. The receiver sends the `responses` to
-    their targets once the write is durable (STORAGE_APPEND) or the entries are applied (STORAGE_APPLY).
+    their targets once the write is durable (STORAGE_APPEND) or the entries are applied (STORAGE_APPLY). In
+    READ_INDEX, `log_term` is the term in which the sender asked.
     """
 
     type: MessageType

@@ -134,15 +134,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a leader answers its own clients' reads without checking that it still leads (etcd#741)",
         Edit(
             "raftstate/server/raft/reads.py",
-            """\
-    committed = raft.raft_log.committed
-    if raft.tracker.is_singleton() or raft.read_only.option is ReadOnlyOption.LEASE_BASED:
-""",
-            """\
-    committed = raft.raft_log.committed
-    is_local = message.from_ in (NONE, raft.id)
-    if is_local or raft.tracker.is_singleton() or raft.read_only.option is ReadOnlyOption.LEASE_BASED:
-""",
+            "    if is_shown or ",
+            "    if is_shown or message.from_ in (NONE, raft.id) or ",
         ),
         caught_by="test_a_leader_that_was_cut_off_and_replaced_answers_no_read",
     ),
@@ -175,5 +168,36 @@ MUTANTS: tuple[Mutant, ...] = (
             "Confirmed(self._clock.boot_ns(), wall_ahead_ns, self._applied_index())",
         ),
         caught_by="test_an_isolated_node_never_understates_the_age_of_its_state",
+    ),
+    Mutant(
+        131,
+        "a leader answers a follower at once, whatever the number of voters",
+        Edit(
+            "raftstate/server/raft/reads.py",
+            "is_quorum_with(raft, message.from_)",
+            "message.from_ in raft.peers",
+        ),
+        caught_by="test_a_question_replaces_heartbeats_only_if_its_sender_and_the_leader_are_a_quorum",
+    ),
+    Mutant(
+        132,
+        "a follower's question counts for the new half of a joint configuration alone",
+        Edit("raftstate/server/raft/reads.py", "voters.vote_result(", "voters.incoming.vote_result("),
+        caught_by="test_in_a_joint_configuration_the_two_must_be_a_quorum_of_both_halves",
+    ),
+    Mutant(
+        133,
+        "a follower's question counts as its answer to the last heartbeat",
+        Edit(
+            "raftstate/server/raft/reads.py",
+            "    if is_shown or ",
+            """\
+    if is_shown and raft.read_only.context():
+        raft.read_only.acknowledge(message.from_, raft.read_only.context())
+        for request, index in raft.read_only.take_confirmed(raft.tracker.config.voters):
+            answer(raft, request, index)
+    if is_shown or """,
+        ),
+        caught_by="test_a_slow_question_confirms_no_read_that_began_later",
     ),
 )

@@ -7,7 +7,10 @@ from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import (
     ConfChange,
+    ConfChangeSingle,
+    ConfChangeTransition,
     ConfChangeType,
+    ConfChangeV2,
     Entry,
     HardState,
     Message,
@@ -77,17 +80,90 @@ def test_a_follower_sends_its_read_to_the_leader_and_gets_the_answer() -> None:
     work(follower)
     follower.read_index(b"r")
     (request,) = work(follower)
-    assert request == Message(MessageType.READ_INDEX, to=1, from_=2, entries=[entry(0, 0, b"r")])
+    assert request == Message(MessageType.READ_INDEX, to=1, from_=2, log_term=1, entries=[entry(0, 0, b"r")])
     leader = leading()
     leader.step(request)
-    (first, _second) = heartbeat_contexts(leader)
-    confirm(leader, 3, first[1])
     (response,) = work(leader)
     assert response == Message(
         MessageType.READ_INDEX_RESP, to=2, from_=1, term=1, index=1, entries=[entry(0, 0, b"r")]
     )
     follower.step(response)
     assert answered(follower) == [ReadState(index=1, context=b"r")]
+
+
+@pytest.mark.parametrize(("terms", "committed"), [((1, 2), 2), ((1, 1), 0), ((1,), 0)])
+def test_an_answer_commits_its_index_if_the_follower_has_the_leader_s_entry_there(
+    terms: tuple[int, ...], committed: int
+) -> None:
+    follower = build(stored(terms, hard_state=HardState(term=2)))
+    follower.step(Message(MessageType.READ_INDEX_RESP, to=1, from_=2, term=2, index=2, entries=[entry(0, 0)]))
+    assert (answered(follower), follower.raft.raft_log.committed) == ([ReadState(2, b"")], committed)
+
+
+def answers_at_once(leader: RawNode, peer: int, term: int = 1) -> bool:
+    """Let a peer ask in this term. Return whether the leader answers; otherwise it must send heartbeats."""
+    leader.step(Message(MessageType.READ_INDEX, to=1, from_=peer, log_term=term, entries=[entry(0, 0, b"r")]))
+    (sent,) = {message.type for message in work(leader)}
+    assert sent in (MessageType.READ_INDEX_RESP, MessageType.HEARTBEAT)
+    return sent is MessageType.READ_INDEX_RESP
+
+
+@pytest.mark.case(131)
+@pytest.mark.parametrize(
+    ("voters", "learners", "at_once"),
+    [
+        ((1, 2), (), True),
+        ((1, 2, 3), (), True),
+        ((1, 2, 3, 4), (), False),
+        ((1, 2, 3, 4, 5), (), False),
+        ((1, 3, 4), (2,), False),
+        ((1, 3, 4), (), False),
+    ],
+)
+def test_a_question_replaces_heartbeats_only_if_its_sender_and_the_leader_are_a_quorum(
+    voters: tuple[int, ...], learners: tuple[int, ...], at_once: bool
+) -> None:
+    assert answers_at_once(leading(stored(voters=voters, learners=learners)), 2) is at_once
+
+
+@pytest.mark.case(132)
+def test_in_a_joint_configuration_the_two_must_be_a_quorum_of_both_halves() -> None:
+    node = leading()
+    changes = ConfChangeSingle(ConfChangeType.ADD_NODE, 4), ConfChangeSingle(ConfChangeType.REMOVE_NODE, 3)
+    node.apply_conf_change(ConfChangeV2(ConfChangeTransition.JOINT_EXPLICIT, changes))
+    work(node)
+    assert [answers_at_once(node, peer) for peer in (2, 3, 4)] == [True, False, False]
+
+
+def test_a_leader_that_is_no_voter_any_more_does_not_count_itself() -> None:
+    node = leading(stored(voters=(1, 2, 3)))
+    node.apply_conf_change(ConfChange(ConfChangeType.REMOVE_NODE, 1))
+    work(node)
+    assert not answers_at_once(node, 2)
+
+
+def test_a_question_of_an_older_release_or_of_another_term_gets_heartbeats() -> None:
+    node = leading(stored((1,)))
+    assert [answers_at_once(node, 2, term) for term in (0, 1, 2, 3)] == [False, False, True, False]
+
+
+@pytest.mark.case(133)
+def test_a_slow_question_confirms_no_read_that_began_later() -> None:
+    """Its sender may have elected another leader since."""
+    node = leading()
+    node.read_index(b"later")
+    work(node)
+    node.step(Message(MessageType.READ_INDEX, to=1, from_=2, log_term=1, entries=[entry(0, 0, b"slow")]))
+    assert answered(node) == []
+
+
+@pytest.mark.case(30)
+def test_a_new_leader_answers_no_follower_before_it_committed_in_its_term() -> None:
+    node = elected(stored((1, 1), hard_state=HardState(term=1, commit=1)))
+    node.step(Message(MessageType.READ_INDEX, to=1, from_=2, log_term=2, entries=[entry(0, 0, b"r")]))
+    assert work(node) == []
+    acknowledge(node, 3, 3)
+    assert [(m.to, m.index) for m in work(node) if m.type is MessageType.READ_INDEX_RESP] == [(2, 3)]
 
 
 @pytest.mark.case(30)

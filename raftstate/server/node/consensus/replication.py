@@ -49,7 +49,7 @@ class Appends:
     def asked(self, peer: int) -> None:
         """Take note that a follower has asked for a read index, and send it the withheld append.
 
-        A sole voter sends no heartbeat with its answer.
+        A sole voter sends no heartbeat with its answer, and older releases take no commit index from that.
         """
         self._asked_ns[peer] = self._clock.monotonic_ns()
         withheld = self._withheld.pop(peer, None)

@@ -17,6 +17,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 
 from raftstate.server.raft.rawnode import RawNode
+from raftstate.server.raft.reads import is_quorum_with
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import Message, MessageType
 
@@ -65,7 +66,8 @@ class RoundTrips:
             if now_ns >= self._due_ns.get(peer, 0):
                 self._due_ns[peer] = now_ns + SAMPLE_NS
                 message.index = now_ns // 1_000
-                message.log_term = (self._steady_ns(peer) + self._to_quorum_ns()) // 1_000
+                heartbeats_ns = 0 if is_quorum_with(self._raft, peer) else self._to_quorum_ns()
+                message.log_term = (self._steady_ns(peer) + heartbeats_ns) // 1_000
 
     def received(self, message: Message) -> None:
         """Learn from a heartbeat or the answer to one, after the core has handled it."""

@@ -62,10 +62,8 @@ def play(one_way_ms: float, act: Callable[[Simulation, AsyncClient], Awaitable[N
 
 
 @pytest.mark.parametrize(("one_way_ms", "timing"), [(30, DEFAULT), (80, DEFAULT), (150, FAR), (400, FAR)])
-def test_a_read_takes_one_round_trip_at_the_leader_and_two_at_a_follower(
-    one_way_ms: int, timing: Timing
-) -> None:
-    cluster, leader = spread(*[one_way_ms / 2] * 3, timing=timing)
+def test_a_read_takes_one_round_trip_at_each_of_three_nodes(one_way_ms: int, timing: Timing) -> None:
+    cluster, _leader = spread(*[one_way_ms / 2] * 3, timing=timing)
     for node in cluster.nodes.values():
         for _ in range(3):
             began_ns = cluster.time.now_ns
@@ -73,7 +71,7 @@ def test_a_read_takes_one_round_trip_at_the_leader_and_two_at_a_follower(
             cluster.run_until(lambda outcomes=outcomes: outcomes)
             assert outcomes == [began_ns]
             round_trips = (cluster.time.now_ns - began_ns) / (2 * one_way_ms * MS)
-            assert int(round_trips) == (1 if node is leader else 2)
+            assert int(round_trips) == 1
 
 
 def test_a_bounded_read_that_distance_rules_out_fails_at_once_unless_it_is_to_wait() -> None:
