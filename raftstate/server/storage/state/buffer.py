@@ -1,8 +1,9 @@
-"""Keeps changed rows of the tables with scattered keys in memory, until a checkpoint needs them.
+"""Keeps changed rows in memory, until a checkpoint needs them or they become too many.
 
-LMDB writes a new page for each page that a commit changes. A put changes one row of the index, so it would
-cost a page of its own. Rows that are flushed together share their pages, and a row that is deleted soon
-never reaches the disk.
+LMDB writes a new page for each page that a commit changes. Even a single put would cost a dozen, and no later
+commit could use them again before the next checkpoint. Rows that are flushed together share their pages, and
+a row that is deleted soon never reaches the disk. So most commits write nothing. That loses nothing, because
+a start opens the last checkpoint anyway, and replays the log.
 
 The classes here put the buffers over the stored tables, so that their users see one state. The stored tables
 alone are a state only after a flush. This module must not use LMDB, because the simulator uses it, too.
@@ -15,14 +16,19 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence
+from itertools import chain
+from operator import lt
 from typing import Generic, TypeVar
 
+from raftstate.errors import InvariantError
 from raftstate.server.machine.rows.tables import ReadTables, Table, WriteTables
 
-BUFFERED_TABLES = frozenset({Table.INDEX, Table.MILESTONES})
-"""Their rows are small. Changes to the other tables lie close together anyway."""
 ROWS_MAX = 4_096
 """The most rows in one table's buffer. Flushing this many holds the event loop for some milliseconds."""
+BYTES_MAX = 256 << 10
+"""The same limit for their size."""
+APPENDED = Table.CHANGES
+"""This table's buffer takes only appended rows, and is flushed by appending, which fills the pages."""
 
 Readable = TypeVar("Readable", bound=ReadTables)
 Writable = TypeVar("Writable", bound=WriteTables)
@@ -61,9 +67,19 @@ class Buffer:
                     insort(self.added, key)
                 insort(self.keys, key)
                 self.size_bytes += len(key) + len(row)
-            elif buffered[key] is None:
-                _discard(self.removed, key)
+            else:
+                if (before := buffered[key]) is None:
+                    _discard(self.removed, key)
+                self.size_bytes += len(row) - len(before or b"")
             buffered[key] = row
+
+    def append(self, rows: Sequence[tuple[bytes, bytes]], size_bytes: int) -> None:
+        """Add rows whose keys follow all others, in order."""
+        keys = [key for key, _ in rows]
+        self.rows.update(rows)
+        self.keys += keys
+        self.added += keys
+        self.size_bytes += size_bytes
 
     def delete(self, stored: ReadTables, table: Table, keys: Sequence[bytes]) -> None:
         """Delete rows. Missing ones are ignored."""
@@ -173,7 +189,7 @@ class BufferedWrites(BufferedReads[Writable]):
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
         """See `WriteTables.put`."""
-        buffer = self._buffer_for(table, 1)
+        buffer = self._buffer_for(table, 1, len(value))
         if buffer is None:
             self._stored.put(table, key, value)
         else:
@@ -181,9 +197,14 @@ class BufferedWrites(BufferedReads[Writable]):
 
     def put_many(self, table: Table, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
         """See `WriteTables.put_many`."""
-        buffer = self._buffer_for(table, len(rows))
+        size_bytes = sum(map(len, chain.from_iterable(rows)))
+        if append and rows and not self._follow(table, rows):
+            raise InvariantError(f"rows appended to {table.name} do not follow its last key")
+        buffer = self._buffer_for(table, len(rows), size_bytes, append=append)
         if buffer is None:
             self._stored.put_many(table, rows, append=append)
+        elif append:
+            buffer.append(rows, size_bytes)
         else:
             buffer.put(self._stored, table, rows)
 
@@ -204,14 +225,19 @@ class BufferedWrites(BufferedReads[Writable]):
         buffer.delete(self._stored, table, (key,))
         return was_there
 
-    def _buffer_for(self, table: Table, rows: int) -> Buffer | None:
+    def _follow(self, table: Table, rows: Sequence[tuple[bytes, bytes]]) -> bool:
+        keys = [key for key, _ in rows]
+        return all(map(lt, keys, keys[1:])) and next(self.scan(table, keys[0]), None) is None
+
+    def _buffer_for(
+        self, table: Table, rows: int, size_bytes: int = 0, *, append: bool = False
+    ) -> Buffer | None:
         """Return the buffer that takes this many rows. None: write them to the stored table, which is up to
         date.
         """
-        if table not in BUFFERED_TABLES:
-            return None
         buffer = self._buffers.get(table) or Buffer()
-        if len(buffer.rows) + rows > self._rows_max:
+        is_full = len(buffer.rows) + rows > self._rows_max or buffer.size_bytes + size_bytes > BYTES_MAX
+        if is_full or append != (table is APPENDED):
             self._flush(table)
             return None
         if table not in self._copied:
@@ -230,9 +256,8 @@ class BufferedWrites(BufferedReads[Writable]):
         if buffer is not None:
             buffered = buffer.rows
             self._stored.delete_many(table, buffer.removed)
-            self._stored.put_many(
-                table, [(key, row) for key in buffer.keys if (row := buffered[key]) is not None]
-            )
+            rows = [(key, row) for key in buffer.keys if (row := buffered[key]) is not None]
+            self._stored.put_many(table, rows, append=table is APPENDED)
 
     def freeze(self) -> Buffers:
         """Return the buffers, for readers and later transactions. They will not change any more."""
@@ -246,6 +271,9 @@ class BufferVersion:
     A reader on another thread can't begin a transaction and take the buffers in one step, and a lock would
     make it wait for long commits. So it takes the newest version first, then begins its transaction, and
     then follows the links up to the commit that it sees. The writer links a version before it commits.
+
+    A commit that writes no page gets no id from LMDB, so its link has the id of the next one that does. A
+    reader of the earlier id stops before it, at a version that was the newest while the reader began.
 
     Args:
         buffers: frozen ones.

@@ -25,7 +25,13 @@ from raftstate.server.machine.rows.tables import Table
 from raftstate.server.storage.files import disk_errors, disk_failure, remove
 from raftstate.server.storage.pages.tables import mapped, table_tree
 from raftstate.server.storage.space import Reader, Space, environment_space, file_system, parse_readers
-from raftstate.server.storage.state.buffer import BufferedReads, BufferedWrites, Buffers, BufferVersion
+from raftstate.server.storage.state.buffer import (
+    APPENDED,
+    BufferedReads,
+    BufferedWrites,
+    Buffers,
+    BufferVersion,
+)
 from raftstate.server.storage.state.checkpoint import Checkpoint, CheckpointRecord, Pin, lost_slot_error
 from raftstate.server.storage.state.generation import Generation
 from raftstate.server.storage.state.start import create_environment, open_environment, open_tables
@@ -136,6 +142,7 @@ class WriteTransaction(BufferedWrites[WritableRows]):
         buffers, flush_bytes, written_bytes = self.freeze(), 0, self._stored.dirtied_bytes()
         for table, buffer in buffers.items():
             rows = len(buffer.rows) + len(buffer.removed)  # a deletion may merge two pages
+            rows = 1 if table is APPENDED else rows
             pages, page_bytes = self._stored.pages_for(table, rows, buffer.size_bytes)
             flush_bytes += pages * page_bytes
         if buffers and (flush_bytes > FLUSH_BYTES_MAX or not self._target._has_room(written_bytes)):

@@ -31,7 +31,7 @@ from raftstate.server.storage.space import pages_bytes
 Handles = dict[Table, "lmdb._Database"]
 
 COMMIT_PAGES = 6
-"""Pages that every commit writes, whatever it changed: the meta page, the table of tables, and about four
+"""Pages that a commit writes if it changed anything: the meta page, the table of tables, and about four
 pages of the free list.
 """
 
@@ -236,7 +236,7 @@ class WritableRows(Rows):
         half-full pages for the written bytes; and the free list's record of the old pages.
         """
         pages = COMMIT_PAGES
-        page_bytes = 0
+        page_bytes = 0  # it stays 0 if no row was touched
         for table in self._handles:
             rows, put = self._rows_touched[table], self._bytes_put[table]
             if rows:

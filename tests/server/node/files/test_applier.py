@@ -34,12 +34,10 @@ from tests.support.waiting import until_async
 
 async def test_lazy_portions_share_a_transaction_and_each_gets_its_own_results(rig: Rig) -> None:
     first, second = (rig.entry(rig.puts([key], b"v")) for key in ("a", "b"))
-    with rig.state.read() as tables:
-        before = tables.transaction_id
+    before = sum(rig.applier.apply_seconds.snapshot().counts)
     results = await asyncio.gather(rig.apply(first, lazily=True), rig.apply(second, lazily=True))
     assert [[each.index for each in portion] for portion in results] == [[1], [2]]
-    with rig.state.read() as tables:
-        assert tables.transaction_id == before + 1
+    assert sum(rig.applier.apply_seconds.snapshot().counts) == before + 1
 
 
 async def test_hurry_applies_lazy_entries_at_once(rig: Rig) -> None:
@@ -279,7 +277,7 @@ async def test_damage_that_a_checkpoint_meets_is_repaired_like_any_other(
     found: list[DataLossError] = []
     damage = DataLossError("a page is damaged")
 
-    def put_many(*_: object) -> None:
+    def put_many(*_: object, append: bool = False) -> None:
         raise damage
 
     def damaged(error: DataLossError) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from random import Random
@@ -12,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from raftstate.errors import StorageError
+from raftstate.errors import InvariantError, StorageError
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.storage.space import FileSystem
 from raftstate.server.storage.state import open_generation
-from raftstate.server.storage.state.buffer import ROWS_MAX
+from raftstate.server.storage.state.buffer import BYTES_MAX, ROWS_MAX
 from raftstate.server.storage.state.open_generation import ReadTransaction, WriteTransaction
 from raftstate.server.storage.state.state import StateStore
 from tests.server.storage.state_model import Model, copy_model, empty_model, rows_in
@@ -28,11 +29,11 @@ def write_both(store: StateStore, value: bytes) -> None:
     """Write a row that is buffered, and one that is not."""
     with store.write() as tables:
         tables.put(Table.INDEX, b"k", value)
-        tables.put(Table.HOT, b"k", value)
+        tables.put(Table.CHANGES, b"k", value)
 
 
 def both(tables: ReadTransaction) -> tuple[bytes | None, bytes | None]:
-    return tables.get(Table.INDEX, b"k"), tables.get(Table.HOT, b"k")
+    return tables.get(Table.INDEX, b"k"), tables.get(Table.CHANGES, b"k")
 
 
 def stored_index_rows(store: StateStore) -> int:
@@ -41,8 +42,13 @@ def stored_index_rows(store: StateStore) -> int:
 
 
 def change(tables: WriteTransaction, model: Model, random: Random) -> None:
-    table = random.choice((Table.INDEX, Table.INDEX, Table.MILESTONES, Table.HOT))
+    table = random.choice(list(Table))
     keys, value, rows = sorted(random.sample(KEYS, random.randint(1, 6))), random.randbytes(4), model[table]
+    if table is Table.CHANGES and random.random() < 0.6:
+        following = [key for key in KEYS if key > max(rows, default=b"")][: random.randrange(4)]
+        tables.put_many(table, [(key, value) for key in following], append=True)
+        rows.update(dict.fromkeys(following, value))
+        return
     match random.randrange(4):
         case 0:
             tables.put(table, keys[0], value)
@@ -105,8 +111,94 @@ def test_a_checkpoint_has_the_buffered_rows_and_none_that_came_later(tmp_path: P
     checkpoint.finish()
     store.close(clean=False)
     again = StateStore.open(tmp_path)
-    assert rows_in(again) == empty_model() | {Table.INDEX: {b"k": b"1"}, Table.HOT: {b"k": b"1"}}
+    assert rows_in(again) == empty_model() | {Table.INDEX: {b"k": b"1"}, Table.CHANGES: {b"k": b"1"}}
     again.close(clean=False)
+
+
+def append(store: StateStore, number: int, value: bytes = b"v") -> None:
+    """Write as a put does. All of these rows are buffered."""
+    with store.write() as tables:
+        tables.put_many(Table.CHANGES, [(b"%05d" % number, value)], append=True)
+        tables.put(Table.INDEX, b"k", b"%d" % number)
+        tables.put(Table.HOT, b"k", b"%d" % number)
+
+
+def last_appended(tables: ReadTransaction) -> int:
+    """Return the number of the last `append`, on which all tables must agree."""
+    number = tables.count(Table.CHANGES)
+    assert tables.get(Table.INDEX, b"k") == tables.get(Table.HOT, b"k") == b"%d" % number
+    return number
+
+
+@pytest.mark.case(135)
+def test_a_crash_keeps_the_changes_of_the_last_checkpoint_and_no_later_ones(tmp_path: Path) -> None:
+    store = StateStore.create(tmp_path, map_bytes=1 << 28)
+    for number in range(1, 10):
+        append(store, number, bytes(BYTES_MAX // 3))  # so this buffer is flushed more often than the others
+        if number == 5:
+            store.checkpoint(number)
+    store.close(clean=False)
+    again = StateStore.open(tmp_path)
+    with again.read() as tables:
+        assert last_appended(tables) == 5
+    again.close(clean=False)
+
+
+def test_small_commits_write_no_page_until_their_buffer_is_full(state: StateStore) -> None:
+    state.checkpoint(0)
+    stored, written = [], state._opened._written_bytes
+    for number in range(1, 12):
+        append(state, number, bytes(BYTES_MAX // 10))
+        with state.read() as tables:
+            stored.append((tables._stored.count(Table.CHANGES), state._opened._written_bytes > written))
+            assert last_appended(tables) == number
+    assert stored == [(0, False)] * 9 + [(10, True)] * 2
+
+
+def test_a_row_that_grows_in_its_buffer_counts_with_its_new_size(state: StateStore) -> None:
+    for size_bytes in (1, BYTES_MAX // 2 + 1):
+        with state.write() as tables:
+            for key in (b"a", b"b"):
+                tables.put(Table.HOT, key, bytes(size_bytes))
+    with state.read() as tables:
+        assert tables._stored.count(Table.HOT) == 2
+
+
+@pytest.mark.parametrize("keys", [[b"00001"], [b"00000"], [b"00003", b"00002"], [b"00002", b"00002"]])
+@pytest.mark.parametrize("is_flushed", [True, False])
+def test_rows_that_are_appended_out_of_order_are_refused_at_once(
+    state: StateStore, keys: list[bytes], *, is_flushed: bool
+) -> None:
+    append(state, 1)
+    if is_flushed:
+        state.checkpoint(1)
+    with pytest.raises(InvariantError, match="do not follow"), state.write() as tables:
+        tables.put_many(Table.CHANGES, [(key, b"") for key in keys], append=True)
+
+
+def test_a_reader_never_misses_a_commit_that_has_ended_although_it_wrote_no_page(state: StateStore) -> None:
+    ended, behind, done = [1], [], threading.Event()
+    append(state, 1)
+
+    def read() -> None:
+        while not done.is_set():
+            at_least = ended[0]
+            with state.read() as tables:
+                behind.append(last_appended(tables) < at_least)
+
+    interval_s = sys.getswitchinterval()
+    sys.setswitchinterval(1e-5)
+    with ThreadPoolExecutor(1) as pool:
+        reading = pool.submit(read)
+        try:
+            while (ended[0] < 500 or len(behind) < 500) and not reading.done():
+                append(state, ended[0] + 1, bytes(BYTES_MAX // 50))
+                ended[0] += 1
+        finally:
+            done.set()
+            sys.setswitchinterval(interval_s)
+        reading.result()
+    assert not any(behind)
 
 
 def test_buffered_rows_alone_call_for_a_checkpoint(state: StateStore) -> None:

@@ -29,6 +29,8 @@ def published(store: StateStore) -> CheckpointRecord:
 def test_a_checkpoint_counts_once_it_is_finished_and_covers_only_earlier_commits(
     state: StateStore,
 ) -> None:
+    put(state, b"0")
+    state.checkpoint(0)  # so that the table has its page, and both puts cost the same
     put(state, b"1")
     before, dirtied = published(state), state.dirtied_bytes
     checkpoint = state.begin_checkpoint(1)

@@ -105,7 +105,7 @@ def test_put_many_replaces_and_append_refuses_to(state: StateStore) -> None:
         tables.put_many(Table.CHANGES, LETTERS[:2], append=True)
         tables.put_many(Table.CHANGES, LETTERS[2:], append=True)
         tables.put_many(Table.CHANGES, [(b"a", b"new"), (b"e", b"E")])
-    with pytest.raises(InvariantError, match="1 of 2 rows appended to CHANGES"), state.write() as tables:
+    with pytest.raises(InvariantError, match="rows appended to CHANGES"), state.write() as tables:
         tables.put_many(Table.CHANGES, [(b"d", b"again"), (b"f", b"F")], append=True)
     assert rows_in(state)[Table.CHANGES] == dict(LETTERS) | {b"a": b"new", b"e": b"E"}
 
