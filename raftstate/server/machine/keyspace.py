@@ -141,10 +141,10 @@ class Keyspace:
         version += 1
         create = create or revision
         row_key = change_key(revision, sub)
-        row, row_checksum = change_row(
-            row_key, _PUT, key, value, (create, version, lease), (previous_revision, previous_sub)
-        )
-        self.changes[row_key] = row
+        head = CHANGE_HEADER.pack(_PUT, len(key), create, version, lease, previous_revision, previous_sub)
+        body = head + key + value
+        row_checksum = checksum(body, checksum(row_key))
+        self.changes[row_key] = CHECKSUM.pack(row_checksum) + body
         self.live[key] = (revision, sub, create, version, lease, row_checksum)
         self.checksums.append(row_checksum)
         bucket = checksum(key) & BUCKET_MASK
@@ -282,9 +282,9 @@ class Keyspace:
 
     def flush(self) -> None:
         """Write the gathered rows to the tables."""
-        written = sorted(self.live.items())
-        rows = [(key, index_row(key, live)) for key, live in written if live is not None]
-        deleted = [key for key, live in written if live is None]
+        written, keys = self.live, sorted(self.live)
+        rows = [(key, index_row(key, live)) for key in keys if (live := written[key]) is not None]
+        deleted = [key for key in keys if written[key] is None] if len(rows) < len(keys) else []
         if deleted:
             self.tables.delete_many(Table.INDEX, deleted)
         if rows:

@@ -96,4 +96,24 @@ MUTANTS = (
         ),
         caught_by="test_a_damaged_row_is_found_by_every_read_of_it",
     ),
+    Mutant(
+        134,
+        "a batch of puts takes the short way although some of them have run",
+        Edit(
+            "raftstate/server/machine/commands/batch.py",
+            "        and results.keys().isdisjoint(checked.serials)\n",
+            "",
+        ),
+        caught_by="test_a_batch_of_puts_gives_the_same_rows_answers_and_digests_on_both_ways",
+    ),
+    Mutant(
+        135,
+        "a checkpoint leaves the appended changes in memory",
+        Edit(
+            "raftstate/server/storage/state/buffer.py",
+            "for table in list(self._buffers):",
+            "for table in self._buffers.keys() - {APPENDED}:",
+        ),
+        caught_by="test_a_crash_keeps_the_changes_of_the_last_checkpoint_and_no_later_ones",
+    ),
 )

@@ -93,6 +93,14 @@ def run_batch(
     has_many_pairs = False
     faults, budget = checked.faults, keyspace.budget
     budget.begin_batch()
+    # The most common batch has only new puts that nothing can refuse. It needs none of the questions below.
+    if (
+        0 < len(checked.pairs) == len(checked.serials)
+        and not (faults or keyspace.requires_needs or room_bytes < 0)
+        and floor <= min(checked.serials) <= max(checked.serials) < ceiling
+        and results.keys().isdisjoint(checked.serials)
+    ):
+        return _put_all(keyspace, checked, results)
 
     for position, command in enumerate(batch.commands):
         serial = command.serial
@@ -143,6 +151,17 @@ def run_batch(
     stored = StoredAnswers(serials, revisions, [replacements.get(each.serial, each) for each in answers])
     result = BatchResult(serials + not_run.serials, revisions + not_run.revisions, answers + not_run.answers)
     return result, stored
+
+
+def _put_all(
+    keyspace: Keyspace, checked: BatchCheck, results: dict[int, int | Answer]
+) -> tuple[BatchResult, StoredAnswers]:
+    serials, first, put = checked.serials, keyspace.revision + 1, keyspace.put
+    for key, value in checked.pairs:
+        put(key, value, False, 0)
+    revisions = list(range(first, keyspace.revision + 1))
+    results.update(zip(serials, revisions, strict=True))
+    return BatchResult(serials, revisions, []), StoredAnswers(serials, revisions, [])
 
 
 def give_up(session: Session, serials: Iterable[int], revision: int) -> list[Answer]:

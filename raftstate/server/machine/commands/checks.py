@@ -61,13 +61,16 @@ copying this many bytes a few times.
 class BatchCheck(msgspec.Struct, frozen=True):
     """The result of the checks. `fault` refuses the whole batch; `faults` refuses single commands, by
     position. `simple` has the simple transactions, by position, ready to run. `operations` counts the
-    compares and operations of all transactions.
+    compares and operations of all transactions. `serials`: of all commands. `pairs` has the key and the value
+    of each valid put that sets nothing else.
     """
 
     fault: Fault | None
     faults: dict[int, Fault] = {}
     simple: dict[int, SimpleTxn] = {}
     operations: int = 0
+    serials: list[int] = []
+    pairs: list[tuple[bytes, bytes]] = []
 
 
 def parse_batch(raw: bytes) -> CommandBatch | Fault:
@@ -111,11 +114,13 @@ def check_batch(
         size_bytes: the serialized size of the batch, if known. It avoids copying large values, and does not
             affect the result.
     """
-    fault = _check_given_up(batch) or _check_serials(batch)
+    commands = batch.commands[:]  # each access to the field would make new objects
+    serials = [command.serial for command in commands]
+    fault = _check_given_up(batch) or _check_serials(batch, serials)
     faults: dict[int, Fault] = {}
     if fault is None and _has_unknown(batch, size_bytes):
         fault = _check_unknown_outside_commands(batch)
-        found = ((position, _check_unknown(command)) for position, command in enumerate(batch.commands))
+        found = ((position, _check_unknown(command)) for position, command in enumerate(commands))
         faults = {position: each for position, each in found if each is not None}
         if fault is None and not faults:
             fault = invalid("the batch holds a field that is not known to this version", "commands")
@@ -123,11 +128,15 @@ def check_batch(
         return BatchCheck(fault)
     operations = 0
     others: list[int] = []
-    for position, command in enumerate(batch.commands):
+    pairs: list[tuple[bytes, bytes]] = []
+    for position, command in enumerate(commands):
         # Nearly all commands are well-formed puts, so they are checked inline.
         if command.HasField("put"):
             put = command.put
-            if 0 < len(put.key) <= KEY_BYTES_MAX >= len(put.needs) and len(put.value) <= VALUE_BYTES_MAX:
+            key, value, needs = put.key, put.value, put.needs
+            if 0 < len(key) <= KEY_BYTES_MAX >= len(needs) and len(value) <= VALUE_BYTES_MAX:
+                if not (needs or put.lease or put.prev_kv):
+                    pairs.append((key, value))
                 continue
         elif command.HasField("txn"):
             txn = command.txn
@@ -145,12 +154,12 @@ def check_batch(
         count_operations(operations)
     simple: dict[int, SimpleTxn] = {}
     for position in others:
-        command = batch.commands[position]
+        command = commands[position]
         if command.HasField("txn") and (checked := as_simple(command.txn)) is not None:
             simple[position] = checked
         elif (operation_fault := _check_operation(command)) is not None:
             faults.setdefault(position, operation_fault)
-    return BatchCheck(None, faults, simple, operations)
+    return BatchCheck(None, faults, simple, operations, serials, pairs)
 
 
 def check_ttl(ttl_ms: int) -> Fault | None:
@@ -459,12 +468,10 @@ def _check_given_up(batch: CommandBatch) -> Fault | None:
     return None
 
 
-def _check_serials(batch: CommandBatch) -> Fault | None:
-    serials = {command.serial for command in batch.commands}
-    if len(serials) != len(batch.commands):
+def _check_serials(batch: CommandBatch, serials: list[int]) -> Fault | None:
+    if (distinct := len(set(serials))) != len(serials):
         return invalid(
-            f"serials must differ in a batch, got {len(batch.commands)} commands, {len(serials)} serials",
-            "serial",
+            f"serials must differ in a batch, got {len(serials)} commands, {distinct} serials", "serial"
         )
     if 0 in serials and batch.HasField("session"):
         return invalid("serial must be at least 1 in a session, got 0", "serial")
