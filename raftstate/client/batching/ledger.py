@@ -52,6 +52,12 @@ BATCHES_MAX = SESSION_WINDOW // BATCH_COMMANDS_MAX
 gives short ones large batches.
 """
 
+LINGER_S = 0.01
+"""While fewer than BATCHES_MAX writes are open, the next ones wait only this long after the last batch, also
+if the cluster is slow or far away. A client with more writes does wait for answers: its many small batches
+would slow a busy cluster further.
+"""
+
 BATCH_S = 1.0
 """How long three nodes that share two cores may take for a batch, of 512 commands or a value of 8 MiB."""
 
@@ -159,6 +165,7 @@ class Ledger:
         self.crowded_out: list[Write] = []
         """Writes to resend once a node may have room; see `send_crowded_out`."""
         self._serial = 0
+        self._sent_at = float("-inf")
         self._settled_at = float("-inf")
         """When the cluster last finished a write."""
 
@@ -166,6 +173,11 @@ class Ledger:
     def has_work(self) -> bool:
         """Whether writes are waiting to be sent or resent."""
         return bool(self.queue or self._to_resend)
+
+    @property
+    def is_light(self) -> bool:
+        """Whether so few writes are open that `LINGER_S` applies."""
+        return len(self._open) < BATCHES_MAX
 
     def add(self, write: Write) -> None:
         """Queue a write."""
@@ -198,7 +210,7 @@ class Ledger:
         answers.
         """
         self._queue_resends()
-        count_max = self._commands_to_send() if self.queue else 0
+        count_max = self._commands_to_send(now) if self.queue else 0
         if not count_max:
             return None
         floor = self.floor
@@ -213,9 +225,10 @@ class Ledger:
         left_ms = int((deadline - now) * 1_000 * _ANSWER_PART)
         message.timeout_ms = min(_TIMEOUT_MS_MAX, max(1, left_ms))
         self.batches_in_flight += 1
+        self._sent_at = now
         return batch
 
-    def _commands_to_send(self) -> int:
+    def _commands_to_send(self, now: float) -> int:
         """Return how many of the queued writes may be sent now, at most."""
         if self.batches_in_flight < BATCHES_EAGER:
             return BATCH_COMMANDS_MAX
@@ -227,7 +240,9 @@ class Ledger:
             renewals += 1
         if renewals and self.batches_in_flight < 2 * BATCHES_MAX:
             return renewals
-        return BATCH_COMMANDS_MAX if self.batches_in_flight < BATCHES_MAX and self._fills_a_batch() else 0
+        is_due = self.is_light and now - self._sent_at >= LINGER_S
+        has_room = self.batches_in_flight < BATCHES_MAX
+        return BATCH_COMMANDS_MAX if has_room and (is_due or self._fills_a_batch()) else 0
 
     def _queue_resends(self) -> None:
         """Put writes that were already sent before new ones, because the lowest serial blocks the window."""

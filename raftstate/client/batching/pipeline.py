@@ -21,7 +21,7 @@ import secrets
 from collections.abc import Iterable
 from typing import Any
 
-from raftstate.client.batching.ledger import LESS_AT_ONCE, Advice, Ledger, Write
+from raftstate.client.batching.ledger import BATCHES_EAGER, LESS_AT_ONCE, LINGER_S, Advice, Ledger, Write
 from raftstate.client.connection.errors import RpcFailure, as_error, error_of_ended, is_retryable
 from raftstate.client.connection.leader import LATE_S, LeaderTracker, backoff_s
 from raftstate.client.connection.methods import CLOSE, REGISTER, WRITE
@@ -64,6 +64,9 @@ CATCH_UP_S = 1.0
 """How much longer writes have if the event loop was blocked when they were due."""
 EXPIRY_RESOLUTION_S = 0.01
 """The resolution of deadlines, because one timer serves all writes."""
+
+_TIMER_STEP_S = 0.001
+"""uvloop's timers may fire this much too early."""
 
 _WriteStream = Stream[pipeline_pb2.CommandBatch, pipeline_pb2.BatchReply]
 
@@ -290,6 +293,8 @@ class Pipeline:
                 work.clear()
                 await work.wait()
             else:
+                if ledger.batches_in_flight >= BATCHES_EAGER and ledger.is_light:
+                    loop.call_later(LINGER_S + _TIMER_STEP_S, work.set)
                 await stream.write(batch.message)
 
     async def _receive(self, stream: _WriteStream, address: str) -> None:

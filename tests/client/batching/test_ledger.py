@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftstate.client.batching.ledger import Advice, Ledger, Write
+from raftstate.client.batching.ledger import LINGER_S, Advice, Ledger, Write
 from raftstate.errors import ClosedError, DeadlineError, IndefiniteError, NoLeaderError, SessionExpiredError
 from raftstate.pb.v1 import common_pb2, pipeline_pb2, txn_pb2
 from raftstate.protocol.operations import Delete, Put, RenewLease
@@ -89,6 +89,15 @@ async def test_two_batches_are_in_flight_at_once_and_the_rest_waits_until_it_fil
     assert sent_serials(ledger) is None
     ledger.accept(done(2), NOW)
     assert sent_serials(ledger) == [515, 516, 517]
+
+
+async def test_a_write_waits_only_a_moment_for_the_answers_to_a_few_others() -> None:
+    ledger, sent_at = Ledger(), []
+    for step in range(100):
+        add(ledger, 1)
+        if ledger.next_batch(SESSION, 5, NOW + 0.3 * LINGER_S * step):
+            sent_at.append(step)
+    assert sent_at == [0, 1, 5, 9]  # then ten are open, and the rest waits for answers
 
 
 async def test_a_batch_holds_at_most_512_commands_and_1_mib_unless_it_holds_one() -> None:
