@@ -28,6 +28,7 @@ WORKLOADS = {
     "put-pipeline": "over gRPC with generated code; puts that are issued together share a message",
     "get": "the latest value",
     "get-unary": "the latest value, each in a plain gRPC call, with generated code",
+    "get-unary-follower": "the same, from a follower",
     "get-follower": "from a follower",
     "mirror": "from a copy in the client's memory",
     "mixed": "puts and gets alternately",
@@ -35,7 +36,7 @@ WORKLOADS = {
     "watch": "a put, until a watch has delivered it",
     "checkpoint": "a workflow's state of 500 KB, of which 1 % changed",
 }
-OVER_GRPC = ("put-unary", "get-unary", "put-pipeline")
+OVER_GRPC = ("put-unary", "get-unary", "get-unary-follower", "put-pipeline")
 """The workloads that use no client library, like a program in another language."""
 YIELD_EVERY = 100
 """Requests after which a worker yields to others, since a store without a network never waits."""

@@ -74,7 +74,7 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
 
 async def _measure(kind: str, seconds: float) -> Run:
     with tempfile.TemporaryDirectory(prefix="raftstate-bench-") as scratch:
-        async with raftstate.start(Path(scratch)) as store, store.leader_channel() as channel:
+        async with raftstate.start(Path(scratch)) as store, store.channel() as channel:
             await store.put(KEY, VALUE)
             stub = kv_pb2_grpc.KVStub(channel)
             reads: list[asyncio.Task[float | None]] = []

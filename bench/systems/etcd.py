@@ -1,7 +1,7 @@
 """etcd: three durable members as local processes, called with gRPC's asyncio interface.
 
 Requests are built by hand and answers are not parsed. No Python client of etcd could do less. Only the
-workloads `put-unary` and `get-unary` use generated code, as they do on raftstate.
+unary workloads use generated code, as they do on raftstate.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class EtcdStore:
         self._addresses = addresses
         self.address = addresses[0]
         leader, follower, *_ = channels
-        self._stub = _KVStub(leader)
+        self._stub, self._stub_there = _KVStub(leader), _KVStub(follower)
         self._put: _Call = leader.unary_unary("/etcdserverpb.KV/Put")
         self._txn: _Call = leader.unary_unary("/etcdserverpb.KV/Txn")
         self._watch = leader.stream_stream("/etcdserverpb.Watch/Watch")
@@ -113,6 +113,8 @@ class EtcdStore:
                 yield lambda key, value: self._stub.Put(rpc_pb2.PutRequest(key=key, value=value))
             case "get-unary":
                 yield lambda key, _: self._stub.Range(rpc_pb2.RangeRequest(key=key))
+            case "get-unary-follower":
+                yield lambda key, _: self._stub_there.Range(rpc_pb2.RangeRequest(key=key))
             case "put-pipeline":
                 yield _Batches(self._txn).put
             case "get":

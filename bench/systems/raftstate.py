@@ -47,13 +47,13 @@ class RaftstateStore:
             case "put":
                 yield client.put
             case "put-unary":
-                async with self.leader_channel() as channel:
+                async with self.channel() as channel:
                     yield unary_put(channel)
-            case "get-unary":
-                async with self.leader_channel() as channel:
+            case "get-unary" | "get-unary-follower":
+                async with self.channel(to_leader=name == "get-unary") as channel:
                     yield unary_get(channel)
             case "put-pipeline":
-                async with self.leader_channel() as channel, pipelined_put(channel) as put:
+                async with self.channel() as channel, pipelined_put(channel) as put:
                     yield put
             case "get":
                 yield reading(client.get)
@@ -78,10 +78,11 @@ class RaftstateStore:
                 yield checkpoints(client)
 
     @asynccontextmanager
-    async def leader_channel(self) -> AsyncIterator[grpc.aio.Channel]:
-        """Yield a connected gRPC channel to the leader, without TLS."""
+    async def channel(self, *, to_leader: bool = True) -> AsyncIterator[grpc.aio.Channel]:
+        """Yield a connected gRPC channel to the leader or a follower, without TLS."""
         leader = await asyncio.to_thread(self._cluster.wait_for_leader)
-        async with grpc.aio.insecure_channel(self._cluster.node(leader).endpoint) as channel:
+        node = next(node for node in self._cluster.nodes if (node.name == leader) is to_leader)
+        async with grpc.aio.insecure_channel(node.endpoint) as channel:
             await channel.channel_ready()
             yield channel
 
