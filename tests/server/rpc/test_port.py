@@ -16,8 +16,11 @@ from h2.settings import SettingCodes
 
 from raftstate.pb.v1 import common_pb2, kv_pb2, kv_pb2_grpc
 from raftstate.server.rpc.port import public, serving, turns
+from raftstate.server.rpc.port.core import Call
+from raftstate.server.rpc.port.timeouts import Timeouts
 from raftstate.server.rpc.port.turns import STARTS_A_TURN, Turns
 from raftstate.server.rpc.server import RpcServer
+from tests.server.rpc.errors import refusal
 from tests.server.rpc.fake_node import FakeNode, Gate, take
 from tests.server.rpc.guarded import trailer_of
 from tests.support.waiting import until_async
@@ -38,10 +41,10 @@ async def test_a_loop_with_long_turns_answers_many_calls_in_each(served):
 
 
 async def test_a_burst_of_large_requests_is_spread_over_turns_and_a_small_one_passes(served, monkeypatch):
-    read, all_are_read, turn, handled = serving._request_of_user, asyncio.Barrier(11), 0, []
+    read, all_are_read, turn, handled = Call.read, asyncio.Barrier(11), 0, []
 
-    async def read_together(caller, call):
-        raw = await read(caller, call)
+    async def read_together(call):
+        raw = await read(call)
         await all_are_read.wait()
         for _ in range(2 if len(raw) < 1_000 else 0):  # the large ones get in line first
             await asyncio.sleep(0)
@@ -51,7 +54,7 @@ async def test_a_burst_of_large_requests_is_spread_over_turns_and_a_small_one_pa
         handled.append((turn, len(raw)))
         return kv_pb2.PutResponse()
 
-    monkeypatch.setattr(serving, "_request_of_user", read_together)
+    monkeypatch.setattr(Call, "read", read_together)
     monkeypatch.setattr(serving.methods, "call", note)
     large = [served.kv.Put(kv_pb2.PutRequest(key=b"k", value=bytes(600_000))) for _ in range(10)]
     await until_async(lambda: all_are_read.n_waiting >= len(large))
@@ -62,6 +65,82 @@ async def test_a_burst_of_large_requests_is_spread_over_turns_and_a_small_one_pa
     await calls
     assert len({at for at, size in handled if size > 1_000}) == len(large)
     assert min(size for _, size in handled[:5]) < 1_000
+
+
+@pytest.fixture
+def large_line(monkeypatch):
+    """Holds large requests in their line until the test opens it. `sizes`: those that are or were in line."""
+    line = SimpleNamespace(sizes=[], opened=asyncio.Event())
+
+    async def spend(size_bytes):
+        line.sizes.append(size_bytes)
+        await line.opened.wait()
+
+    monkeypatch.setattr(serving, "Pace", lambda _: SimpleNamespace(spend=spend))
+    return line
+
+
+@pytest.fixture
+def soon_late(monkeypatch):
+    """A call with a timeout of 20 s has waited for most of its time after 0.1 s."""
+    monkeypatch.setattr(serving, "START_WAIT_FRACTION", 0.005)
+
+
+def assert_refused_as_overload(refused, served):
+    assert refused.status is grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert (refused.error.outcome, refused.error.term) == (common_pb2.OUTCOME_NOT_APPLIED, served.node.term)
+
+
+async def test_large_requests_that_wait_for_most_of_their_time_are_refused_and_not_written(
+    large_line, soon_late, served
+):
+    count, request = serving.LARGE_IN_LINE_MAX + 5, kv_pb2.PutRequest(key=b"k", value=bytes(40_000))
+    without_deadline = served.kv.Put(request)
+    for refused in await asyncio.gather(*(refusal(served.kv.Put(request, timeout=20)) for _ in range(count))):
+        assert_refused_as_overload(refused, served)
+    large_line.opened.set()
+    await without_deadline
+    assert len(served.node.items) == 1
+    handled = {status: n for (kind, status), n in served.server.meter.handled.items() if kind.method == "Put"}
+    assert handled == {"OK": 1, "RESOURCE_EXHAUSTED": count}
+
+
+async def test_a_request_that_has_not_arrived_after_most_of_its_time_is_refused(soon_late, served):
+    sends_nothing = served.channel.stream_stream("/raftstate.v1.KV/Put")(timeout=20)
+    assert_refused_as_overload(await refusal(sends_nothing.read()), served)
+
+
+async def test_a_write_that_has_begun_keeps_the_rest_of_its_time(soon_late, served):
+    gate = served.node.on_write = Gate()
+    begun = served.kv.Put(kv_pb2.PutRequest(key=b"k", value=bytes(40_000)), timeout=100)
+    await take(gate.entered, 1)
+    await refusal(served.channel.stream_stream("/raftstate.v1.KV/Put")(timeout=110).read())
+    gate.open()
+    assert (await begun).header.revision == 2
+
+
+async def test_a_large_request_does_not_wait_for_the_whole_burst_of_another_connection(large_line, served):
+    count, request = 2 * serving.LARGE_IN_LINE_MAX, kv_pb2.PutRequest(key=b"k", value=bytes(40_000))
+    burst = [served.kv.Put(request) for _ in range(count)]
+    await until_async(lambda: served.server.meter.received_bytes == count * request.ByteSize())
+    address = f"127.0.0.1:{served.server.port}"
+    async with grpc.aio.insecure_channel(address, [("grpc.primary_user_agent", "2")]) as channel:
+        other = kv_pb2_grpc.KVStub(channel).Put(kv_pb2.PutRequest(key=b"k", value=bytes(50_000)))
+        await until_async(lambda: max(large_line.sizes) > 50_000)
+        large_line.opened.set()
+        await asyncio.gather(other, *burst)
+    assert large_line.sizes.index(max(large_line.sizes)) == serving.LARGE_IN_LINE_MAX
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_a_cancelled_wait_is_not_taken_for_a_timeout(is_late):
+    timeouts = Timeouts()
+    waiting = asyncio.create_task(timeouts.wait_for(asyncio.Event().wait(), 0 if is_late else 60))
+    await asyncio.sleep(0)
+    timeouts._check()
+    waiting.cancel()
+    await asyncio.wait([waiting])
+    assert waiting.cancelled()
 
 
 async def test_a_full_port_refuses_definitely_and_still_answers_health_checks(served, monkeypatch):
@@ -164,7 +243,11 @@ class Port:
     def add(self, peer, name, *, timeout_s=10.0, is_urgent=False):
         deadline_s = self.now_s + timeout_s
         call = SimpleNamespace(
-            peer=peer, name=name, is_open=True, remaining_s=lambda: deadline_s - self.now_s
+            peer=peer,
+            name=name,
+            is_open=True,
+            remaining_s=lambda: deadline_s - self.now_s,
+            until_spent_s=lambda fraction: deadline_s - timeout_s * (1 - fraction) - self.now_s,
         )
         self._turns.add(call, is_urgent=is_urgent)
 

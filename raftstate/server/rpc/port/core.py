@@ -67,6 +67,7 @@ class Call:
         self._core: Any = event.call
         """None once the call is closed. The core frees it then, and a server can't stop before."""
         self._deadline: float = event.call_details.deadline
+        self._accepted = time.time()
         self._has_sent_headers = False
         self.path: str = event.call_details.method.decode(errors="replace")
         self.metadata: Metadata = event.invocation_metadata or ()
@@ -83,6 +84,12 @@ class Call:
         """Return how many more seconds the client waits; None: it has set no deadline."""
         remaining_s = self._deadline - time.time()
         return None if remaining_s > _NO_DEADLINE_S else max(0.0, remaining_s)
+
+    def until_spent_s(self, fraction: float) -> float:
+        """Return in how many seconds the call will have spent this fraction of its time at this node.
+        Negative: it has spent more. Without a deadline, this is many years.
+        """
+        return self._accepted + (self._deadline - self._accepted) * fraction - time.time()
 
     def certificate_name(self) -> str:
         """Return the common name in the client's certificate; empty: it has shown none."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
+from weakref import WeakValueDictionary
 
 import grpc
 from google.protobuf.message import Message
@@ -22,7 +23,8 @@ from raftstate.server.rpc.meter import CallKind, Meter
 from raftstate.server.rpc.methods import PACKAGE, Method, StreamMethod, UnaryMethod
 from raftstate.server.rpc.pace import Pace
 from raftstate.server.rpc.port.core import Call, Metadata
-from raftstate.server.rpc.port.turns import Turns
+from raftstate.server.rpc.port.timeouts import Timeouts
+from raftstate.server.rpc.port.turns import START_WAIT_FRACTION, Turns
 from raftstate.server.rpc.refusals import TRAILER, Refusal, RefusedError, refusal_of_error, status_text
 
 log = get_logger("raftstate.server.rpc")
@@ -36,6 +38,10 @@ LARGE_BYTES = 32 << 10
 LARGE_BYTES_A_TURN = 1 << 20
 """A request is copied several times, so a burst of large ones would hold the loop for seconds. A turn handles
 only this many bytes of them. Smaller requests pass those that wait.
+"""
+LARGE_IN_LINE_MAX = LARGE_BYTES_A_TURN // LARGE_BYTES
+"""Only this many large requests of a connection are in line at once, so that other connections get in
+between. Fewer might not fill a turn.
 """
 URGENT_PATHS = (
     "/grpc.health.v1.Health/",
@@ -66,6 +72,8 @@ class Handlers:
         self._gate = gate
         self._turns = Turns(self._start, self._refuse_overload)
         self._large_requests = Pace(LARGE_BYTES_A_TURN)
+        self._large_lines: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._timeouts = Timeouts()
         self._tasks: dict[Call, asyncio.Task[None]] = {}
         self._handlers = dict(public)
         self._kinds: dict[str, CallKind] = {}
@@ -111,12 +119,15 @@ class Handlers:
             log.error("call failed", method=call.path, error=repr(error))
             call.finish(grpc.StatusCode.UNKNOWN, f"unexpected {type(error).__name__}")
 
-    def _refuse_overload(self, call: Call, reason: str) -> None:
+    def _overload(self, reason: str) -> RefusedError:
         error = ResourceExhaustedError(
             f"{reason}; make fewer calls at once, or give them more time",
             detail={"term": self._gate.service.term},  # tells clients that they may send it again
         )
-        refusal = refusal_of_error(error, write=True)
+        return RefusedError(refusal_of_error(error, write=True))
+
+    def _refuse_overload(self, call: Call, reason: str) -> None:
+        refusal = self._overload(reason).refusal
         if call.path in self._kinds:
             self._meter.count_refused(self._kinds[call.path], refusal.status)
         _refuse(call, refusal)
@@ -129,14 +140,30 @@ class Handlers:
     async def _answer(self, method: UnaryMethod, kind: CallKind, call: Call) -> None:
         with self._meter.counting(kind):
             caller = self._caller_of(call)
-            raw = await _request_of_user(caller, call)
-            self._meter.received_bytes += len(raw)
-            if len(raw) > LARGE_BYTES:
-                await self._large_requests.spend(len(raw))
+            try:
+                # Read nothing from a caller who is no user, because gRPC would keep up to 20 MiB of it.
+                await caller.rights(max_age_ms=None)  # `methods.call` checks the rights themselves
+                timeout_s = call.until_spent_s(START_WAIT_FRACTION)
+                raw = await self._timeouts.wait_for(self._request(call), timeout_s)
+            except TimeoutError:
+                raise self._overload("the request took most of its time to arrive and get its turn") from None
+            except RaftstateError as error:
+                raise RefusedError(refusal_of_error(error, write=False)) from error
             response = await methods.call(method, raw, time_to_answer_s(call.remaining_s()), caller)
         raw = response.SerializeToString()
         self._meter.sent_bytes += len(raw)
         call.finish(message=raw)
+
+    async def _request(self, call: Call) -> bytes:
+        """Read the request of a unary call. If it is large, wait for its turn."""
+        raw = await call.read()
+        if raw is None:
+            raise InvalidArgumentError("the call has no request")
+        self._meter.received_bytes += len(raw)
+        if len(raw) > LARGE_BYTES:
+            async with self._large_lines.setdefault(call.peer, asyncio.Semaphore(LARGE_IN_LINE_MAX)):
+                await self._large_requests.spend(len(raw))
+        return raw
 
     async def _stream(self, method: StreamMethod, kind: CallKind, call: Call) -> None:
         with self._meter.counting(kind):
@@ -173,20 +200,6 @@ def token_in(metadata: Metadata) -> str:
             scheme, _, given = str(value).partition(" ")
             token = given.strip() if scheme.lower() == "bearer" else ""
     return token
-
-
-async def _request_of_user(caller: Caller, call: Call) -> bytes:
-    """Read the request of a unary call. Raises `RefusedError`, and reads nothing, for a caller who is no
-    user. gRPC would keep up to 20 MiB of a request while it arrives.
-    """
-    try:
-        await caller.rights(max_age_ms=None)  # `methods.call` checks the rights themselves
-        raw = await call.read()
-        if raw is None:
-            raise InvalidArgumentError("the call has no request")
-    except RaftstateError as error:
-        raise RefusedError(refusal_of_error(error, write=False)) from error
-    return raw
 
 
 class _CallStream:

@@ -26,7 +26,7 @@ RESERVE_CALLS = 1_024
 ADMIT_WAIT_FRACTION = 0.5
 """A call is refused at once if earlier ones have waited for more than this fraction of its time."""
 START_WAIT_FRACTION = 0.75
-"""A call is refused when its turn comes, if it has waited for more than this fraction of its time."""
+"""A call is refused if its waits in the port add up to more than this fraction of its time."""
 
 
 @dataclass(slots=True)
@@ -99,8 +99,8 @@ class Turns:
                 self._in_line.append(connection)
             if not call.is_open:
                 continue
-            waited_s, remaining_s = now_s - arrived_s, call.remaining_s()
-            if remaining_s is not None and waited_s > (waited_s + remaining_s) * START_WAIT_FRACTION:
+            if call.until_spent_s(START_WAIT_FRACTION) < 0:
+                waited_s = now_s - arrived_s
                 self._refuse(call, f"the call has waited {waited_s:.2f} s for its turn, most of its time")
             else:
                 self._begin(call)
