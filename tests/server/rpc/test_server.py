@@ -9,6 +9,7 @@ from typing import Any
 
 import grpc
 import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
@@ -264,9 +265,9 @@ async def test_a_node_that_can_t_serve_yet_reports_that_from_the_start() -> None
         await server.stop(0)
 
 
-async def reflected(channel: grpc.aio.Channel) -> reflection_pb2.ServerReflectionResponse:
+async def reflected(channel: grpc.aio.Channel, **question: str) -> reflection_pb2.ServerReflectionResponse:
     async def ask() -> AsyncIterator[reflection_pb2.ServerReflectionRequest]:
-        yield reflection_pb2.ServerReflectionRequest(list_services="")
+        yield reflection_pb2.ServerReflectionRequest(**question)
 
     async for response in reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo(ask()):
         return response
@@ -274,9 +275,40 @@ async def reflected(channel: grpc.aio.Channel) -> reflection_pb2.ServerReflectio
 
 
 async def test_reflection_lists_the_services(served: Served) -> None:
-    response = await reflected(served.channel)
+    response = await reflected(served.channel, list_services="")
     listed = {service.name for service in response.list_services_response.service}
     assert listed == {*PUBLIC, "grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"}
+
+
+async def test_every_method_that_reflection_lists_answers(served: Served) -> None:
+    paths = []
+    for listed in (await reflected(served.channel, list_services="")).list_services_response.service:
+        response = await reflected(served.channel, file_containing_symbol=listed.name)
+        files = map(FileDescriptorProto.FromString, response.file_descriptor_response.file_descriptor_proto)
+        services = {f"{file.package}.{service.name}": service for file in files for service in file.service}
+        paths += [f"/{listed.name}/{method.name}" for method in services[listed.name].method]
+    assert {"/raftstate.v1.KV/Put", "/grpc.health.v1.Health/Watch"} < set(paths)
+    unanswered = {}
+    for path in paths:
+        call = served.channel.unary_stream(path)(b"", timeout=10)  # the empty message of any type
+        try:
+            await call.read()
+        except grpc.aio.AioRpcError as failure:
+            if "raftstate-error-bin" not in failure.trailing_metadata():  # a handler's refusal is an answer
+                unanswered[path] = failure.code()
+        call.cancel()
+    assert unanswered == {}
+
+
+@pytest.mark.skipif(not hasattr(health_pb2, "HealthListRequest"), reason="grpcio-health-checking lacks List")
+async def test_the_list_of_health_has_the_status_of_each_service(served: Served) -> None:
+    served.node.may_read = False
+    kv = watched(served.channel, "raftstate.v1.KV")
+    served.server.health_changed()
+    while await anext(kv) == SERVING:
+        pass
+    listed = await health_pb2_grpc.HealthStub(served.channel).List(health_pb2.HealthListRequest())
+    assert {name: each.status for name, each in listed.statuses.items()} == await statuses(served.channel)
 
 
 async def test_a_stop_lets_running_calls_finish_within_the_grace_period() -> None:

@@ -56,6 +56,8 @@ class PublicServices:
             f"/{reflection.SERVICE_NAME}/ServerReflectionInfo": partial(_serve, self._reflect),
         }
         """By the paths of their methods."""
+        if hasattr(health_pb2, "HealthListRequest"):  # old releases of the package lack this method
+            self.handlers[f"/{health.SERVICE_NAME}/List"] = partial(_serve, self._list)
 
     def set_health(self, works: Mapping[str, bool]) -> None:
         """Report for each service whether it works."""
@@ -70,6 +72,11 @@ class PublicServices:
         if service not in self._statuses:
             raise _AbortError(grpc.StatusCode.NOT_FOUND)
         await call.write(_Health(status=self._statuses[service]).SerializeToString())
+
+    async def _list(self, call: Call) -> None:
+        await self._read(call, health_pb2.HealthListRequest)
+        statuses = {name: _Health(status=status) for name, status in self._statuses.items()}
+        await call.write(health_pb2.HealthListResponse(statuses=statuses).SerializeToString())
 
     async def _watch(self, call: Call) -> None:
         service, sent = await self._service_of(call), None
