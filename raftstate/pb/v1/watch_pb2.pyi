@@ -19,7 +19,7 @@ class WatchRequest(_message.Message):
     def __init__(self, create: _Optional[_Union[WatchCreate, _Mapping]] = ..., cancel: _Optional[_Union[WatchCancel, _Mapping]] = ..., progress: _Optional[_Union[WatchProgress, _Mapping]] = ...) -> None: ...
 
 class WatchCreate(_message.Message):
-    __slots__ = ("watch_id", "key", "range_end", "start_revision", "prev_kv", "progress_notify", "no_put", "no_delete")
+    __slots__ = ("watch_id", "key", "range_end", "start_revision", "prev_kv", "progress_notify", "no_put", "no_delete", "require_leader")
     WATCH_ID_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     RANGE_END_FIELD_NUMBER: _ClassVar[int]
@@ -28,6 +28,7 @@ class WatchCreate(_message.Message):
     PROGRESS_NOTIFY_FIELD_NUMBER: _ClassVar[int]
     NO_PUT_FIELD_NUMBER: _ClassVar[int]
     NO_DELETE_FIELD_NUMBER: _ClassVar[int]
+    REQUIRE_LEADER_FIELD_NUMBER: _ClassVar[int]
     watch_id: int
     key: bytes
     range_end: bytes
@@ -36,7 +37,8 @@ class WatchCreate(_message.Message):
     progress_notify: bool
     no_put: bool
     no_delete: bool
-    def __init__(self, watch_id: _Optional[int] = ..., key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., start_revision: _Optional[int] = ..., prev_kv: _Optional[bool] = ..., progress_notify: _Optional[bool] = ..., no_put: _Optional[bool] = ..., no_delete: _Optional[bool] = ...) -> None: ...
+    require_leader: bool
+    def __init__(self, watch_id: _Optional[int] = ..., key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., start_revision: _Optional[int] = ..., prev_kv: _Optional[bool] = ..., progress_notify: _Optional[bool] = ..., no_put: _Optional[bool] = ..., no_delete: _Optional[bool] = ..., require_leader: _Optional[bool] = ...) -> None: ...
 
 class WatchCancel(_message.Message):
     __slots__ = ("watch_id",)

@@ -28,6 +28,11 @@ from raftstate.server.rpc.required_rights import METHODS
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.validation import check_known, check_watch, decode
 
+LEADER_SILENT_MS_MAX = 2_000
+"""A node that has heard no leader for this long is cut off, as the Python client also decides from the node's
+status. These are five default election timeouts, so an ordinary election ends no watch.
+"""
+
 
 class WatchHandlers:
     """Answers for one node."""
@@ -66,6 +71,9 @@ class _WatchStream:
             self._caller.recheck = self._check_rights
         self._rights: Rights | None = None
         """The rights against which `_needs` were last checked."""
+        self._require_leader: set[int] = set()
+        """The ids of the watches that end when this node is cut off."""
+        self._checks_leader = False
 
     async def serve(self) -> None:
         try:
@@ -121,12 +129,31 @@ class _WatchStream:
             # Not earlier: if the id is taken, `create` raises, and the needs of the other watch must stay.
             self._needs[create.watch_id] = tuple(METHODS["Watch/Watch"](create))
             self._rights = None  # they may have changed meanwhile
+            if create.require_leader:
+                self._require_leader.add(create.watch_id)
+                if not self._checks_leader:
+                    self._check_leader()
         except ClosedError:
             raise
         except Exception as error:  # noqa: BLE001 - becomes the answer, which logs unexpected errors
             self._open -= 1
             refused = canceled_message(self._service, create.watch_id, error)
             await self._write(refused)
+
+    def _check_leader(self) -> None:
+        """If this node is cut off, end the watches that require a leader. Otherwise check again in time."""
+        if self._watches.is_closed:
+            return
+        silent_ms = self._service.leader_silent_ms
+        left_ms = LEADER_SILENT_MS_MAX * self._service.timing.stretch - silent_ms
+        self._checks_leader = left_ms > 0
+        if self._checks_leader:
+            asyncio.get_running_loop().call_later(left_ms / 1e3, self._check_leader)
+            return
+        message = f"this node has heard no leader for {silent_ms} ms; continue the watch at another node"
+        error = NoLeaderError(message, detail={"term": self._service.term, "leader_silent_ms": silent_ms})
+        for watch_id in self._require_leader:
+            self._watches.cancel(watch_id, error)
 
     async def _write_news(self) -> None:
         while not self._all_read or self._open:
@@ -137,6 +164,7 @@ class _WatchStream:
         news = await self._watches.next()
         for end in news.ended:  # before any wait, after which another watch may have the id
             self._needs.pop(end.watch_id, None)
+            self._require_leader.discard(end.watch_id)
         await self._check_rights()
         self._open -= len(news.ended)
         return watch_message(self._service, news)

@@ -65,6 +65,7 @@ class FakeNode:
         self.is_serving = True
         self.may_read = True
         self.leader_id = NODE_ID
+        self.leader_silent_ms = 0
         self.on_write: Hook | None = None
         self.on_read: Callable[[ReadConsistency, int], Awaitable[None]] | None = None
         self.staleness_bound_us: int | None = None

@@ -5,7 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, NoReturn
 
-from raftstate.errors import ClosedError, InvalidArgumentError, OutOfRangeError, ResourceExhaustedError
+from raftstate.errors import (
+    ClosedError,
+    InvalidArgumentError,
+    OutOfRangeError,
+    RaftstateError,
+    ResourceExhaustedError,
+)
 from raftstate.server.machine.history import key_value, previous_pair
 from raftstate.server.machine.rows.layout import ChangeKind, KeyChange
 from raftstate.server.machine.types import KeyValue
@@ -59,9 +65,9 @@ class FakeWatches:
         self._next_revision[spec.watch_id] = start_revision
         self._created.append((spec.watch_id, start_revision))
 
-    def cancel(self, watch_id: int) -> None:
+    def cancel(self, watch_id: int, error: RaftstateError | None = None) -> None:
         if self.specs.pop(watch_id, None) is not None:
-            self._ended.append(WatchEnd(watch_id))
+            self._ended.append(WatchEnd(watch_id, error))
             self.wake()
 
     def request_progress(self) -> None:

@@ -17,6 +17,7 @@ from raftstate.errors import (
 )
 from raftstate.pb.v1 import common_pb2, kv_pb2, watch_pb2
 from raftstate.server.machine.types import KeyValue
+from raftstate.server.node.environment import Timing
 from raftstate.server.node.service import WatchEnd, WatchEvent, WatchNews, WatchSpec
 from raftstate.server.rpc.methods import StreamMethod, methods_of, serve
 from raftstate.server.rpc.refusals import RefusedError
@@ -492,3 +493,37 @@ async def test_a_stream_that_the_node_abandons_ends_with_the_reason_even_during_
         "it has not taken 9 bytes",
     )
     assert watches.is_closed
+
+
+async def test_only_watches_that_require_a_leader_end_when_the_node_is_cut_off(served: Served) -> None:
+    served.node.leader_silent_ms = 1_990
+    stream, watches = await open_watch(served, create(1, require_leader=True))
+    await stream.write(cancel(1))
+    await read(stream)
+    for request in (create(1), create(2, require_leader=True)):  # the first one doesn't inherit from its id
+        await stream.write(request)
+        assert (await read(stream)).created
+    served.node.leader_silent_ms = 2_000
+    [ended] = (await read(stream)).canceled
+    error = ended.error
+    assert (ended.watch_id, error.code, error.leader_silent_ms) == (2, common_pb2.ERROR_CODE_NO_LEADER, 2_000)
+    assert list(watches.specs) == [1]
+
+
+@pytest.mark.parametrize(
+    ("election_timeout_ms", "silent_ms", "ends"),
+    [
+        (400, 1_999, False),
+        (400, 2_000, True),
+        (100, 1_999, False),
+        (2_000, 9_999, False),
+        (2_000, 10_000, True),
+    ],
+)
+async def test_a_watch_that_requires_a_leader_ends_at_once_at_a_node_that_is_already_cut_off(
+    served: Served, election_timeout_ms: int, silent_ms: int, ends: bool
+) -> None:
+    served.node.timing = Timing(heartbeat_ms=20, election_timeout_ms=election_timeout_ms)
+    served.node.leader_silent_ms = silent_ms
+    _, watches = await open_watch(served, create(1, start_revision=1, require_leader=True))
+    assert list(watches.specs) == ([] if ends else [1])

@@ -6,11 +6,17 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+from contextlib import AsyncExitStack, closing
+from pathlib import Path
 
+import grpc
 import pytest
 
+from cluster.interface import around
+from cluster.local import LocalServices
 from raftstate import AsyncClient, connect_async
 from raftstate.client.watch.stream import Watcher
+from raftstate.pb.v1 import common_pb2, watch_pb2, watch_pb2_grpc
 from raftstate.supervisor import LocalCluster
 
 pytestmark = [pytest.mark.gate, pytest.mark.processes]
@@ -99,3 +105,30 @@ async def test_a_lock_passes_to_the_next_client_while_the_leader_is_down(cluster
         await asyncio.to_thread(cluster.restart, leader)
         await second.release()
         assert len(await one.range(prefix="l/")) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_a_plain_watch_that_requires_a_leader_ends_only_at_the_node_that_is_cut_off(
+    tmp_path: Path, role: str
+) -> None:
+    create = watch_pb2.WatchCreate(watch_id=1, key=b"k", require_leader=True)
+    with closing(LocalServices(tmp_path / "cluster")) as nodes:
+        await asyncio.to_thread(nodes.start)
+        async with asyncio.timeout(60), AsyncExitStack() as stack:
+            streams = {}
+            for name, endpoint in nodes.endpoints.items():
+                channel = await stack.enter_async_context(grpc.aio.insecure_channel(endpoint))
+                stream = streams[name] = watch_pb2_grpc.WatchStub(channel).Watch()
+                await stream.write(watch_pb2.WatchRequest(create=create))
+                assert (await stream.read()).created
+            async with connect_async(",".join(nodes.endpoints.values()), timeout=30) as client:
+                cut = next(node.name for node in await client.status() if node.role == role)
+            nodes.cut(around(cut, nodes.names))
+            [ended] = (await streams.pop(cut).read()).canceled
+            assert (ended.watch_id, ended.error.code) == (1, common_pb2.ERROR_CODE_NO_LEADER)
+            async with connect_async(",".join(map(nodes.endpoints.get, streams)), timeout=30) as client:
+                await client.put("k", b"v")
+            for stream in streams.values():
+                response = await stream.read()
+                assert (len(response.events), len(response.canceled)) == (1, 0)

@@ -57,8 +57,10 @@ class Watches(Stream):
         if self._watches.get(spec.watch_id) is creating:
             self._hub.begin(self, spec)
 
-    def cancel(self, watch_id: int) -> None:
-        """End a watch. The next news reports it. If the watch has already ended, nothing is reported."""
+    def cancel(self, watch_id: int, error: RaftstateError | None = None) -> None:
+        """End a watch. The next news reports it, with `error` if the client has not asked for the end. If the
+        watch has already ended, nothing is reported.
+        """
         watch = self._watches.get(watch_id)
         if watch is None:
             return
@@ -67,7 +69,7 @@ class Watches(Stream):
             if not watch.ids:
                 self.release(watch)
                 self._hub.groups.forget(watch)
-        self.end_watch(WatchEnd(watch_id))
+        self.end_watch(WatchEnd(watch_id, error))
 
     def request_progress(self) -> None:
         """Make the next news list every watch that is up to date."""
