@@ -1,4 +1,4 @@
-"""Parses and formats host:port and node names, as in settings, URLs and links, and hides their passwords.
+"""Parses and formats host:port and node names, as in settings, URLs and links, and hides secrets in texts.
 Pure functions without name lookups.
 """
 
@@ -17,13 +17,27 @@ _NOT_IN_A_HOST = frozenset("/@?#, ")
 _SECRET_NAMES = r"(?:token|pass(?:word|wd)?|pwd|secret)"
 NAMED_SECRET = re.compile(rf"{_SECRET_NAMES}(?:\s*=|%3D|['\"]\s*:)", re.IGNORECASE)
 """The start of a password in a query, in libpq's or ODBC's keywords, or in JSON."""
-_IN_A_URL = re.compile(r"(://?[^\s:/@]*:)\S+@")
-_AFTER_A_NAME = re.compile(r"((?:password|pwd)\s*=\s*)(?:'[^']*'|[^\s&;]+)", re.IGNORECASE)
+_NAME = r"(?:passw(?:or)?d|pwd|secret|(?:secret|access|refresh|auth|api)[-_]?(?:key|token)|authorization)"
+_QUOTED = r"""b?'(?:\\.|[^'\\\n])*'?|b?"(?:\\.|[^"\\\n])*"?|\{[^}\n]*\}?|\*\*\*(?!\w)"""
+_BARE = r"(?!(?:False|None)\b)(?:basic |bearer |token )?(?:[^\s&;]|[&;](?![\w ]+=))+"
+_SECRETS = (
+    r"(?<!\S)((?>\S*?://?[^\s:/@]*+:))\S+(?=@)",  # postgresql://ann:PASSWORD@host
+    r"(https?://)[^\s:/@]++(?=@)",  # https://TOKEN@host
+    # password=VALUE, "password": VALUE, ("password", VALUE), password: VALUE and --password VALUE
+    rf"""((?:{_NAME}(?:\\*+['"] *+[:,]| *+=(?!=))|(?<![a-z]){_NAME}:|--password ) *+)(?:{_QUOTED}|{_BARE})""",
+    # /path?name=VALUE&name=VALUE, but for the options that say which store a URL of ours means
+    r"""((?:/[^\s/?]*+\?|&)(?!(?:cluster|listen|schema|sslmode|tls)=)[^\s=&?]*+=)[^\s&"<>]*[^\s&"<>'),.:\]]""",
+    r"(\b(?:authorization|cookie): *+)[^\r\n']+",
+    r"(\bbearer )[\w.~+/=-]{8,}",
+)
+"""Each pattern's group is the text before a secret. A service may send any text, so none is quadratic."""
 
 
-def without_passwords(text: str) -> str:
-    """Return a message with *** for each password in it."""
-    return _AFTER_A_NAME.sub(r"\1***", _IN_A_URL.sub(r"\1***@", text))
+def hide_secrets(text: str) -> str:
+    """Return a text with *** for the values of URLs' queries, for passwords and for authorization headers."""
+    for pattern in _SECRETS:
+        text = re.sub(pattern, r"\1***", text, flags=re.IGNORECASE)
+    return text
 
 
 def split_address(address: str) -> tuple[str, int]:

@@ -14,10 +14,12 @@ import re
 import sys
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partialmethod
 from typing import Any
 
+from raftstate._util.address import hide_secrets
 from raftstate._util.exit_cleanup import at_end
 from raftstate._util.threads import Workers, on_own_thread
 
@@ -67,6 +69,24 @@ at_end(_flush)
 def get_logger(name: str) -> Logger:
     """Return the logger of a module."""
     return Logger(name)
+
+
+def hiding_logger(name: str) -> logging.Logger:
+    """Return a logger of `logging` whose records show no secrets."""
+    logger = logging.getLogger(name)
+    logger.addFilter(_hide_in_record)
+    return logger
+
+
+def _hide_in_record(record: logging.LogRecord) -> bool:
+    """Change a record only if it has a secret, since error trackers read its `args` and `exc_info`."""
+    with suppress(Exception):  # an argument can't be shown; the handler reports that
+        trace = logging.Formatter().formatException(record.exc_info) if record.exc_info else ""
+        if (hidden := hide_secrets(trace)) != trace:
+            record.exc_info, record.exc_text = None, hidden
+        if (hidden := hide_secrets(record.getMessage())) != record.getMessage():
+            record.msg, record.args = hidden, ()
+    return True
 
 
 def to_stderr(level: str, format: str = "text") -> None:

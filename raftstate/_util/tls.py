@@ -241,7 +241,7 @@ def _load_certificate(context: ssl.SSLContext, certificate: Path, key: Path) -> 
         elif error.reason == "KEY_VALUES_MISMATCH":
             why = f"{key} is not the key of {certificate}: copy both from the folder that was issued"
         else:
-            why = f"{certificate} and {key} are no certificate and key in PEM, without a password: {error}"
+            why = f"{certificate} and {key} are no certificate and key in PEM, without a password ({error})"
         raise ConfigError(why, field="tls") from error
 
 

@@ -10,7 +10,7 @@ import os
 import sys
 import warnings
 
-from raftstate._util.address import without_passwords
+from raftstate._util.address import hide_secrets
 from raftstate.errors import (
     ConfigError,
     IndefiniteError,
@@ -109,4 +109,4 @@ def _discard_output() -> None:
 
 
 def _print(message: str) -> None:
-    sys.stderr.write(f"raftstate: {without_passwords(message)}\n")
+    sys.stderr.write(f"raftstate: {hide_secrets(message)}\n")

@@ -14,7 +14,7 @@ import typer
 from typer.core import TyperGroup
 
 import raftstate
-from raftstate._util.address import without_passwords
+from raftstate._util.address import hide_secrets
 from raftstate.cli._shared.dashes import Command
 
 
@@ -90,7 +90,7 @@ class _Commands(TyperGroup):
             return super().invoke(ctx)
         except Exception as error:
             if hasattr(error, "format_message") and hasattr(error, "message"):
-                error.message = without_passwords(error.message)
+                error.message = hide_secrets(error.message)
             raise
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:

@@ -8,7 +8,6 @@ The keys are the arguments of `raftstate.connect`. Each may be missing, and so m
 
 from __future__ import annotations
 
-import logging
 import os
 import threading
 from collections.abc import Mapping
@@ -21,6 +20,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
 import raftstate
+from raftstate._util.logs import hiding_logger
 from raftstate.client.api.base import MayLoseCommits
 from raftstate.errors import ConfigError, InvalidArgumentError
 
@@ -39,7 +39,7 @@ _replaced: WeakSet[raftstate.Client] = WeakSet()
 """Clients that have seen lost commits. They stay open while they are in use, to report the loss."""
 _connecting = threading.RLock()
 
-log = logging.getLogger("raftstate.client")
+log = hiding_logger("raftstate.client")
 
 
 def _reset_lock_after_fork() -> None:

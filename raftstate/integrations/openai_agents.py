@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
@@ -32,6 +31,7 @@ except ModuleNotFoundError as error:
     raise ModuleNotFoundError("the OpenAI Agents SDK is missing: pip install openai-agents") from error
 
 import raftstate
+from raftstate._util.logs import hiding_logger
 from raftstate._util.private_names import PrivateNames, require
 from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeError
 from raftstate.integrations._shared.batches import parts
@@ -55,7 +55,7 @@ _COMPACTION = PrivateNames(
 can't tell whether it will be compacted, so each one checks.
 """
 
-log = logging.getLogger(__name__)
+log = hiding_logger(__name__)
 
 _compacting: ContextVar[tuple[RaftSession, Row | None]] = ContextVar("raftstate_compacting")
 """The session that this task has last read for a compaction, and its newest row at that time."""

@@ -1,8 +1,10 @@
 from __future__ import annotations
 
+import re
+
 import pytest
 
-from raftstate._util.address import ADDRESS_FORM, check_new_address, is_loopback, split_address
+from raftstate._util.address import ADDRESS_FORM, check_new_address, hide_secrets, is_loopback, split_address
 from raftstate.errors import ConfigError
 
 
@@ -43,3 +45,45 @@ def test_the_refusal_of_a_mistyped_ipv4_address_names_the_wrong_part(host: str, 
 @pytest.mark.parametrize("host", ["10.77.0.6", "n4", "n4.example.org", "a.b.c.4", "10.b.c.d", "[::1]"])
 def test_valid_new_addresses_are_accepted(host: str) -> None:
     check_new_address(f"{host}:7004")
+
+
+@pytest.mark.parametrize(
+    "shown",
+    [
+        "Server error '500' for url 'https://host/v1?key=***&alt=***'",
+        "Max retries exceeded with url: /v1/generate?key=*** (Caused by ...)",
+        '{"url":"https://host?sig=***","code":7}',
+        "redis://:***@host:6379 and postgresql+psycopg://ann:***@host/app?schema=jobs",
+        "fatal: https://***@host/repository.git",
+        "host=db password=*** user=ann",
+        "Server=db;Pwd=***;User Id=ann",
+        "Login(password=***, name='ann') {'api_key': ***, 'n': 1}",
+        "Authorization: ***\nAccept: text/plain",
+        "{'Authorization': ***} [(b'x-api-key', ***)]",
+        "Illegal header value b'Bearer ***'",
+        "Command '['mysql', '--password', ***]' failed, and so did mysql --password ***",
+    ],
+)
+def test_secrets_are_hidden(shown: str) -> None:
+    text = shown.replace("Authorization: ***", "Authorization: Basic c2VzYW1l")
+    text = re.sub(r"(?<=', |': )\*\*\*|\*\*\*(?=, name)", "'open sesame'", text).replace("***", "ses-a.me_12")
+    assert (hide_secrets(text), hide_secrets(shown)) == (shown, shown)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "WrongPassword: it is too short. Why? a=1",
+        "use render_as_string(hide_password=False), or max_tokens=5",
+        "postgresql://ann@host:5432/app?schema=jobs&sslmode=require",
+        "if password == given:",
+    ],
+)
+def test_other_texts_stay(text: str) -> None:
+    assert hide_secrets(text) == text
+
+
+def test_long_texts_take_linear_time() -> None:
+    """With a pattern that takes quadratic time, this runs into the timeout of the tests."""
+    for part in ("://a:", "/", "/?", "&", "&a", "pwd={", "pwd ", "\\", "http://a"):
+        assert "@" not in hide_secrets(part * (200_000 // len(part)))

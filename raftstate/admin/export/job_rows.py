@@ -38,12 +38,15 @@ from raftstate.models.queue.timeline.events import TimelineRow
 
 EMPTY = Data(b"")
 WAIT = "step wait"
+ERROR = "error"
+"""The data of a dead job's error. They are a row in an export, because earlier releases refuse new fields."""
 
 _TYPES: dict[Element, Any] = {
     WAIT: WaitRecord,
     "step child": JobLink,
     "step outcome": ChildOutcome,
     "step caught": Caught,
+    ERROR: Caught,
     "step causes": Causes,
     "step order": list[Entry],
     "step pause": StepPause,

@@ -19,7 +19,7 @@ from raftstate.admin.export.values import NULL, Data, data_of, optional, raw_of,
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base import records
 from raftstate.models.base.change import Change
-from raftstate.models.base.failures import Failure
+from raftstate.models.base.failures import Failure, rebuild_exception
 from raftstate.models.base.filters import microseconds, moment_of
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX
 from raftstate.models.base.names import map_in_batches
@@ -28,6 +28,7 @@ from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack, unpack
 from raftstate.models.queue.queue import queues
 from raftstate.models.queue.stored import adding, cron
+from raftstate.models.queue.stored.failures import encode_error
 from raftstate.models.queue.stored.limits import NO_LIMITS, QueueLimits
 from raftstate.models.queue.stored.parents import link_in, notify_parent
 from raftstate.models.queue.stored.record import (
@@ -221,6 +222,9 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
         if self.restricted or job.key_hash or job.parent or job.waits or rows.limits != NO_LIMITS:
             job = await adding.restrict(rows, job, None)
         values = {prefix + pack(key): value for key, value in job_rows.rows_of(parts)}
+        details = values.pop(rows.key_in(self.id, job_rows.ERROR), b"")
+        if job.failure is not None:
+            job = replace(job, failure=replace(job.failure, details=details))
         if job.data is None:
             values[rows.key_in(self.id, "data")] = self.data.raw
         deletes = []
@@ -361,6 +365,9 @@ async def _job_lines(rows: JobRows, job: JobRecord) -> list[Line]:
     if job.failure is not None:
         copied = same_fields(job.failure, *_FAILURE_FIELDS)
         fields["failure"] = FailureFields(arguments=optional(job.failure.arguments), **copied)
+        rebuilt = rebuild_exception(job.failure) or Exception()  # most errors need no more than the line
+        if job.status == "dead" and job.failure.details not in (b"", encode_error(rebuilt).details):
+            values[job_rows.ERROR,] = job.failure.details
     line = JobLine(
         queue=str(rows.name),
         id=job.id,

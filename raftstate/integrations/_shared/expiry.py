@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 from threading import Event, Thread
 
 import raftstate
+from raftstate._util.logs import hiding_logger
 from raftstate.errors import ClosedError, RaftstateError
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
@@ -65,7 +65,7 @@ class Sweeper:
             except ClosedError:
                 self._stopping.set()
             except RaftstateError as error:
-                logging.getLogger("raftstate.integrations.expiry").warning(
+                hiding_logger("raftstate.integrations.expiry").warning(
                     "expired items are not deleted yet: %s", error
                 )
         if self.future.set_running_or_notify_cancel():

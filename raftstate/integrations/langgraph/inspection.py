@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from raftstate._util.address import hide_secrets
 from raftstate.errors import NotFoundError
 from raftstate.integrations.langgraph.deltas import history
 from raftstate.integrations.langgraph.plain import PlainSerializer
@@ -195,7 +196,7 @@ def _node_run(node: str, writes: list[tuple[int, str, Any]]) -> NodeRun:
     raised = _as_list(special.get("__interrupt__", []))
     interrupts = [each.get("value") if isinstance(each, dict) else each for each in raised]
     error = special.get("__error__")
-    return NodeRun(node, changes, interrupts, None if error is None else str(error))
+    return NodeRun(node, changes, interrupts, None if error is None else hide_secrets(str(error)))
 
 
 def _as_list(value: Any) -> list[Any]:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from raftstate._util.address import hide_secrets
 from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError, RaftstateError
 from raftstate.models.agent.data import check_and_encode, encode_data, is_class, merge_data, schema_of
 from raftstate.models.agent.extras import Extras, without_stale_timeouts
@@ -189,7 +190,7 @@ class Rules:
 
 def refused(record: AgentRecord, noted: Noted, error: RaftstateError, now_ms: int) -> Outcome:
     """Return the outcome of a refused event. It is counted, but does not reset the agent's idle time."""
-    noted = replace(noted, target=record.state, error=str(error)[:TEXT_CHARACTERS_MAX])
+    noted = replace(noted, target=record.state, error=hide_secrets(str(error))[:TEXT_CHARACTERS_MAX])
     noted = _with_times(record, noted, now_ms)
     if isinstance(error, InvalidArgumentError):
         return Outcome(replace(record, invalid=record.invalid + 1), noted, error)

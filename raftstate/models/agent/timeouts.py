@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import cast
 
+from raftstate._util.logs import hiding_logger
 from raftstate.errors import (
     ConfigError,
     ConflictError,
@@ -27,7 +27,7 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
 from raftstate.protocol.operations import Delete
 
-log = logging.getLogger("raftstate.models.agents")
+log = hiding_logger("raftstate.models.agents")
 
 LOOK_S = 10.0
 """How often a worker looks for new timeouts. It fires those that it has seen on time."""

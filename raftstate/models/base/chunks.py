@@ -16,12 +16,12 @@ error, and never commits a content with holes.
 
 from __future__ import annotations
 
-import logging
 import secrets
 from collections.abc import Awaitable
 from contextlib import suppress
 from typing import cast
 
+from raftstate._util.logs import hiding_logger
 from raftstate.errors import ConflictError, RaftstateError
 from raftstate.models.base.change import Change, commit_all, unmoved
 from raftstate.models.base.names import gather_in_batches
@@ -136,7 +136,7 @@ async def clean_up(deletion: Awaitable[object]) -> None:
     try:
         await deletion
     except RaftstateError as error:
-        logging.getLogger("raftstate.models.pieces").warning(
+        hiding_logger("raftstate.models.pieces").warning(
             "unused pieces stay in the store until later: %s", error
         )
 

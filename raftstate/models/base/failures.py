@@ -12,14 +12,17 @@ from typing import Any
 
 import msgspec
 
+from raftstate._util.address import hide_secrets
 from raftstate.models.codec import codec
 
 _TEXT_MAX, _TRACEBACK_MAX, _ARGUMENTS_BYTES_MAX = 1_000, 4_000, 2_000
+_SEARCHED_MAX = 50_000
+"""Secrets are hidden before a text is cut, since a cut may remove their names. This bounds the time."""
 _PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
 
 
 class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Why a try has failed.
+    """Why a try has failed. `text` and `traceback` are shown to people, so their secrets are hidden.
 
     `module`, `name`: the class of the exception; empty: there was none. `arguments`: empty if they can't be
     kept. `is_final`: the job must not run again. `details`: the data of a dead job's exception.
@@ -38,16 +41,24 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def failure_of(error: BaseException) -> Failure:
     """Return what is stored of an exception. This never raises, because that would end a worker."""
-    kind = type(error)
-    text = f"{kind.__name__}: {message_of(error)}".removesuffix(": ")[:_TEXT_MAX]
-    trace = escape_surrogates(_format_traceback(error, text))[-_TRACEBACK_MAX:]
+    text = _shown(text_of(error))
+    trace = hide_secrets(escape_surrogates(_format_traceback(error, text))[-_SEARCHED_MAX:])[-_TRACEBACK_MAX:]
     try:
         arguments = codec.encode(error.args)
     except Exception:  # noqa: BLE001 - they are no data, or they refuse to be read
         arguments = b""
     is_small = len(arguments) <= _ARGUMENTS_BYTES_MAX
-    module = "__main__" if kind.__module__ == "__mp_main__" else kind.__module__  # its name in a child
-    return Failure(text, trace, module, kind.__qualname__, arguments if is_small else b"")
+    module, _, name = path_of(type(error)).partition(":")
+    return Failure(text, trace, module, name, arguments if is_small else b"")
+
+
+def text_of(error: BaseException) -> str:
+    """Return the class and the message of an exception, with its secrets."""
+    return f"{type(error).__name__}: {message_of(error)}".removesuffix(": ")
+
+
+def _shown(text: str) -> str:
+    return hide_secrets(text[:_SEARCHED_MAX])[:_TEXT_MAX]
 
 
 def message_of(error: BaseException) -> str:
@@ -100,6 +111,11 @@ def add_note(error: Exception, note: str) -> None:
     vars(error)["__notes__"] = [*vars(error).get("__notes__", ()), note]
 
 
+def path_of(kind: type) -> str:
+    """Return the stored name of a class, "module:qualname". A child process has another name for __main__."""
+    return f"{kind.__module__.replace('__mp_main__', '__main__')}:{kind.__qualname__}"
+
+
 def loaded_class(module: str, name: str) -> type[Any] | None:
     """Return a class by its qualified name; None: this process has not imported it."""
     # Nothing is imported, so a writer to the queue can't make its readers run arbitrary code.
@@ -116,6 +132,6 @@ def rebuild_exception(failure: Failure) -> Exception | None:
     if kind is not None and issubclass(kind, Exception) and not issubclass(kind, StopIteration):
         with suppress(Exception):  # its constructor wants other arguments; the caller gets JobFailedError
             error = kind(*codec.decode(failure.arguments))
-            if failure_of(error).text == failure.text:
+            if _shown(text_of(error)) == _shown(failure.text):
                 return error
     return None

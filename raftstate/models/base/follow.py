@@ -12,7 +12,6 @@ All readers of one object in a process share one watch. Those at the same positi
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import time
 from collections import deque
@@ -26,6 +25,7 @@ from weakref import WeakValueDictionary
 import msgspec
 from typing_extensions import TypeVar
 
+from raftstate._util.logs import hiding_logger
 from raftstate._util.loop_calls import Call
 from raftstate._util.sync_wrapper import UntilClosed, until_cancelled
 from raftstate.errors import (
@@ -56,7 +56,7 @@ _COMMENT = ": keep-alive\n\n"
 _LINE_BREAKS = {each: f"\\u{each:04x}" for each in (0x85, 0x2028, 0x2029)}
 """JSON may hold these as they are, but clients that use `str.splitlines` would cut an event there."""
 
-log = logging.getLogger("raftstate.models.following")
+log = hiding_logger("raftstate.models.following")
 
 
 class Update(msgspec.Struct, frozen=True):

@@ -13,7 +13,6 @@ is unknown. Then the thing is not deleted, but stamped with the current time.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
@@ -22,6 +21,7 @@ from typing import Any
 
 import msgspec
 
+from raftstate._util.logs import hiding_logger
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError, PermissionDeniedError
 from raftstate.models.base import records
 from raftstate.models.base.change import Change, unmoved
@@ -260,6 +260,6 @@ async def clear_few(store: Store, prefix: tuple[Element, ...], clear: Clear, tim
     except PermissionDeniedError:
         return  # this role has the rights to its own thing only
     except DataLossError as error:  # the damage of another thing is no reason to refuse this write
-        logging.getLogger("raftstate.models.keeping").warning(
+        hiding_logger("raftstate.models.keeping").warning(
             "something that may have expired was not deleted: %s", error
         )

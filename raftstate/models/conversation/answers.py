@@ -7,7 +7,6 @@ and as a message at the end.
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import secrets
 import socket
@@ -16,6 +15,7 @@ from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
+from raftstate._util.logs import hiding_logger
 from raftstate._util.sync_wrapper import SyncWrapper, blocking
 from raftstate.errors import (
     ConflictError,
@@ -46,7 +46,7 @@ PAUSE_S = 0.25
 _PART_CHARACTERS_MAX = 250_000
 """A part must fit into a transaction of an etcd."""
 
-log = logging.getLogger("raftstate.models.answers")
+log = hiding_logger("raftstate.models.answers")
 
 
 def check_free(what: str, question: str, begun: Unfinished | None, attempt: int = 0) -> None:

@@ -9,13 +9,13 @@ also writes its index row and its rows in the owner's lists.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
 from msgspec.structs import replace
 
+from raftstate._util.logs import hiding_logger
 from raftstate.errors import ConflictError, NotFoundError, OutOfRangeError
 from raftstate.models.base.arguments import check_whole, name_component
 from raftstate.models.base.change import Change, commit
@@ -47,7 +47,7 @@ _EDITS_WITH_HEAD_MAX = 3
 busy conversation the edit could conflict for ever. Later attempts leave them to a separate write.
 """
 
-log = logging.getLogger("raftstate.models.conversation")
+log = hiding_logger("raftstate.models.conversation")
 
 
 class AsyncConversation(ConversationQuestions):

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable
 
+from raftstate._util.logs import hiding_logger
 from raftstate.errors import ConflictError, FailedPreconditionError
 from raftstate.models.agent.agent import agents
 from raftstate.models.base.arguments import owner_component
@@ -26,7 +26,7 @@ from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow, wor
 from raftstate.models.workflow.lists import Wanted, workflows
 from raftstate.models.workflow.workflow import AsyncWorkflow
 
-log = logging.getLogger("raftstate.models.forget")
+log = hiding_logger("raftstate.models.forget")
 
 _PASSES_MAX = 10
 

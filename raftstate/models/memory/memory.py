@@ -7,7 +7,6 @@ the store only through `caller.step`, so that a sync program's `embed` runs on t
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from heapq import nlargest
@@ -15,6 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from raftstate._util.logs import hiding_logger
 from raftstate.errors import (
     FailedPreconditionError,
     InvalidArgumentError,
@@ -44,7 +44,7 @@ from raftstate.models.memory.writes import (
     write_each,
 )
 
-log = logging.getLogger("raftstate.models.memory")
+log = hiding_logger("raftstate.models.memory")
 
 _RENEWED_TOGETHER_MAX = 10
 """How many memories one call renews within `together`, where all must fit into one transaction."""

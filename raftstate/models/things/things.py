@@ -5,9 +5,9 @@ A *thing* is one object that a user can name, such as a job or a conversation; s
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 
+from raftstate._util.logs import hiding_logger
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base.names import as_async, gather_in_batches, map_in_batches
 from raftstate.models.base.scan import delete_in_batches, scan
@@ -20,7 +20,7 @@ from raftstate.models.things.jobs import Jobs
 from raftstate.models.things.model import Model, Names, Thing
 from raftstate.models.workflow.expiry import INDEX as WORKFLOW_INDEX
 
-log = logging.getLogger("raftstate.models")
+log = hiding_logger("raftstate.models")
 
 _MODELS: tuple[type[Model], ...] = (
     Jobs,

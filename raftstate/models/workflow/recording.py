@@ -6,13 +6,13 @@ A claim that only reads leaves no trace: it creates no workflow, and does not re
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
 
 import msgspec
 
+from raftstate._util.logs import hiding_logger
 from raftstate.errors import ConflictError, DataLossError, RaftstateError
 from raftstate.models.base import telemetry
 from raftstate.models.base.change import Change, claim_ended
@@ -39,7 +39,7 @@ from raftstate.models.workflow.runs import (
 )
 from raftstate.protocol.operations import Delete, Put
 
-log = logging.getLogger("raftstate.models.runs")
+log = hiding_logger("raftstate.models.runs")
 
 
 class Recording:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Awaitable, Callable
 from typing import Literal, Protocol, TypeVar
@@ -10,6 +9,7 @@ from typing import Literal, Protocol, TypeVar
 import msgspec
 
 from raftstate._util.exit_cleanup import at_end
+from raftstate._util.logs import hiding_logger
 from raftstate._util.threads import Workers, on_own_thread
 from raftstate.errors import ConflictError
 from raftstate.models.base import telemetry
@@ -105,8 +105,8 @@ class Reporter:
 def _call(listener: Listener, report: Report) -> None:
     try:
         listener(report)
-    except Exception:
-        logging.getLogger("raftstate.models.reports").exception(
+    except Exception:  # noqa: BLE001 - it is logged
+        hiding_logger("raftstate.models.reports").exception(
             "on_checkpoint failed for a %s of workflow %r; the workflow goes on",
             report.operation,
             report.workflow,

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-import logging
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
@@ -18,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 import msgspec
 
+from raftstate._util.logs import hiding_logger
 from raftstate._util.loop_lock import LoopLock
 from raftstate.errors import (
     ConflictError,
@@ -57,7 +57,7 @@ from raftstate.protocol.limits import as_seconds
 if TYPE_CHECKING:
     from raftstate.models.workflow.run import AsyncWorkflowRun
 
-log = logging.getLogger("raftstate.models")
+log = hiding_logger("raftstate.models")
 
 T = TypeVar("T")
 

@@ -1,6 +1,8 @@
-"""A job can be retried from a step after it has moved to another store."""
+"""A job can be retried from a step after it has moved to another store, and keeps its error."""
 
 from __future__ import annotations
+
+from decimal import Decimal
 
 import pytest
 
@@ -34,3 +36,23 @@ def test_the_order_of_calls_and_their_keys_outlast_an_import(source: Place, targ
     assert not job.send("ok", id="once")
     queue.work(run, until_empty=True)
     assert [(len(each), len(set(each))) for each in keys.values()] == [(1, 1), (2, 2), (3, 3)]
+
+
+class DeclinedError(Exception):
+    def __init__(self, *, amounts: list[Decimal]) -> None:
+        super().__init__("declined")
+        self.amounts = amounts
+
+
+def test_a_dead_job_s_error_keeps_its_attributes(source: Place, target: Place) -> None:
+    def run(job: Job) -> None:
+        raise DeclinedError(amounts=[Decimal("9.90")])
+
+    queue = source.store.queue("q", retries=0)
+    queue.add(id="x")
+    queue.work(run, until_empty=True)
+    lines = source.export()
+    target.take(lines)
+    with pytest.raises(DeclinedError) as raised:
+        target.store.queue("q").job("x").result(0)
+    assert (raised.value.amounts, target.export()) == ([Decimal("9.90")], lines)

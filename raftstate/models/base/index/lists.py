@@ -13,7 +13,6 @@ A list may still name a thing that an earlier release has changed or deleted, so
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping
 from contextlib import aclosing, suppress
 from typing import NamedTuple
@@ -21,6 +20,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
+from raftstate._util.logs import hiding_logger
 from raftstate.errors import DataLossError, InvalidArgumentError, PermissionDeniedError
 from raftstate.models.base import records
 from raftstate.models.base.change import Change
@@ -36,7 +36,7 @@ from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.models.codec.codec import encode_row
 from raftstate.protocol.operations import Delete
 
-log = logging.getLogger("raftstate.models.index")
+log = hiding_logger("raftstate.models.index")
 
 SMALL_KEYS_MAX = 2_000
 """The most keys that a store can have and count as small. Checking them takes only a few requests."""

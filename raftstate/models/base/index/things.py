@@ -12,13 +12,13 @@ the checks in `lists` find its things.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Collection, Sequence
 from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
 
 import msgspec
 
+from raftstate._util.logs import hiding_logger
 from raftstate.errors import PermissionDeniedError, RaftstateError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.index.rows import IndexEntry, IndexRows, entry_in
@@ -32,7 +32,7 @@ from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 from raftstate.protocol.types import DeleteResult, PutResult
 
-log = logging.getLogger("raftstate.models.index")
+log = hiding_logger("raftstate.models.index")
 
 _GUARDED_ATTEMPTS = 3
 """How many attempts of `repair` guard against concurrent writes. Later ones may miss the newest write."""

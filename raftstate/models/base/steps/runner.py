@@ -17,6 +17,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, NoReturn, ParamSpec
 
+from raftstate._util.address import hide_secrets
 from raftstate.errors import ConflictError, InvalidArgumentError, JobCancelledError, RaftstateError
 from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import plain_name
@@ -279,7 +280,7 @@ class StepRunner:
         if (cancel := _cancel_in(error)) is not None:  # from a step within this one
             raise cancel
         if isinstance(error, self.options.keep_errors):
-            message, kind = message_of(error), type(error).__qualname__
+            message, kind = hide_secrets(message_of(error)), type(error).__qualname__
 
             async def note_and_store(seconds: float | None) -> StepResult:
                 await self._note_attempt(name, attempt, error)

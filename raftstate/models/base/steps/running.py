@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import logging
 import time
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from raftstate._util.logs import hiding_logger
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.base.outages import OUTAGES
 from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.steps.threads import ThreadCall
 from raftstate.models.base.tuples import Element, pack
 
-log = logging.getLogger("raftstate.models.steps")
+log = hiding_logger("raftstate.models.steps")
 
 FINISH_S = 60.0
 """How long steps without a timeout may go on after the code that has begun them has ended."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import reprlib
 from collections.abc import Mapping, Sequence
 
+from raftstate._util.address import hide_secrets
 from raftstate.models.base.failures import escape_surrogates
 
 _ARGUMENT_MAX, _TEXT_MAX = 300, 1_000
@@ -18,7 +19,7 @@ _short.maxlevel = 3
 def describe_arguments(args: Sequence[object], kwargs: Mapping[str, object]) -> str:
     """Return arguments as they would appear in a call, such as `'ann', limit=3`. Long ones are cut."""
     text = ", ".join([*map(_repr, args), *(f"{name}={_repr(each)}" for name, each in kwargs.items())])
-    text = escape_surrogates(text)
+    text = hide_secrets(escape_surrogates(text))
     return text if len(text) <= _TEXT_MAX else f"{text[: _TEXT_MAX - 3]}..."
 
 

@@ -1,12 +1,13 @@
 """Stores an exception that a job's function has caught, and rebuilds it in a later run.
 
-The replay then gets the same class with the same data, and so takes the same branch.
+The replay then gets the same class with the same data, and so takes the same branch. An attribute comes back
+equal, or reading it raises an error that says why it is missing.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from types import MemberDescriptorType
 from typing import Any, NoReturn
 
@@ -14,29 +15,23 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import JobCancelledError, JobFailedError
-from raftstate.models.base.failures import (
-    Failure,
-    add_note,
-    escape_surrogates,
-    failure_of,
-    loaded_class,
-    rebuild_exception,
-)
+from raftstate.models.base import failures
+from raftstate.models.base.failures import Failure, add_note, escape_surrogates, failure_of, path_of, text_of
 from raftstate.models.codec import codec
+from raftstate.models.queue.stored.exact import PackError, pack, unpack
 from raftstate.models.queue.stored.http_parts import Headers, HttpPart, StoredHttp, headers_in
 from raftstate.models.queue.stored.validation_errors import VALIDATION_ERROR, Validation
 
-_ATTRIBUTE_BYTES_MAX, _ALL_BYTES_MAX, _ATTRIBUTES_MAX = 8_000, 24_000, 30
-_MEMBERS_MAX, _DEPTH_MAX, _HTTP_PARTS_MAX = 8, 2, 3
-_MESSAGE_MAX = 1_000
-_WITH_DATA = OSError, ImportError, SyntaxError, UnicodeDecodeError, UnicodeEncodeError
-"""Python's own exceptions whose slots hold data that handlers read."""
+_BYTES_MAX, _DEPTH_MAX, _MESSAGE_MAX, _REASON_MAX = 100_000, 3, 1_000, 200
+_LIMITS = (64_000, 100), (8_000, 100), (1_000, 100), (1_000, 8)
+"""The bytes of each error's attributes, and the members of each group. The first pair that fits is used."""
 _OLDER_NAMES = {"re:PatternError": "re:error"}
 """Python 3.13 has renamed these, and a worker with an older Python may go on with the job."""
 _NOT_LOADED = (
     "The class {} is not loaded in this worker, so `except` misses it. Import it at the top of the job's"
     " module, and without `lazy`."
 )
+_MISSING = "this {} was stored, and has no attribute {!r} any more ({}). Read it where the error is raised"
 _PLAIN_TYPES = type(None), bool, int, float, str, bytes, list, dict
 
 
@@ -44,10 +39,11 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
     """A stored exception."""
 
     failure: Failure
+    """Its text keeps the secrets, because a handler may read it. So it must not be shown."""
     classes: list[str]
     """Its class and its bases."""
     attributes: dict[str, bytes]
-    """The attributes that can be encoded, and are small."""
+    """The plain form of each attribute that has one. Earlier releases read this and `types`."""
     types: dict[str, str] = {}
     """The classes of the attributes that are no plain data, such as an enum or a Decimal."""
     http: dict[str, HttpPart] = {}
@@ -61,54 +57,68 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
     """For a join, the first of its children that have failed."""
     validation: Validation | None = None
     group_message: str = ""
+    exact: dict[str, bytes] = {}
+    """The attributes that their plain form would change; see `exact`."""
+    missing: dict[str, str] = {}
+    """For each attribute that is not stored, the reason."""
 
     @classmethod
-    def of(cls, error: Exception, depth: int = 0) -> Caught:
+    def of(cls, error: Exception) -> Caught:
         """Return what is stored of an exception."""
-        caught = cls(failure_of(error), [_path(each) for each in type(error).__mro__], {}, {}, {}, {})
-        named = _slot_values(error) | vars(error)
-        for name, value in list(named.items())[:_ATTRIBUTES_MAX]:
-            with suppress(Exception):  # it is no data, or it refuses to be read
-                caught._add_attribute(name, value)
+        for room, members_max in _LIMITS:
+            caught = cls._of(error, room, members_max, 0)
+            if len(msgspec.msgpack.encode(caught)) <= _BYTES_MAX:
+                break
+        return caught
+
+    @classmethod
+    def _of(cls, error: Exception, room: int, members_max: int, depth: int) -> Caught:
+        def inner(other: Exception) -> Caught:
+            if depth == _DEPTH_MAX:
+                raise ValueError("errors are nested too deeply in it")
+            return cls._of(other, room, members_max, depth + 1)
+
+        failure = replace(failure_of(error), text=text_of(error)[:room])
+        failure = replace(failure, traceback="") if depth else failure  # the outermost one shows them all
+        caught = cls(failure, [*map(path_of, type(error).__mro__)], {})
+        caught._add_attributes(error, room, lambda other: msgspec.msgpack.encode(inner(other)))
         if VALIDATION_ERROR in caught.classes:
             with suppress(Exception):  # its context refuses to be shown; the replay still gets the class
                 caught = replace(caught, validation=Validation.of(error))
         if isinstance(error, ExceptionGroup):
             caught = replace(caught, group_message=escape_surrogates(str(error.message))[:_MESSAGE_MAX])
-        if depth:  # the outermost traceback shows them all
-            caught = replace(caught, failure=replace(caught.failure, traceback=""))
         if depth == _DEPTH_MAX:
             return caught
-        members = error.exceptions[:_MEMBERS_MAX] if isinstance(error, ExceptionGroup) and not depth else ()
-        cause = cls.of(error.__cause__, depth + 1) if isinstance(error.__cause__, Exception) else None
-        return replace(caught, members=[cls.of(each, _DEPTH_MAX) for each in members], cause=cause)
+        members = error.exceptions[:members_max] if isinstance(error, ExceptionGroup) else ()
+        cause = inner(error.__cause__) if isinstance(error.__cause__, Exception) else None
+        return replace(caught, members=[*map(inner, members)], cause=cause)
 
     @property
     def is_cancel(self) -> bool:
         """Whether it is a tidy cancel."""
-        return _path(JobCancelledError) in self.classes
+        return path_of(JobCancelledError) in self.classes
 
-    def _add_attribute(self, name: str, value: object) -> None:
-        is_plain = type(value) in _PLAIN_TYPES
-        msgspec.msgpack.encode(name)  # what can't be encoded must fail here, where it costs one attribute
-        if not is_plain and (part := HttpPart.of(value)) is not None and not _has_fields(value):
-            if len(self.http) < _HTTP_PARTS_MAX and msgspec.msgpack.encode(part):
-                self.http[name] = part
-        elif not is_plain and name in ("headers", "hdrs") and (headers := headers_in(value)) is not None:
-            self.headers[name] = headers
-        else:
-            encoded = codec.encode(value, as_fields=True)
-            room = _ALL_BYTES_MAX - sum(map(len, self.attributes.values()))
-            if len(encoded) <= min(room, _ATTRIBUTE_BYTES_MAX):
-                self.attributes[name] = encoded
-                if not is_plain:
-                    self.types[name] = _path(type(value))
+    def _add_attributes(self, error: Exception, room: int, pack_error: PackError) -> None:
+        """Store each attribute, or why it is missing. The small ones get room first."""
+        forms = {}
+        for name, value in (_slot_values(error) | vars(error)).items():
+            if isinstance(name, str) and name.isprintable():
+                try:
+                    form = _forms_of(name, value, room, pack_error)
+                    forms[name] = len(msgspec.msgpack.encode(form)), form
+                except Exception as why:  # noqa: BLE001 - it is no data, or it refuses to be read
+                    self.missing[name] = text_of(why)[:_REASON_MAX]
+        for name, (size, form) in sorted(forms.items(), key=lambda each: each[1][0]):
+            room -= size
+            for field, stored in (form if room >= 0 else {"missing": "it is too large"}).items():
+                getattr(self, field)[name] = stored
+        self.missing.update(vars(error).get("_stored_missing", {}))  # as a child's error may have
 
     def exception(self) -> Exception:
         """Return the exception. If this process has not imported its class, it has the nearest base."""
         text = self.failure.text.partition(": ")[2]
-        is_from_child = _path(JobFailedError) in self.classes
-        error = rebuild_exception(self.failure)
+        is_from_child = path_of(JobFailedError) in self.classes
+        error = failures.rebuild_exception(self.failure)
         if error is not None and is_from_child == isinstance(error, JobFailedError):
             return self.restore_attributes(error)
         if not is_from_child:
@@ -126,23 +136,34 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         return error
 
     def restore_attributes(self, error: Exception) -> Exception:
-        """Give an exception the stored attributes, and return it."""
-        values: dict[str, Any] = {name: self._decode_attribute(name) for name in self.attributes}
-        values |= {name: StoredHttp(part) for name, part in self.http.items()}
-        values |= {name: Headers(pairs) for name, pairs in self.headers.items()}
-        slots = _slots_of(type(error))
-        for name, value in values.items():
-            if name in slots:
-                slots[name].__set__(error, value)
-            else:
-                vars(error)[name] = value
+        """Give an exception the stored attributes, and return it. If one is missing, return a stand-in."""
+        slots, missing = _slots_of(type(error)), dict(self.missing)
+        for name in {**self.attributes, **self.exact, **self.http, **self.headers}:
+            try:
+                if name in slots:
+                    slots[name].__set__(error, self._decode_attribute(name))
+                else:
+                    vars(error)[name] = self._decode_attribute(name)
+            except Exception as why:  # noqa: BLE001 - its class is not loaded here, or has changed
+                missing[name] = text_of(why)[:_REASON_MAX]
+        if missing and type(error) not in _stand_ins.values():
+            return self.stand_in(self.failure.text.partition(": ")[2], isinstance(error, JobFailedError))
+        if missing:
+            vars(error)["_stored_missing"] = missing
         if self.cause is not None:
             object.__setattr__(error, "__cause__", self.cause.exception())
         return error
 
     def _decode_attribute(self, name: str) -> Any:
+        if name in self.exact:
+            packed = msgspec.msgpack.decode(self.exact[name])
+            return unpack(packed, lambda raw: codec.decode_row(raw, Caught, "an error").exception())
+        if name in self.http:
+            return StoredHttp(self.http[name])
+        if name in self.headers:
+            return Headers(self.headers[name])
         module, _, qualified = self.types.get(name, ":").partition(":")
-        if (kind := loaded_class(module, qualified)) is not None:
+        if (kind := failures.loaded_class(module, qualified)) is not None:
             with suppress(Exception):  # the class has changed, so plain data are all there is
                 return codec.decode(self.attributes[name], kind)
         return codec.decode(self.attributes[name])
@@ -154,7 +175,7 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         """
         stand_ins = set(_stand_ins.values())
         # A class that a function defines exists once for each call. The newest comes last.
-        known = {_path(each): each for each in _with_subclasses(Exception) if each not in stand_ins}
+        known = {path_of(each): each for each in _with_subclasses(Exception) if each not in stand_ins}
         text = self.failure.text.partition(": ")[2]
         for kind in filter(None, (known.get(path) or _renamed(path) for path in self.classes)):
             with suppress(Exception):  # it wants other arguments, or has no subclasses; so a base is next
@@ -167,11 +188,11 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
                 arguments = codec.decode(self.failure.arguments) if self.failure.arguments else (text,)
                 Exception.__init__(error, *arguments)  # a frozen dataclass refuses to set `args`
                 return error
-        return Exception(text)
+        return class_for(Exception)(text)
 
     def _allocate(self, kind: type[Exception]) -> Exception:
         """Return a bare instance. Raises TypeError for a compiled class that needs arguments."""
-        if VALIDATION_ERROR in map(_path, kind.__mro__):
+        if VALIDATION_ERROR in map(path_of, kind.__mro__):
             return (self.validation or Validation.from_text(self.failure.text)).create(kind)
         for base in kind.__mro__:
             if issubclass(base, Exception):
@@ -188,17 +209,35 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         )
         for stored, rebuilt in ((self, error), *members):
             path = stored.classes[0]
-            if path != _path(type(rebuilt)) and not _renamed(path):
+            if path != path_of(type(rebuilt)) and not _renamed(path):
                 add_note(error, _NOT_LOADED.format(path))
         return error
 
 
-def _slots_of(kind: type[Exception]) -> dict[str, MemberDescriptorType]:
+def _forms_of(name: str, value: object, room: int, pack_error: PackError) -> dict[str, object]:
+    """Return the entries of an attribute, by the fields of `Caught`. Raises if it would come back changed."""
+    forms: dict[str, object] = {}
+    is_plain = type(value) in _PLAIN_TYPES
+    if not is_plain and name in ("headers", "hdrs") and (headers := headers_in(value)) is not None:
+        forms["headers"] = headers
+    elif name != "args":  # earlier releases find those in the `Failure`
+        with suppress(Exception):  # it has no plain form
+            forms["attributes"] = codec.encode(value, as_fields=True)
+            forms |= {} if is_plain else {"types": path_of(type(value))}
+    if not forms and (part := HttpPart.of(value, room // 2)) is not None:
+        forms["http"] = part
+    with suppress(Exception) if "http" in forms or "headers" in forms else nullcontext():  # these stand in
+        if (packed := msgspec.msgpack.encode(pack(value, pack_error))) != forms.get("attributes"):
+            forms["exact"] = packed
+    return forms
+
+
+def _slots_of(kind: type[Exception]) -> dict[str, Any]:
     """Return the slots of a class by name. They hold the attributes that `vars` does not show."""
-    return {
+    return {"args": BaseException.args} | {
         name: member
         for base in reversed(kind.__mro__)
-        if base in _WITH_DATA or "__slots__" in vars(base)
+        if base not in (BaseException, BaseExceptionGroup, AttributeError)  # its `obj` may be anything
         for name, member in vars(base).items()
         if isinstance(member, MemberDescriptorType)
     }
@@ -211,15 +250,9 @@ def _slot_values(error: Exception) -> dict[str, object]:
         with suppress(AttributeError):  # it is not set
             value = slot.__get__(error)
             # Python's own slots read as None if they are not set. Setting them would change the error's text.
-            if value is not None or slot.__objclass__ not in _WITH_DATA:
+            if value is not None or "__slots__" in vars(slot.__objclass__):
                 values[name] = value
     return values
-
-
-def _has_fields(value: object) -> bool:
-    """Return whether a value is a dataclass, struct or Pydantic model, even if it has an HTTP status."""
-    markers = "__dataclass_fields__", "__struct_fields__", "model_dump"
-    return any(hasattr(type(value), name) for name in markers)
 
 
 _stand_ins: dict[tuple[type, bool], type[Exception]] = {}
@@ -234,8 +267,15 @@ def _stand_in_for(kind: type[Exception], is_from_child: bool) -> type[Exception]
     def text(error: Exception) -> str:
         return str(vars(error).get("_stored_text", ""))
 
+    def read(error: Exception, name: str) -> object:
+        values = object.__getattribute__(error, "__dict__")
+        if name in values.get("_stored_missing", ()) and name not in values:
+            missing(error, name)  # or a default of the class would pass for the value
+        return kind.__getattribute__(error, name)
+
     def missing(error: Exception, name: str) -> NoReturn:
-        raise AttributeError(f"this {kind.__name__} was stored, and has no attribute {name!r} any more")
+        why = vars(error).get("_stored_missing", {}).get(name, "it is not among the stored attributes")
+        raise AttributeError(_MISSING.format(kind.__name__, name, why))
 
     def pickled(error: Exception) -> tuple[type, tuple[str]]:
         return JobFailedError if is_from_child else Exception, (text(error),)
@@ -245,22 +285,17 @@ def _stand_in_for(kind: type[Exception], is_from_child: bool) -> type[Exception]
         if is_from_child and not issubclass(kind, JobFailedError):
             bases = (JobFailedError,) if issubclass(JobFailedError, kind) else (kind, JobFailedError)
         names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
-        methods = {"__str__": text, "__getattr__": missing, "__reduce__": pickled}
+        methods = {"__str__": text, "__getattribute__": read, "__getattr__": missing, "__reduce__": pickled}
         # From Python 3.14 on, ValueError and its like inherit their constructor, so ours would win.
         methods["__init__"] = bases[0].__init__  # type: ignore[misc]
         _stand_ins[kind, is_from_child] = type(kind.__name__, bases, {**names, **methods})
     return _stand_ins[kind, is_from_child]
 
 
-def _path(kind: type) -> str:
-    """Return the stored name of a class, "module:qualname"."""
-    return f"{kind.__module__.replace('__mp_main__', '__main__')}:{kind.__qualname__}"
-
-
 def _renamed(path: str) -> type[Exception] | None:
     """Return a class that has another name here, as after an upgrade that keeps the old name as an alias."""
     module, _, name = _OLDER_NAMES.get(path, path).partition(":")
-    kind = loaded_class(module, name)
+    kind = failures.loaded_class(module, name)
     return kind if kind is not None and issubclass(kind, Exception) else None
 
 

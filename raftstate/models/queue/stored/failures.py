@@ -15,7 +15,6 @@ from raftstate.models.queue.stored.caught import Caught
 
 RESULT_BYTES_MAX = 1_000_000
 """A result must fit into a transaction of any store."""
-_DETAILS_BYTES_MAX = 100_000
 
 
 def encode_result(result: object) -> bytes | Failure:
@@ -45,10 +44,8 @@ def encode_error(error: BaseException) -> Failure:
     if not isinstance(error, Exception):
         return failure_of(error)
     caught = Caught.of(error)
-    details = msgspec.msgpack.encode(msgspec.structs.replace(caught, failure=Failure("")))
-    if len(details) > _DETAILS_BYTES_MAX:
-        details = b""
-    return msgspec.structs.replace(caught.failure, is_final=is_final(error), details=details)
+    details = msgspec.msgpack.encode(msgspec.structs.replace(caught, failure=Failure(caught.failure.text)))
+    return msgspec.structs.replace(failure_of(error), is_final=is_final(error), details=details)
 
 
 def exception_of(failure: Failure, what: str) -> Exception:
@@ -57,15 +54,17 @@ def exception_of(failure: Failure, what: str) -> Exception:
     If the class's constructor can't rebuild it, the result is an instance of both classes.
     """
     error, message = failures.rebuild_exception(failure), f"{what} has failed for good: {failure.text}"
-    with suppress(DataLossError):  # an earlier release or an import has left the details out
+    with suppress(DataLossError):  # an earlier release has left the details out
         caught = codec.decode_row(failure.details, Caught, "the error of a job")
-        caught = msgspec.structs.replace(caught, failure=failure)
+        text = caught.failure.text or failure.text  # with its secrets; earlier releases have it only once
+        caught = msgspec.structs.replace(caught, failure=msgspec.structs.replace(failure, text=text))
         if error is not None:
-            caught.restore_attributes(error)
+            error = caught.restore_attributes(error)
         elif loaded_class(failure.module, failure.name) is not None:
-            error = caught.stand_in(message, is_from_child=True)
+            error = caught.stand_in(f"{what} has failed for good: {text}", is_from_child=True)
             for name, value in vars(JobFailedError(message)).items():
-                vars(error).setdefault(name, value)
+                if name not in caught.missing and not hasattr(type(error), name):
+                    vars(error).setdefault(name, value)
     if error is None:
         error = JobFailedError(message)
     if failure.traceback:

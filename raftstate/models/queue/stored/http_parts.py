@@ -18,8 +18,9 @@ _FIELDS = (
     *("status_code", "status", "reason", "reason_phrase", "method", "encoding"),
     *("ok", "is_success", "is_redirect", "is_error", "is_client_error", "is_server_error"),
 )
-_SECRET_HEADERS = {"authorization", "proxy-authorization", "cookie", "set-cookie"}
-_BODY_BYTES_MAX, _HEADER_LENGTH_MAX, _HEADERS_MAX = 8_000, 200, 50
+SECRET_HEADERS = {"authorization", "proxy-authorization", "cookie", "set-cookie"}
+_HEADER_LENGTH_MAX = 200
+_LEFT_OUT = "(not stored)"
 
 
 class Headers(Mapping[str, str]):
@@ -29,26 +30,28 @@ class Headers(Mapping[str, str]):
         self._pairs = pairs
 
     def __getitem__(self, name: str) -> str:
+        if self._pairs[name.lower()] == _LEFT_OUT:  # no KeyError, which `get` would turn into None
+            raise LookupError(f"this error was stored without its header {name!r}, which is secret or long")
         return self._pairs[name.lower()]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._pairs)
+        return (name for name, value in self._pairs.items() if value != _LEFT_OUT)
 
     def __len__(self) -> int:
-        return len(self._pairs)
+        return sum(1 for _ in self)
 
     def __repr__(self) -> str:
         return repr(self._pairs)
 
 
 def headers_in(headers: Any) -> dict[str, str] | None:
-    """Return the headers to store, without secret or long ones; None: the object has no `items` method."""
+    """Return the headers to store, without secret or long values; None: the object has no `items`."""
     if not callable(getattr(type(headers), "items", None)):
         return None
-    pairs = [(_text(name).lower(), _text(value)) for name, value in headers.items()]
-    public = [(name, value) for name, value in pairs if name not in _SECRET_HEADERS]
-    short = [(name, value) for name, value in public if max(len(name), len(value)) <= _HEADER_LENGTH_MAX]
-    return dict(short[:_HEADERS_MAX])
+    items = (headers._pairs if isinstance(headers, Headers) else headers).items()
+    pairs = {_text(name).lower(): _text(value) for name, value in items}
+    left_out = [name for name in pairs if name in SECRET_HEADERS or len(pairs[name]) > _HEADER_LENGTH_MAX]
+    return pairs | dict.fromkeys(left_out, _LEFT_OUT)
 
 
 class HttpPart(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -62,20 +65,20 @@ class HttpPart(msgspec.Struct, frozen=True, omit_defaults=True):
     body: bytes | None = None
 
     @classmethod
-    def of(cls, value: Any) -> HttpPart | None:
+    def of(cls, value: Any, body_bytes_max: int) -> HttpPart | None:
         """Return what is stored of an object; None: it is neither a response nor a request."""
         is_response = any(isinstance(_read(value, name), int) for name in ("status_code", "status"))
         url = _read(value, "url")
         if not is_response and (url is None or not isinstance(_read(value, "method"), str)):
             return None
-        found = {name: _read(value, name) for name in _FIELDS} | {"url": url and str(url)[:2_000]}
+        found = {name: _read(value, name) for name in _FIELDS} | {"url": url and str(url)}
         fields: dict[str, int | str] = {name: each for name, each in found.items() if isinstance(each, int)}
         fields |= {name: _text(each) for name, each in found.items() if isinstance(each, str)}
         if not is_response:
             return cls(fields)
         # Only a body that was read already: `content` would wait for the network.
         body = _read(value, "_content")
-        body = body[:_BODY_BYTES_MAX] if isinstance(body, bytes) else None
+        body = body if isinstance(body, bytes) and len(body) <= body_bytes_max else None
         return cls(fields, bool(value), headers_in(_read(value, "headers")), body)
 
 

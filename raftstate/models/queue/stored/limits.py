@@ -8,7 +8,6 @@ A `rate` has one row with the recent starts, which each claim compares and write
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Iterator
 from itertools import count, islice
@@ -17,6 +16,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
+from raftstate._util.logs import hiding_logger
 from raftstate.errors import DataLossError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.records import now_ms
@@ -30,7 +30,7 @@ from raftstate.protocol.operations import Put
 if TYPE_CHECKING:
     from raftstate.models.queue.stored.rows import JobRows
 
-log = logging.getLogger("raftstate.queue")
+log = hiding_logger("raftstate.queue")
 
 _BUCKETS = 100
 """A rate's period is divided into this many buckets of starts, so its row stays small for any rate."""

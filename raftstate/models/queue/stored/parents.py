@@ -10,12 +10,12 @@ is deleted next. All these rows belong to jobs, and are deleted with them.
 from __future__ import annotations
 
 import asyncio
-import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from raftstate._util.logs import hiding_logger
 from raftstate.errors import DataLossError, PermissionDeniedError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.store import Row
@@ -28,7 +28,7 @@ from raftstate.protocol.operations import Delete, Put
 if TYPE_CHECKING:
     from raftstate.models.queue.stored.rows import JobRows
 
-log = logging.getLogger("raftstate.queue")
+log = hiding_logger("raftstate.queue")
 
 _AT_ONCE = 25
 

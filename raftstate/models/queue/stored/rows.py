@@ -39,7 +39,6 @@ jobs ran twice or not at all when clocks differed.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache, partial
@@ -48,6 +47,7 @@ from typing import Literal, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from raftstate._util.logs import hiding_logger
 from raftstate.errors import DataLossError, InvalidArgumentError, NeededKeyMissingError, OutOfRangeError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.merging import Commit
@@ -75,7 +75,7 @@ from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Delete, Put
 from raftstate.protocol.types import RangeResult
 
-log = logging.getLogger("raftstate.queue")
+log = hiding_logger("raftstate.queue")
 
 Listed = Literal[Status, "delayed"]
 """What jobs can be listed by. "waiting" includes "delayed"."""

@@ -113,12 +113,13 @@ class AsyncJobContext(BaseContext):
         After a caught error and a wait, you can call the step again under the same name. Later runs get
         stored errors in the same order, and with:
 
-        - their class, their `__cause__`, and the first eight members of a group;
-        - attributes of up to 8 kB that are plain data, enums, Decimals, dates or dataclasses;
+        - their class, their `__cause__`, and the first 100 members of a group;
+        - their attributes, equal and of the same types. One that is no data, or doesn't fit into 64 kB, is
+          missing, and reading it raises an `AttributeError` that says why;
         - the first 8 kB of the `errors()` of Pydantic's `ValidationError`. Their `input` is None, because it
           may hold secrets. They have no `url`, and only Pydantic's own types keep their `ctx`, as JSON data;
-        - the status, URL, headers and first 8 kB of an HTTP `response`, as `status_code`, `headers`, `text`
-          and `json()`. Cookies and the headers of the request are left out.
+        - the status, URL, headers and a body of up to 32 kB of an HTTP `response`, as `status_code`,
+          `headers`, `text` and `json()`. Cookies and the headers of the request are left out.
 
         To run a plain function on a thread, write `await job.step("read", asyncio.to_thread, partial(read,
         path))`. The result keeps its type. Without `functools.partial` it runs too, but pyright refuses it.
