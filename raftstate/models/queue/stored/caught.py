@@ -237,9 +237,9 @@ def _slots_of(kind: type[Exception]) -> dict[str, Any]:
     return {"args": BaseException.args} | {
         name: member
         for base in reversed(kind.__mro__)
-        if base not in (BaseException, BaseExceptionGroup, AttributeError)  # its `obj` may be anything
+        if base not in (BaseException, BaseExceptionGroup)
         for name, member in vars(base).items()
-        if isinstance(member, MemberDescriptorType)
+        if isinstance(member, MemberDescriptorType) and member is not AttributeError.obj  # may hold secrets
     }
 
 

@@ -24,7 +24,7 @@ PackError = Callable[[Exception], bytes]
 
 def pack(value: Any, pack_error: PackError) -> object:
     """Return a value as plain data. Raises an exception if it would not come back equal."""
-    kind = type(value)
+    kind: Any = type(value)
     if kind in DIRECT:
         return value
     if kind is list:
