@@ -19,7 +19,7 @@ from chaos.arguments import positive_float, why_not_written
 from chaos.folder import command as shared_folder
 from chaos.history import write_history
 from chaos.live.play import play
-from chaos.live.released import released_command
+from chaos.live.released import RELEASE, released_command
 from chaos.live.report import render
 from chaos.live.scenarios import SCENARIOS, TIMINGS_MS, Scenario
 from chaos.live.verdict import Run, Verdict, judge
@@ -71,6 +71,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="processes, or containers (local)",
     )
     parser.add_argument("--nodes", type=int, default=NODES_DEFAULT, help="number of nodes (3)")
+    parser.add_argument(
+        "--release", default=RELEASE, metavar="COMMIT", help=f"where rolling-upgrade begins ({RELEASE})"
+    )
     parser.add_argument("--out", type=Path, default=Path("out"), help="folder for the report (out)")
     parser.add_argument("--ledger", metavar="FILE", type=Path, help="record the run there")
 
@@ -163,7 +166,7 @@ def _make_cluster(folder: Path, scenario: Scenario, options: argparse.Namespace,
             raise FailedPreconditionError(f"containers only run {NODES_DEFAULT} nodes, with the current code")
         build()
         return DockerNodes(folder.name)
-    command = released_command(folder / "released") if "old" in needs else SERVE_COMMAND
+    command = released_command(folder / "released", options.release) if "old" in needs else SERVE_COMMAND
     if "timing" in needs:
         heartbeat_ms, election_timeout_ms = TIMINGS_MS[seed % len(TIMINGS_MS)]
         _tell(f"heartbeat_ms {heartbeat_ms}, election_timeout_ms {election_timeout_ms}")

@@ -9,8 +9,12 @@ _GENERATION = "raftstate/server/storage/state/open_generation.py"
 MUTANTS = (
     Mutant(
         100,
-        "a checkpoint begins without a flush",
-        Edit(_GENERATION, "        if self._version.buffers:\n", "        if False:\n"),
+        "a checkpoint leaves the rows of the index in memory",
+        Edit(
+            _GENERATION,
+            "                tables.flush()\n",
+            "                for table in set(Table) - {Table.INDEX}:\n                    tables._flush(table)\n",
+        ),
         Edit(_GENERATION, "self._written_bytes + self._version.flush_bytes", "self._written_bytes"),
         caught_by="test_a_checkpoint_has_the_buffered_rows_and_none_that_came_later",
     ),
