@@ -69,6 +69,8 @@ _NOT_FOR_PEERS = frozenset({MessageType.PROP, MessageType.FORGET_LEADER, Message
 forwarded by `Requests`, not by the core. A snapshot's message travels in an offer, because the core must not
 get it before the snapshot's data is here.
 """
+_ONLY_FROM_LEADERS = frozenset({MessageType.APP, MessageType.HEARTBEAT, MessageType.READ_INDEX_RESP})
+"""A leader that has stepped down sends other messages, too: it keeps asking for votes."""
 
 
 class Driver:
@@ -357,7 +359,7 @@ class Driver:
             self._ready.appends.asked(sender)
         self.guard(self._step_peer, message)
         self.round_trips.received(message)
-        if sender == self.raw.raft.lead:
+        if sender == self.raw.raft.lead and message.type in _ONLY_FROM_LEADERS:
             self.leadership.heard_leader()
             if message.type is MessageType.APP and message.term == self.raw.raft.term:
                 self._follow_stamp(sender, last_stamp(message.entries))

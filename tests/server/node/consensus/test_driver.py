@@ -449,6 +449,21 @@ def test_a_leader_that_is_not_fit_to_lead_hands_over_and_does_not_stand_again() 
     cluster.run_until(lambda: unfit.driver.raw.raft.state is Role.PRE_CANDIDATE, 2)
 
 
+def test_a_former_leader_that_asks_for_votes_is_not_heard_as_a_leader() -> None:
+    cluster = SimCluster(5, 22)
+    leader = cluster.elect()
+    cluster.run_for(0.2)
+    unfit, *others = (node for node in cluster.nodes.values() if node is not leader)
+    unfit.driver.health.limit("disk", "its disk is full", may_lead=False)
+    for node in others:
+        cluster.isolate(node.id)
+    cluster.run_until(lambda: leader.driver.raw.raft.state is Role.PRE_CANDIDATE)
+    cluster.run_for(0.1)
+    heard_ns = unfit.driver.leadership.leader_heard_ns
+    cluster.run_for(2)
+    assert unfit.driver.leadership.leader_heard_ns == heard_ns
+
+
 @pytest.mark.parametrize("kind", [kind for kind in MessageType if kind is not MessageType.READ_INDEX])
 def test_a_message_without_a_term_from_a_peer_changes_nothing(kind: MessageType) -> None:
     cluster = SimCluster(3, 0)
