@@ -42,7 +42,7 @@ class Request:
     forwarded.
     """
     sent_ns: int = 0
-    """When it was proposed here (monotonic)."""
+    """When it was proposed or forwarded (monotonic)."""
     tally: Tally = field(default_factory=Tally)
     arrived_ns: int = 0
     """When this node took it (monotonic)."""

@@ -5,7 +5,7 @@
                         │                                  └─ deadline, or a snapshot instead ─> unknown
                         ├─ another node leads*─> forwarded ┬─ reply ───────────────────────────> answered
                         │                                  └─ the link is lost, or deadline ───> unknown
-                        └─ deadline, or no leader for too long ────────────────────────────────> refused
+                        └─ too little time left, or no leader for too long ────────────────────> refused
 
     * if not too much is on its way already; otherwise the request waits for its turn (`backlog`)
 
@@ -113,6 +113,8 @@ class Requests:
         self._forward_ids = count(driver.world.random.getrandbits(62))
         self._deadlines: list[tuple[int, int, Request]] = []
         self._sequence = count()
+        self._took_ns = 0
+        """How long the last finished request was on its way to the present leader and through its log."""
         self.tally = Tally()
 
     @property
@@ -246,11 +248,18 @@ class Requests:
 
     def _take_due(self, size_bytes: int, commands: int) -> list[Request]:
         """Remove the held requests whose turn has come, and return them. `size_bytes` and `commands` are on
-        their way already. If nothing is, return at least one.
+        their way already. If nothing is, return at least one, unless all are too late.
+
+        A request is too late if it has less time left than the last one took, because its outcome would be
+        unknown. It must also have waited for most of its time, or a single stall would refuse fresh writes.
         """
         bytes_max = PROPOSED_BYTES_WITH_LEASES_MAX if self._driver.applied.leases else PROPOSED_BYTES_MAX
         taken: list[Request] = []
+        now_ns = self._now_ns()
         while (request := self.held.first()) is not None:
+            if request.deadline_ns - now_ns < min(self._took_ns, now_ns - request.arrived_ns):
+                self._refuse_late(request)
+                continue
             has_many_bytes = size_bytes > max(bytes_max - request.size_bytes, bytes_max * TRICKLE_FRACTION)
             has_many_commands = commands and commands + request.commands > self.proposed_commands_max
             # Renewals may exceed the limits, but only twofold, so that reads don't fall behind.
@@ -261,6 +270,13 @@ class Requests:
             commands += request.commands
             size_bytes += request.size_bytes
         return taken
+
+    def _refuse_late(self, request: Request) -> None:
+        message = (
+            f"{self.held.size_bytes} bytes of writes wait at this node, and this one's turn did not "
+            "come in time; write less at once, or give it more time"
+        )
+        request.answer(refused(Code.RESOURCE_EXHAUSTED, message))
 
     def _propose(self, requests: Sequence[Request]) -> None:
         raft = self._raw.raft
@@ -318,6 +334,7 @@ class Requests:
             return
         request.item = None
         request.sent_to = leader
+        request.sent_ns = self._now_ns()
         self.tally.forwarded += 1
         self._forwarded[forward.id] = request
 
@@ -328,7 +345,8 @@ class Requests:
         for entry in results:
             term, requests = self._proposed.pop(entry.index, (0, ()))
             if term == entry.term and requests:
-                self.tally.commit_seconds.observe_ns(self._now_ns() - requests[0].sent_ns)
+                self._took_ns = self._now_ns() - requests[0].sent_ns
+                self.tally.commit_seconds.observe_ns(self._took_ns)
             if term == entry.term and withheld:
                 for request in requests:
                     request.answer(unknown(f"the write was applied, but its result is not shown: {withheld}"))
@@ -348,6 +366,8 @@ class Requests:
         if request is None or request.sent_to != sender:
             return
         del self._forwarded[reply.id]
+        if reply.executed is not None:
+            self._took_ns = self._now_ns() - request.sent_ns
         request.answer(reply.executed or reply.rejected or unknown("the leader sent an empty answer"))
 
     def skipped_to(self, index: int, reason: str) -> None:
@@ -373,6 +393,7 @@ class Requests:
         """Limit the wait for answers from previous leaders. Such a leader may be dead although its
         connections are still open.
         """
+        self._took_ns = 0
         soon_ns = self._now_ns() + int(REPLACED_NS_MAX * self._driver.timing.stretch)
         for request in self._forwarded.values():
             if request.sent_to != leader and request.deadline_ns > soon_ns:
@@ -394,17 +415,14 @@ class Requests:
                     again_ns = min(request.deadline_ns, now_ns + self.hold_ns_max)
                     heapq.heappush(self._deadlines, (again_ns, next(self._sequence), request))
                     continue
-                message = (
-                    f"{self.held.size_bytes} bytes of writes wait at this node, and this one's turn did not "
-                    "come in time; write less at once, or give it more time"
-                )
-                request.answer(refused(Code.RESOURCE_EXHAUSTED, message))
+                self._refuse_late(request)
             elif request.sent_to == NONE:
                 known = self._driver.leadership.describe_leader()
                 request.answer(refused(Code.NO_LEADER, f"no leader took the write in time; {known}"))
             elif now_ns < request.deadline_ns:
                 heapq.heappush(self._deadlines, (request.deadline_ns, next(self._sequence), request))
             elif request.sent_to in (self._raw.raft.id, self._raw.raft.lead):
+                self._took_ns = max(self._took_ns, now_ns - request.sent_ns)
                 request.answer(unknown("the write was appended, but not committed in time"))
             else:
                 request.answer(

@@ -140,3 +140,15 @@ def test_a_renewal_goes_at_once_also_if_it_is_the_first_to_find_no_room(role):
         submit(node, client, batch)
         node.driver.requests.flush()
     assert node.driver.requests.pending == 2
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_write_whose_turn_comes_too_late_for_an_answer_is_refused(role):
+    cluster, node = crowded(role)
+    bulk = [submit(node, "bulk", puts(10), timeout_s=0.05 + number / 2_000) for number in range(120)]
+    cluster.run_until(lambda: all(bulk))
+    cluster.run_for(0.2)
+    refused = [outcome for (outcome,) in bulk if not isinstance(outcome, Executed)]
+    assert 0 < len(refused) < 115
+    assert {(each.fault.code, each.applied_never) for each in refused} == {(Code.RESOURCE_EXHAUSTED, True)}
+    assert node.driver.applied.revision == 1 + 10 * (len(bulk) - len(refused))
