@@ -69,8 +69,6 @@ _NOT_FOR_PEERS = frozenset({MessageType.PROP, MessageType.FORGET_LEADER, Message
 forwarded by `Requests`, not by the core. A snapshot's message travels in an offer, because the core must not
 get it before the snapshot's data is here.
 """
-_ONLY_FROM_LEADERS = frozenset({MessageType.APP, MessageType.HEARTBEAT, MessageType.READ_INDEX_RESP})
-"""A leader that has stepped down sends other messages, too: it keeps asking for votes."""
 
 
 class Driver:
@@ -359,7 +357,7 @@ class Driver:
             self._ready.appends.asked(sender)
         self.guard(self._step_peer, message)
         self.round_trips.received(message)
-        if sender == self.raw.raft.lead and message.type in _ONLY_FROM_LEADERS:
+        if sender == self.raw.raft.lead:
             self.leadership.heard_leader()
             if message.type is MessageType.APP and message.term == self.raw.raft.term:
                 self._follow_stamp(sender, last_stamp(message.entries))
@@ -445,6 +443,9 @@ class Driver:
             self.upkeep.note_revision(self.ticked_ns)
         self.raw.raft.may_campaign = self.leadership.may_campaign
         self.guard(self.raw.tick)
+        if self.raw.raft.election_elapsed >= self.raw.raft.randomized_election_ticks:
+            # The core keeps a silent leader if this node may not stand for election, as a learner.
+            self.guard(self.raw.forget_leader)
         if not self.running:
             return
         self.guard(self.snapshots.tick)

@@ -12,6 +12,7 @@ from raftstate.errors import InvariantError, StorageError
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.user_records import PutUser
 from raftstate.server.machine.types import ChangeUsers, Code, Register
+from raftstate.server.metrics import probes
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.files import applier
 from raftstate.server.node.peers.frames import FrameError
@@ -449,19 +450,22 @@ def test_a_leader_that_is_not_fit_to_lead_hands_over_and_does_not_stand_again() 
     cluster.run_until(lambda: unfit.driver.raw.raft.state is Role.PRE_CANDIDATE, 2)
 
 
-def test_a_former_leader_that_asks_for_votes_is_not_heard_as_a_leader() -> None:
+@pytest.mark.parametrize("is_with_leader", [False, True])
+def test_a_cut_off_node_that_may_not_stand_forgets_its_leader(is_with_leader: bool) -> None:
     cluster = SimCluster(5, 22)
     leader = cluster.elect()
     cluster.run_for(0.2)
     unfit, *others = (node for node in cluster.nodes.values() if node is not leader)
     unfit.driver.health.limit("disk", "its disk is full", may_lead=False)
-    for node in others:
+    for node in others if is_with_leader else [unfit]:
         cluster.isolate(node.id)
-    cluster.run_until(lambda: leader.driver.raw.raft.state is Role.PRE_CANDIDATE)
-    cluster.run_for(0.1)
-    heard_ns = unfit.driver.leadership.leader_heard_ns
     cluster.run_for(2)
+    heard_ns = unfit.driver.leadership.leader_heard_ns
+    cluster.run_for(1)  # a leader that is cut off, too, keeps asking it for its vote
     assert unfit.driver.leadership.leader_heard_ns == heard_ns
+    assert [check.name for check in probes.ready(unfit.driver) if check.reason] == ["leader"]
+    cluster.cut.clear()
+    cluster.run_until(lambda: not any(check.reason for check in probes.ready(unfit.driver)))
 
 
 @pytest.mark.parametrize("kind", [kind for kind in MessageType if kind is not MessageType.READ_INDEX])
