@@ -250,14 +250,15 @@ class Requests:
         """Remove the held requests whose turn has come, and return them. `size_bytes` and `commands` are on
         their way already. If nothing is, return at least one, unless all are too late.
 
-        A request is too late if it has less time left than the last one took, because its outcome would be
-        unknown. It must also have waited for most of its time, or a single stall would refuse fresh writes.
+        A request is too late if it has less than twice the time left that the last one took. Those times vary
+        widely, so its outcome might be unknown. It must also have waited for more than half of its time, or a
+        single stall would refuse fresh writes.
         """
         bytes_max = PROPOSED_BYTES_WITH_LEASES_MAX if self._driver.applied.leases else PROPOSED_BYTES_MAX
         taken: list[Request] = []
         now_ns = self._now_ns()
         while (request := self.held.first()) is not None:
-            if request.deadline_ns - now_ns < min(self._took_ns, now_ns - request.arrived_ns):
+            if request.deadline_ns - now_ns < min(2 * self._took_ns, now_ns - request.arrived_ns):
                 self._refuse_late(request)
                 continue
             has_many_bytes = size_bytes > max(bytes_max - request.size_bytes, bytes_max * TRICKLE_FRACTION)
