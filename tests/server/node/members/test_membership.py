@@ -489,3 +489,15 @@ def test_an_empty_node_survives_a_heartbeat_whose_commit_index_is_beyond_its_log
     )
     assert fresh.failures == []
     cluster.run_until_voters(1, 2, 3)
+
+
+def test_a_learner_that_is_cut_off_forgets_its_leader() -> None:
+    cluster = MemberCluster(3, 5)
+    leader = cluster.elect()
+    learner = cluster.add(4, promote=False)
+    cluster.run_until(lambda: learner.running and not learner.driver.applied.is_blank)
+    assert learner.driver.raw.raft.lead == leader.id
+    cluster.isolate(learner.id)
+    cluster.run_until(lambda: not learner.driver.raw.raft.lead, 2)
+    cluster.cut.clear()
+    cluster.run_until(lambda: learner.driver.raw.raft.lead == leader.id, 2)
