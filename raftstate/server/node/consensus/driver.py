@@ -443,6 +443,9 @@ class Driver:
             self.upkeep.note_revision(self.ticked_ns)
         self.raw.raft.may_campaign = self.leadership.may_campaign
         self.guard(self.raw.tick)
+        if self.raw.raft.election_elapsed >= self.raw.raft.randomized_election_ticks:
+            # The core keeps a silent leader if this node may not stand for election, as a learner.
+            self.guard(self.raw.forget_leader)
         if not self.running:
             return
         self.guard(self.snapshots.tick)
