@@ -22,6 +22,7 @@ from raftstate.server.app.stores import make_data
 from raftstate.server.machine.machine import Machine
 from raftstate.server.storage import replacement
 from raftstate.server.storage.directory import GIVEN_UP, DataDirectory
+from raftstate.server.storage.state import buffer
 from raftstate.server.storage.state.state import StateStore
 from raftstate.supervisor import LocalCluster
 from tests.admin.offline.folders import KEYS, cut_power, image, killed, stopped, wipe
@@ -88,13 +89,21 @@ def test_entries_after_a_damaged_record_are_lost(tmp_path: Path) -> None:
     kept = keys_of(folder)
     assert kept == {f"key{number}" for number in range(KEYS - 3)}
 
+
+@pytest.mark.gate
+def test_without_the_log_the_writes_that_have_reached_the_state_s_file_are_saved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(buffer, "BYTES_MAX", 8_000)
     folder = killed(tmp_path / "lost")
     shutil.rmtree(folder / "data" / "log")
     with pytest.raises(RaftstateError, match="recover DIR --accept-loss"):
         keys_of(folder)
     assert "the log can't be read" in look(folder).losses[0]
     recover(folder)
-    assert keys_of(folder) == {f"key{number}" for number in range(KEYS)}
+    kept = keys_of(folder)
+    assert KEYS // 2 < len(kept) < KEYS
+    assert kept == {f"key{number}" for number in range(len(kept))}
 
 
 @pytest.mark.slow

@@ -2,7 +2,7 @@
 
 A log that goes back to the cluster's beginning rebuilds everything. Otherwise its entries after the
 checkpoint are applied, up to the first one that is lost or needs a lost row. The changes of later entries may
-still be in the state's file. They are kept as far as bucket sums from that file prove them complete.
+already be in the state's file. They are kept as far as bucket sums from that file prove them complete.
 
 Bucket sums are checksums over all current keys; see `keys`.
 """

@@ -139,6 +139,10 @@ class WriteTransaction(BufferedWrites[WritableRows]):
         """Return what stays in memory after the commit, and about how many bytes the commit writes. Flush
         first if too much would stay.
         """
+        if self._stored.dirtied_bytes():
+            # If the log is lost, `recover` saves the changes in the file, but only together with their sums.
+            self._flush(APPENDED)
+            self._flush(Table.HOT)
         buffers, flush_bytes, written_bytes = self.freeze(), 0, self._stored.dirtied_bytes()
         for table, buffer in buffers.items():
             rows = len(buffer.rows) + len(buffer.removed)  # a deletion may merge two pages

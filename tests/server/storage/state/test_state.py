@@ -126,11 +126,11 @@ def test_estimate_of_dirtied_bytes_is_never_below_what_a_commit_writes(state: St
     estimated = written = 0
     before = data_file.read_bytes()
     for _ in range(150):
-        estimate_before = state.dirtied_bytes
+        estimate_before = state._opened._written_bytes
         with state.write() as tables:
             workload.transaction(tables)
         after = data_file.read_bytes()
-        estimate = state.dirtied_bytes - estimate_before
+        estimate = state._opened._written_bytes - estimate_before
         pages = range(0, len(after), 4096)
         changed = sum(4096 for page in pages if before[page : page + 4096] != after[page : page + 4096])
         assert estimate >= changed
