@@ -52,10 +52,12 @@ def lag(
         names = {member.client_address: member.name for member in client.members()}
         if len(names) < 2:
             raise FailedPreconditionError("this cluster has only one node, so it has no followers to measure")
+        # The URL may know a node by another address than the cluster does. An answer wins over an error.
+        answers = sorted(client.status(), key=lambda each: not each.error)
+        by_name = {name: each for each in answers if (name := each.name or names.get(each.endpoint))}
         nodes: list[dict[str, Any]] = [
-            {"name": each.name or names.get(each.endpoint, each.endpoint), "role": each.role or "down"}
-            | {"endpoint": each.endpoint, "error": each.error}
-            for each in client.status()
+            {"name": name, "role": each.role or "down", "endpoint": each.endpoint, "error": each.error}
+            for name, each in sorted(by_name.items())
         ]
         with client.lease(10) as lease:
             key = f"{prefix}{lease.id}/"

@@ -45,6 +45,8 @@ def test_each_node_that_is_up_is_measured_and_nothing_stays(
 ) -> None:
     with raftstate.connect() as client:
         client.put("raftstate-lag/mine", b"stays")
+        aliases = [node.endpoint.replace("127.0.0.1", "localhost") for node in nodes.nodes]
+        monkeypatch.setenv("RAFTSTATE_URL", ",".join([nodes.url, *aliases]))
         done = run("lag", "--seconds", 1, "--rate", 0, "--json")
         assert done.code == 0, done.err
         rows = json.loads(done.out)["nodes"]
