@@ -178,6 +178,7 @@ __all__ = [
     "WorkflowRun",
     "WorkflowSummary",
     "WrongClusterError",
+    "ZonedDatetime",
     "__version__",
     "connect",
     "connect_async",

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from raftstate.models.agent.sync import Agent
     from raftstate.models.base.follow import AsyncFollower, Follower, Update
     from raftstate.models.base.names import names
+    from raftstate.models.codec.datetimes import ZonedDatetime
     from raftstate.models.codec.diff import Difference, Undecided
     from raftstate.models.conversation.answers import Answer, AsyncAnswer
     from raftstate.models.conversation.conversation import AsyncConversation
@@ -125,6 +126,7 @@ __all__ = [
     "Workflow",
     "WorkflowRun",
     "WorkflowSummary",
+    "ZonedDatetime",
     "conversations",
     "names",
 ]
@@ -137,6 +139,7 @@ offer_lazily(
         "agent.sync": "Agent",
         "base.follow": "AsyncFollower Follower Update",
         "base.names": "names",
+        "codec.datetimes": "ZonedDatetime",
         "codec.diff": "Difference Undecided",
         "conversation.answers": "Answer AsyncAnswer",
         "conversation.conversation": "AsyncConversation",

@@ -27,6 +27,7 @@ from raftstate.admin.export.values import Data, data_of, from_json
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.delta import STATE_BYTES_MAX
 from raftstate.models.codec import codec
+from raftstate.models.codec.note_bytes import attach
 from raftstate.protocol.limits import VALUE_BYTES_MAX
 
 _HELD_BYTES = 1 << 20
@@ -225,6 +226,7 @@ def _parse(text: str, types: dict[str, type[Line]]) -> Line:
     if not isinstance(kind, str) or kind not in types:
         raise ValueError(f'"type" must be one of {", ".join(types)}; got {kind!r:.80}')
     msgspec.msgpack.encode(fields)  # this refuses lone surrogates and huge numbers
+    notes = msgspec.convert(fields.pop("notes", {}), dict[str, bytes])
     try:
         line = msgspec.convert(fields, types[kind], dec_hook=_decode_data)
     except msgspec.ValidationError as error:
@@ -234,6 +236,9 @@ def _parse(text: str, types: dict[str, type[Line]]) -> Line:
         hint = f"; did you mean `{meant[0]}`?" if meant else ""
         raise ValueError(f"{error}{hint}") from None
     _check_moments(line)
+    for name, each in notes.items():  # they are ignored if somebody has edited their value
+        if isinstance(data := getattr(line, name, None), Data):
+            line = msgspec.structs.replace(line, **{name: Data(attach(data.raw, each))})
     return line
 
 

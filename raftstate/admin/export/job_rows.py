@@ -18,6 +18,7 @@ from raftstate.admin.export.values import Data
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.tuples import Element
 from raftstate.models.codec import codec
+from raftstate.models.codec.note_bytes import detach
 from raftstate.models.queue.run.calls import QUESTION_BYTES_MAX
 from raftstate.models.queue.run.order import Entry
 from raftstate.models.queue.stored.caught import Caught
@@ -50,6 +51,9 @@ _TYPES: dict[Element, Any] = {
     "step children": JobLink,
     "step retry": LastRetry,
     "step dropped": int,
+    "step notes": bytes,
+    "step valid": tuple[bytes, bytes],
+    "message notes": bytes,
     "under": Parent,
     "running": RunningRecord,
     "step failed": tuple[str, str],
@@ -59,7 +63,7 @@ _TYPES: dict[Element, Any] = {
     "stream": int | EventRow,
 }
 _ENCODED: dict[Element, tuple[str, ...]] = {WAIT: ("question", "value"), "step outcome": ("result",)}
-"""The fields of rows that hold encoded data. Lines show them decoded."""
+"""The fields of rows that hold encoded data. Lines show them decoded, and their notes in "notes"."""
 
 
 class LogLine(Part, frozen=True, kw_only=True, tag="log"):
@@ -126,7 +130,8 @@ def to_line_value(kind: Element, value: bytes) -> Data:
         return Data(value)
     fields = codec.decode(value)
     decoded = {name: codec.decode(fields[name]) for name in _ENCODED[kind] if fields.get(name)}
-    return Data(codec.encode(fields | decoded))
+    notes = {"notes": found for name in decoded if (found := detach(fields[name])[1])}
+    return Data(codec.encode(fields | decoded | notes))
 
 
 def from_line_value(kind: Element, value: Data) -> bytes:

@@ -39,7 +39,7 @@ from raftstate.models.queue.stored.record import (
     queued_us,
     with_owner,
 )
-from raftstate.models.queue.stored.rows import INLINE_BYTES_MAX, JobRows
+from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
 from raftstate.models.queue.stored.wait_record import NEVER_MS, Parent, WaitRecord
 from raftstate.protocol.compare import where
@@ -257,8 +257,6 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
         job = JobRecord(
             self.id,
             deadline_of(self)[1] if self.status in ENDED else 0,
-            data=self.data.raw if len(self.data.raw) <= INLINE_BYTES_MAX else None,
-            result=self.result.raw or (NULL.raw if self.status == "done" else b""),
             created_ms=ms_of(self.created_at),
             queued_us=queued_us() if self.queued_at is None else microseconds(self.queued_at),
             due_ms=0 if self.due_at is None else ms_of(self.due_at),
@@ -266,6 +264,8 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
             **same_fields(self, *_JOB_FIELDS),
             **times,
         )
+        job = job.with_data(self.data.raw)
+        job = job.with_result(self.result.raw or (NULL.raw if self.status == "done" else b""))
         if self.failure is not None:
             fields = same_fields(self.failure, *_FAILURE_FIELDS)
             job = replace(job, failure=Failure(arguments=raw_of(self.failure.arguments), **fields))
@@ -365,7 +365,7 @@ async def _job_lines(rows: JobRows, job: JobRecord) -> list[Line]:
         queue=str(rows.name),
         id=job.id,
         data=data_of(data),
-        result=Data(job.result) if job.result else job_rows.EMPTY,
+        result=Data(job.noted_result) if job.result else job_rows.EMPTY,
         created_at=at_ms(job.created_ms),
         queued_at=moment_of(job.queued_us),
         due_at=at_ms(job.due_ms) if 0 < job.due_ms < NEVER_MS else None,

@@ -8,6 +8,7 @@ never renamed.
 from __future__ import annotations
 
 import json
+from base64 import b64encode
 from collections.abc import AsyncIterator, Iterable
 from datetime import datetime
 from typing import Annotated, Any, ClassVar, NamedTuple, Self
@@ -19,6 +20,7 @@ from raftstate.admin.export.values import Data, to_json
 from raftstate.models.base import records
 from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
+from raftstate.models.codec.note_bytes import detach
 
 FORMAT = 1
 Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
@@ -136,9 +138,13 @@ class Thing(Line, frozen=True, kw_only=True):
 
 
 def text_of(line: Line) -> str:
-    """Return a line as JSON."""
+    """Return a line as JSON. The notes of its values stand beside them, in the field "notes"."""
     fields = msgspec.to_builtins(line, enc_hook=_json_of)
-    return json.dumps(fields, ensure_ascii=False, allow_nan=False)
+    values = {name: data for name in fields if isinstance(data := getattr(line, name, None), Data)}
+    notes = {
+        name: b64encode(found).decode() for name, data in values.items() if (found := detach(data.raw)[1])
+    }
+    return json.dumps(fields | {"notes": notes} if notes else fields, ensure_ascii=False, allow_nan=False)
 
 
 def _json_of(data: Data) -> Any:

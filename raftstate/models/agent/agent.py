@@ -462,9 +462,14 @@ class AsyncAgent:
         Raises `InvalidArgumentError` if the data was written for another class, and does not fit.
         """
         record = await self._stored(timeout)
-        data = None if record is None else codec.decode(record.data)
+        if record is None or record.data == NO_DATA:
+            return None
         kind = self._rules.kind
-        return instance_of(data, kind) if data is not None and is_class(kind) else data
+        return (
+            instance_of(codec.decode_noted(record.data), kind)
+            if is_class(kind)
+            else codec.decode(record.data)
+        )
 
     async def allows(self, event: str, *, timeout: float | None = None) -> bool:
         """Return whether the state allows an event now. This sends nothing."""

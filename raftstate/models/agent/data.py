@@ -19,10 +19,12 @@ from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models.agent.patterns import matcher, with_patterns
 from raftstate.models.codec import codec
 from raftstate.models.codec.fields import fields, is_record
-from raftstate.models.codec.plain import DIRECT
+from raftstate.models.codec.note_bytes import apart
+from raftstate.models.codec.notes import Note, Noted, after_change, split, with_noted_parts
+from raftstate.models.codec.plain import DIRECT, is_saved_alike
 from raftstate.models.codec.pydantic_models import by_names, is_model, is_model_class
 from raftstate.models.codec.schemas import FORMATS, from_json, from_text, schema_of_class
-from raftstate.models.codec.typed import as_type
+from raftstate.models.codec.typed import AmbiguousError, as_type
 
 DATA_BYTES_MAX = 256_000
 """The limit of encoded data. A hand-over writes data five times, and etcd accepts 1.5 MB per request."""
@@ -31,6 +33,7 @@ DATA_BYTES_MAX = 256_000
 def encode_data(data: object, *, has_class: bool) -> bytes:
     """Encode data. Raises InvalidArgumentError. `has_class`: whether a class will restore it."""
     raw = codec.encode(data, "data", as_fields=has_class)
+    raw = apart(codec.add_notes(data, raw))[0] if has_class else raw
     if len(raw) > DATA_BYTES_MAX:
         raise InvalidArgumentError(
             f"the agent's data would take {len(raw):,} bytes; the limit is {DATA_BYTES_MAX:,}. Keep large"
@@ -49,7 +52,12 @@ def instance_of(data: object, kind: Any) -> Any:
     """Return plain data as an instance of a class. Raises InvalidArgumentError."""
     try:
         return as_type(from_json(data, kind), kind)
-    except (msgspec.ValidationError, TypeError, ValueError) as error:  # also from `__post_init__`
+    except (
+        msgspec.ValidationError,
+        TypeError,
+        ValueError,
+        AmbiguousError,
+    ) as error:  # also from `__post_init__`
         raise _invalid(kind, error) from error
 
 
@@ -59,16 +67,40 @@ def _invalid(kind: Any, why: object) -> InvalidArgumentError:
 
 
 def merge_data(old: object, sent: Any, given: object, kind: Any) -> object:
-    """Return the agent's plain data after an event.
+    """Return the agent's plain data after an event. All plain data may be `Noted`.
 
     `given`: the event's data as the sender gave it. `sent`: the same as plain data. `kind`: the argument
     `type`. Raises InvalidArgumentError for an instance that its own class would not restore.
     """
-    if isinstance(given, dict) and isinstance(old, dict):
-        return old | (by_names(kind, sent) if is_class(kind) and is_model_class(kind) else sent)
+    if isinstance(given, dict) and isinstance(split(old)[0], dict):
+        return _merge(
+            old,
+            by_names(kind, with_noted_parts(sent))
+            if is_class(kind) and is_model_class(kind)
+            else with_noted_parts(sent),
+            kind,
+        )
     if is_class(kind) and (is_record(given) or is_model(given)):
         codec.encode(given, "data", is_typed=True)
     return sent
+
+
+def _merge(old: Any, sent: dict[Any, Any], kind: Any) -> Noted:
+    """Return the old data with some new fields. The class validates them all, unless it refuses the old ones."""
+    plain, note = split(old)
+    merged, kept = after_change(old, plain | {key: split(part)[0] for key, part in sent.items()})
+    parts = kept.parts | {key: split(part)[1] for key, part in sent.items()}
+    name = note.name if is_class(kind) and not _is_stable(old, kind) else ""
+    return Noted(merged, Note(name, parts, [key for key in kept.detail if key not in sent]))
+
+
+def _is_stable(saved: Any, kind: Any) -> bool:
+    """Return whether the validators of a class accept stored data again, and leave them as they are."""
+    plain, note = split(saved)
+    try:
+        return is_saved_alike(instance_of(Noted(plain, Note("", note.parts)), kind), plain)
+    except InvalidArgumentError:
+        return False
 
 
 def check_and_encode(data: object, kind: Any, schema: bytes) -> bytes:
@@ -85,9 +117,10 @@ def check_and_encode(data: object, kind: Any, schema: bytes) -> bytes:
     """
     if is_class(kind):
         return _check_by_class(data, kind)
+    plain = split(data)[0]
     if schema:
-        _check_by_schema(data, schema)
-    return encode_data(data, has_class=False)
+        _check_by_schema(plain, schema)
+    return encode_data(plain, has_class=False)
 
 
 def _check_by_class(data: object, kind: Any) -> bytes:
@@ -97,12 +130,10 @@ def _check_by_class(data: object, kind: Any) -> bytes:
     except (TypeError, ValueError) as error:
         raise _invalid(kind, error.args[0] if error.args else error) from error
     raw = encode_data(instance, has_class=True)
-    # The class reads the data again at each event, so a validator that changes a value would go on doing so.
-    again = encode_data(instance_of(codec.decode(raw), kind), has_class=True)
-    if again != raw:
+    again = instance_of(codec.decode_noted(raw), kind)
+    if not is_saved_alike(again, instance):
         raise InvalidArgumentError(
-            f"the data {codec.decode(raw)!r:.100} would come back as {codec.decode(again)!r:.100}. The"
-            " validators of its class must leave a valid value as it is",
+            f"the data {instance!r:.100} would come back as {again!r:.100}. Send data that this class can read",
             field="data",
         )
     return raw

@@ -168,7 +168,7 @@ class Rules:
         """Return the agent's data after an event. Raises InvalidArgumentError if it does not fit the type."""
         if sending.noted.sent == NO_DATA:
             return record.data
-        old, sent = codec.decode(record.data), codec.decode(sending.noted.sent)
+        old, sent = codec.decode_noted(record.data), codec.decode_noted(sending.noted.sent)
         return check_and_encode(merge_data(old, sent, sending.given, self.kind), self.kind, record.schema)
 
     def accepted(

@@ -9,6 +9,8 @@ hold types that msgspec can convert (sets, dates, Decimals). So is a Pydantic mo
 
 Everything else is refused when it is saved, with the path to it. That includes sets outside of typed fields,
 because their order is undefined and they would be restored as lists. Nothing is silently turned into None.
+
+A state that a type will restore also gets notes; see `notes`. They don't change its plain form.
 """
 
 from __future__ import annotations
@@ -22,16 +24,19 @@ import msgspec
 
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.codec.datetimes import DATETIMES
+from raftstate.models.codec.note_bytes import apart, note_in, with_note
+from raftstate.models.codec.notes import Noted, note_of
 from raftstate.models.codec.plain import (
     EXT_NAIVE_DATETIME,
     EXT_UUID,
     SavedInstance,
     UnsupportedError,
     encode_plain,
+    is_plain,
     plain_scalar,
 )
 from raftstate.models.codec.restorable import check
-from raftstate.models.codec.typed import as_type
+from raftstate.models.codec.typed import AmbiguousError, as_type
 
 T = TypeVar("T")
 
@@ -52,7 +57,7 @@ def encode(state: object, field: str = "state", *, is_typed: bool = False, as_fi
     Args:
         state: what to save.
         field: the name of the state in errors.
-        is_typed: also refuse instances of classes with fields that `decode` could not restore by their class.
+        is_typed: add notes, and refuse instances that `decode` could not restore by their class.
         as_fields: the state holds fields of a class, so it may have all that these may have.
 
     Raises:
@@ -65,13 +70,18 @@ def encode(state: object, field: str = "state", *, is_typed: bool = False, as_fi
         encoded = encode_plain(state, field, None if as_fields else records)
         for record in records if is_typed else ():
             check(record, _DECODER.decode)
-        return encoded
+        return apart(add_notes(state, encoded))[0] if is_typed and records else encoded
     except RecursionError:
         raise InvalidArgumentError(
             f"can't save {field}: it is nested too deeply, or holds itself", field=field
         ) from None
     except UnsupportedError as error:
         raise InvalidArgumentError(str(error), field=field) from None
+
+
+def add_notes(value: object, encoded: bytes) -> bytes:
+    """Return an encoded value with its notes. Use `note_bytes.apart` before it is stored."""
+    return encoded if is_plain(value) else with_note(encoded, note_of(value, _DECODER.decode(encoded)))
 
 
 @overload
@@ -90,20 +100,32 @@ def decode(raw: bytes, type: Any = Any, keys: Collection[Key] | None = None) -> 
         InvalidArgumentError: the state does not fit `type`, or `keys` were given and it is not a dict.
         DataLossError: `raw` is not an encoded state.
     """
+    if type is not Any:
+        return convert(decode_noted(raw, keys), type)
     try:
-        state = _DECODER.decode(raw) if keys is None else _decode_some(raw, keys)
+        plain = apart(raw)[0]
+        return _DECODER.decode(plain) if keys is None else _decode_some(plain, keys)
     except InvalidArgumentError:
         raise
     except (msgspec.DecodeError, ValueError) as error:
         raise DataLossError(f"a saved state is not readable: {error}") from error
-    if type is Any:
-        return state
+
+
+def decode_noted(raw: bytes, keys: Collection[Key] | None = None) -> Any:
+    """Decode a state for a conversion to a type: as `Noted`, if it has notes. Raises as `decode` does."""
+    plain, note = decode(raw, keys=keys), note_in(raw)
+    return plain if note is None else Noted(plain, note)
+
+
+def convert(state: object, type: type[T]) -> T:
+    """Return a decoded state as an instance of a type. Raises InvalidArgumentError."""
     try:
-        return as_type(state, type)
-    except (msgspec.ValidationError, TypeError) as error:
+        instance: T = as_type(state, type)
+    except (msgspec.ValidationError, TypeError, AmbiguousError) as error:
         raise InvalidArgumentError(
             f"the saved state is not a {type}: {error}. A migration can bring it into that form"
         ) from error
+    return instance
 
 
 encode_row = msgspec.msgpack.Encoder(enc_hook=plain_scalar).encode

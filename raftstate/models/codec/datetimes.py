@@ -7,9 +7,10 @@ has made.
 
 from __future__ import annotations
 
-from datetime import date, datetime
+from datetime import date, datetime, timedelta, timezone
 from operator import attrgetter
-from typing import Any, TypeGuard
+from typing import Annotated, Any, TypeGuard
+from zoneinfo import ZoneInfo
 
 import msgspec
 
@@ -19,6 +20,20 @@ DATETIMES: tuple[type[datetime]] = (type(_EPOCH),)
 DATES: tuple[type[date]] = (type(_EPOCH.date()),)
 _ARGUMENTS = attrgetter("year", "month", "day", "hour", "minute", "second", "microsecond", "tzinfo")
 """Returns the positional arguments that make a copy of a datetime."""
+
+KEEP_ZONE = "raftstate: keep the zone"
+ZonedDatetime = Annotated[datetime, KEEP_ZONE]
+"""A datetime that comes back in its own time zone. With the annotation `datetime`, it comes back in UTC."""
+
+
+def zone_name(value: datetime) -> str:
+    """Return the name of a datetime's zone, or else its offset in seconds."""
+    return getattr(value.tzinfo, "key", None) or str((value.utcoffset() or timedelta()).total_seconds())
+
+
+def in_zone(value: datetime, name: str) -> datetime:
+    """Return the same instant in the zone of a `zone_name`."""
+    return value.astimezone(ZoneInfo(name) if name[0].isalpha() else timezone(timedelta(seconds=float(name))))
 
 
 def is_datetime(value: object) -> TypeGuard[datetime]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple, Optional
 
@@ -176,8 +177,11 @@ def saved_fields(kind: Any, saved: Any) -> dict[str, Any]:
     return saved if layout.are_names_keys else {layout.names[key]: value for key, value in saved.items()}
 
 
-def new_record(kind: Any, values: dict[str, object]) -> Any:
-    """Make an instance with these fields, and defaults for others, and run its `__post_init__`."""
+def new_record(kind: Any, values: dict[str, object], was_valid: bool) -> Any:
+    """Make an instance with these fields, and defaults for others, and run its `__post_init__`.
+
+    `was_valid`: the fields are those of a stored instance, so a check that refuses them now doesn't count.
+    """
     if issubclass(kind, msgspec.Struct):
         return kind(**values)
     record = object.__new__(kind)
@@ -187,7 +191,8 @@ def new_record(kind: Any, values: dict[str, object]) -> Any:
             set_field(record, field.name, values[field.name])
         elif field.default is not None:
             set_field(record, field.name, field.default(record))
-    _call_hooks(record, _POST_INIT_HOOKS)
+    with suppress(*((ValueError, AssertionError) if was_valid else ())):
+        _call_hooks(record, _POST_INIT_HOOKS)
     return record
 
 

@@ -18,7 +18,14 @@ from raftstate.models.codec import codec
 from raftstate.models.codec.datetimes import DATES, DATETIMES
 from raftstate.models.codec.fields import fields_of, is_record_class
 from raftstate.models.codec.hints import is_named_tuple, is_typed_dict, members_of, required_keys
-from raftstate.models.codec.pydantic_models import fields_of_model, is_model_class, is_sdk_class
+from raftstate.models.codec.pydantic_models import (
+    custom_fields,
+    fields_of_model,
+    is_custom,
+    is_model_class,
+    is_sdk_class,
+    reads_input_itself,
+)
 from raftstate.models.codec.typed import hints_of
 
 _SCALARS: dict[Any, str] = {
@@ -72,8 +79,7 @@ def forms_of(hint: Any, in_model: bool = False) -> list[Form]:
 def _forms_of_member(hint: Any, in_model: bool) -> list[Form]:
     kind: Any = get_origin(hint) or hint
     if kind is Annotated:
-        is_custom = in_model and _is_custom(hint.__metadata__)
-        return forms_of(Custom if is_custom else hint.__origin__, in_model)
+        return forms_of(Custom if in_model and is_custom(hint.__metadata__) else hint.__origin__, in_model)
     if kind is Literal:
         return [_form_of_value(each, in_model) for each in get_args(hint)]
     if is_model_class(kind):
@@ -108,7 +114,7 @@ def _form_of_class(hint: Any, kind: Any, in_model: bool) -> Form:
     if kind is tuple and (hint == tuple[()] or (args and args[-1] is not ...)):
         places = dict(enumerate(args))
         return form._replace(stored="array", fields=places, required=frozenset(places))
-    if kind in _ARRAYS or (in_model and kind is deque):
+    if kind in _ARRAYS or kind is deque:
         return form._replace(kind=_ARRAYS.get(kind, kind), stored="array", item=args[0] if args else Any)
     if kind in (abc.Mapping, abc.MutableMapping) or issubclass(kind, dict):
         key, item, *_ = (*args, Any, Any)
@@ -135,29 +141,14 @@ def _form_of_record(form: Form) -> Form:
 def _forms_of_model(kind: Any) -> list[Form]:
     if kind.__module__ == "pydantic.main" and kind.__name__ == "BaseModel":
         return [Form(kind, kind, "unknown", in_model=False)]
-    decorators = kind.__pydantic_decorators__
-    is_custom = decorators.model_serializers or any(
-        each.info.mode != "after" for each in decorators.model_validators.values()
-    )
-    if is_custom or is_sdk_class(kind):
+    if kind.__pydantic_decorators__.model_serializers or reads_input_itself(kind) or is_sdk_class(kind):
         return [Form(kind, kind, "custom", in_model=True)]
     kind.model_rebuild()  # a model that names a later class is not complete before its first use
-    hooks = [each.info for each in decorators.field_validators.values() if each.info.mode != "after"]
-    hooks += [each.info for each in decorators.field_serializers.values()]
-    hooked = {name for each in hooks for name in each.fields}
     known = fields_of_model(kind)
     fields = {
-        name: Custom if hooked & {name, "*"} or each.exclude or _is_custom(each.metadata) else each.annotation
-        for name, each in known.items()
+        name: Custom if name in custom_fields(kind) else each.annotation for name, each in known.items()
     }
     if kind.__pydantic_root_model__:
         return [form._replace(kind=kind) for form in forms_of(fields["root"], in_model=True)]
     required = frozenset(name for name, each in known.items() if each.is_required())
     return [Form(kind, kind, "object", in_model=True, fields=fields, required=required)]
-
-
-def _is_custom(metadata: abc.Iterable[object]) -> bool:
-    return any(
-        hasattr(each, "__get_pydantic_core_schema__") and type(each).__name__ != "AfterValidator"
-        for each in metadata
-    )

@@ -13,6 +13,8 @@ from typing import Annotated, Any, Literal, NewType, TypeVar, Union, get_args, g
 import msgspec
 from typing_extensions import ReadOnly
 
+from raftstate.models.codec.datetimes import KEEP_ZONE
+
 UNIONS = (Union, types.UnionType)
 _NAME_MAX = 120
 _QUALIFIERS = (typing.Required, typing.NotRequired, ReadOnly, typing.Final, typing.ClassVar)
@@ -64,7 +66,7 @@ def required_keys(kind: Any) -> frozenset[str]:
 
 
 def unwrap_hint(hint: Any) -> Any:
-    """Return the plain type behind a hint. `Annotated` stays only if msgspec or Pydantic acts on it."""
+    """Return the plain type behind a hint. `Annotated` stays only if we, msgspec or Pydantic act on it."""
     origin = get_origin(hint)
     if origin is Annotated:
         return hint if any(map(_is_rule, hint.__metadata__)) else unwrap_hint(hint.__origin__)
@@ -84,7 +86,8 @@ def unwrap_hint(hint: Any) -> Any:
 
 
 def _is_rule(metadata: object) -> bool:
-    return isinstance(metadata, msgspec.Meta) or hasattr(metadata, "__get_pydantic_core_schema__")
+    is_ours = metadata is KEEP_ZONE
+    return is_ours or isinstance(metadata, msgspec.Meta) or hasattr(metadata, "__get_pydantic_core_schema__")
 
 
 @lru_cache(maxsize=1_024)
@@ -109,6 +112,9 @@ def bind(hint: Any, bound: dict[Any, Any]) -> Any:
     if hint is typing.Self or isinstance(hint, TypeVar):
         return bound.get(hint, Any)
     origin, args = get_origin(hint), get_args(hint)
+    if variables := getattr(hint, "__pydantic_generic_metadata__", {}).get("parameters"):
+        is_bound = any(each in bound for each in variables)
+        return hint[tuple(bind(each, bound) for each in variables)] if is_bound else hint
     if origin is Literal or not args:
         return hint
     parts = tuple(bind(each, bound) for each in args)
@@ -116,6 +122,12 @@ def bind(hint: Any, bound: dict[Any, Any]) -> Any:
         return hint
     generic: Any = Union if origin in UNIONS else bound.get(origin, origin)
     return generic[parts if len(parts) > 1 else parts[0]]
+
+
+def bare_name(hint: Any) -> str:
+    """Return the name of a class as a note has it: without its module and its type arguments."""
+    name: str = getattr(get_origin(hint) or hint, "__name__", "")
+    return "Path" if name in ("PosixPath", "WindowsPath") else name.partition("[")[0]
 
 
 def name_of(hint: Any) -> str:

@@ -8,6 +8,7 @@ msgspec Struct, and a *model* is a Pydantic model. `path` names a part of the st
 from __future__ import annotations
 
 import enum
+from collections import deque
 from collections.abc import Iterator
 from datetime import datetime, time, timedelta
 from itertools import chain
@@ -18,7 +19,7 @@ import msgspec
 
 from raftstate.models.codec.datetimes import is_date, is_datetime, real_date, real_datetime
 from raftstate.models.codec.fields import fields, is_record, saved_form
-from raftstate.models.codec.pydantic_models import dump_model, is_model
+from raftstate.models.codec.pydantic_models import as_json, dump_model, is_known_to_pydantic, is_model
 from raftstate.models.codec.tracked_numbers import Tracked, untracked
 
 EXT_NAIVE_DATETIME = 1
@@ -65,6 +66,24 @@ def encode_plain(value: object, path: str, records: list[SavedInstance] | None) 
     except UnicodeEncodeError as error:
         fault = f"{error.object[:80]!r} is not valid Unicode; save it as bytes"
     raise UnsupportedError(f"can't save {_path_of_fault(value, path, records)}: {fault}")
+
+
+def try_encode(value: object) -> bytes | None:
+    """Encode a value as a field of a class would be. None: it can't be saved."""
+    try:
+        return encode_plain(value, "", None)
+    except UnsupportedError:
+        return None
+
+
+def is_saved_alike(one: object, other: object) -> bool:
+    """Return whether two values can be saved, and have the same plain form."""
+    return (raw := try_encode(one)) is not None and raw == try_encode(other)
+
+
+def is_api_class(kind: Any) -> bool:
+    """Return whether a class is made from the JSON of an API as those of Stripe's SDK are."""
+    return hasattr(kind, "construct_from") and hasattr(kind, "to_dict")
 
 
 def is_plain(value: object) -> bool:
@@ -250,8 +269,11 @@ def _plain_model(value: object, path: str) -> object:
 
 def _plain_in_record(value: object, path: str) -> object:
     """Convert a value that only its field's type can restore."""
-    if isinstance(value, tuple):
-        return _plain_list(value, path, None)
+    kind: Any = type(value)
+    if isinstance(value, tuple | deque):
+        return _plain_list([*value], path, None)
+    if is_api_class(kind):
+        return _to_plain(kind.to_dict(value), path, None)
     if isinstance(value, set | frozenset):
         return _plain_set(value, path)
     if is_date(value):
@@ -261,7 +283,9 @@ def _plain_in_record(value: object, path: str) -> object:
     try:
         return msgspec.to_builtins(value)
     except TypeError:
-        raise _unsupported(value, path) from None
+        if not is_known_to_pydantic(kind):
+            raise _unsupported(value, path) from None
+    return _to_plain(as_json(value), path, None)
 
 
 def _plain_set(value: set[object] | frozenset[object], path: str) -> list[object]:
@@ -290,7 +314,7 @@ def _advice(value: object) -> str:
         return "save a sorted list"
     if isinstance(value, bytearray | memoryview):
         return "save bytes"
-    for method in ("model_dump", "tolist"):  # look-alikes of Pydantic's models; numpy arrays and numbers
+    for method in ("model_dump", "to_dict", "tolist"):  # classes of SDKs; numpy arrays and numbers
         if hasattr(value, method):
             return f"save its {method}()"
     return "convert it to a dict, list or str (dataclasses and msgspec Structs are taken as they are)"

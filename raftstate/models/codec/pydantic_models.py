@@ -1,13 +1,14 @@
 """Pydantic's models in the codec: saved as their `model_dump()`, and restored by their own validation.
 
-Pydantic is never imported for this. A program that has a model has imported it already.
+A program that has a model has imported Pydantic already. It is imported only for a class that nothing else
+can store, such as `Path`.
 """
 
 from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Literal, get_args, get_origin
@@ -23,7 +24,7 @@ _BASE_MODEL = PrivateNames(
     "pydantic",
     "pydantic.main",
     "BaseModel.__pydantic_decorators__.model_serializers BaseModel.__pydantic_decorators__.model_validators"
-    " BaseModel.__pydantic_root_model__",
+    " BaseModel.__pydantic_root_model__ BaseModel.__pydantic_validator__",
     words="__pydantic_extra__ __pydantic_generic_metadata__",
 )
 
@@ -51,7 +52,7 @@ def dump_model(model: Any) -> object:
         dump = model.model_dump(by_alias=False, round_trip=True, warnings=False)
     except TypeError as error:
         raise ValueError(
-            f"Pydantic can't dump it ({error}); put models in lists, not in sets or keys"
+            f"Pydantic can't dump it ({error}); save its models in a list, not in a set or as keys"
         ) from None
     return _fix_dump(model, dump)
 
@@ -69,20 +70,28 @@ def _fix_dump(value: Any, dump: Any) -> object:
         return {each if isinstance(each, tuple) else _fix_dump(None, each) for each in dump}
     if hasattr(dump, "get_secret_value"):
         raise ValueError(
-            f"it has a {type(dump).__name__}, which would be stored readable. Exclude that field, or give it"
-            " a serializer"
+            f"it has a {type(dump).__name__}, which would be stored readable. Save only the fields that you"
+            " need. In a class of your own, you can exclude that field or give it a serializer"
         )
     if isinstance(dump, Iterator):
-        raise ValueError("it has an iterator, which can be read only once; make that field a list")
+        raise ValueError("it has an iterator, which can be read only once; save a list of its items")
     if type(dump).__module__.partition(".")[0].removesuffix("_core") in _AS_TEXT:
-        kind: Any = type(dump)
-        return _adapter(kind).dump_python(dump, mode="json")
+        return as_json(dump)
     return dump
 
 
+def as_json(value: object) -> object:
+    """Return a value of a class that Pydantic knows, as Pydantic writes it in JSON."""
+    kind: Any = type(value)
+    return adapter(kind).dump_python(value, mode="json")
+
+
 @lru_cache(maxsize=128)
-def _adapter(kind: Any) -> Any:
-    return sys.modules["pydantic"].TypeAdapter(kind)
+def adapter(kind: Any) -> Any:
+    """Return Pydantic's reader and writer for a class."""
+    from pydantic import TypeAdapter
+
+    return TypeAdapter(kind)
 
 
 def _is_dumped_as_base(value: Any, dump: Any) -> bool:
@@ -219,6 +228,65 @@ def _is_none(value: Any, place: tuple[Any, ...]) -> bool:
     return is_model(value) and vars(value).get(place[-1], ...) is None
 
 
+def restore_valid_model(kind: Any, data: dict[str, Any], stored: dict[str, Any]) -> Any:
+    """Return an instance that was valid when it was stored, even if its validators refuse it now.
+
+    `data`: all that is to be validated. `stored`: the fields that need no validation. Raises as
+    `restore_model` does.
+    """
+    is_root, known = kind.__pydantic_root_model__, fields_of_model(kind)
+    others = {name: part for name, part in data.items() if name not in stored}
+    if is_sdk_class(kind) and not others:  # the SDK has not validated it either
+        return kind.model_construct()
+    try:
+        return restore_model(kind, data["root"] if is_root else data)
+    except Exception as error:  # a validator may raise anything
+        if any(each.is_required() and name not in data for name, each in known.items()):
+            raise
+        model = kind.model_construct(**stored)
+        try:
+            for name, part in others.items():
+                kind.__pydantic_validator__.validate_assignment(model, name, part, strict=False)
+        except ValueError:
+            raise error from None
+        return model
+
+
+def reads_input_itself(kind: Any) -> bool:
+    """Return whether a validator of a model gets the data before Pydantic has read them."""
+    return any(each.info.mode != "after" for each in kind.__pydantic_decorators__.model_validators.values())
+
+
+@lru_cache(maxsize=1_024)
+def custom_fields(kind: Any) -> frozenset[str]:
+    """Return the fields that the program's own code reads or writes."""
+    decorators = kind.__pydantic_decorators__
+    hooks = [each.info for each in decorators.field_validators.values() if each.info.mode != "after"]
+    hooks += [each.info for each in decorators.field_serializers.values()]
+    hooked = {name for each in hooks for name in each.fields}
+    return frozenset(
+        name
+        for name, each in fields_of_model(kind).items()
+        if hooked & {name, "*"} or each.exclude or is_custom(each.metadata) or reads_input_itself(kind)
+    )
+
+
+def has_own_code(kind: Any) -> bool:
+    """Return whether the program's own code has a part in how a model is written or read."""
+    return bool(
+        custom_fields(kind) or _conditional_names(kind) or kind.__pydantic_decorators__.model_serializers
+    )
+
+
+def is_custom(metadata: Iterable[object]) -> bool:
+    """Return whether the metadata of an `Annotated` change how Pydantic reads or writes the type."""
+    return any(
+        hasattr(each, "__get_pydantic_core_schema__") and type(each).__name__ != "AfterValidator"
+        for each in metadata
+    )
+
+
+@lru_cache(maxsize=1_024)
 def is_sdk_class(kind: Any) -> bool:
     """Return whether a model builds itself without validation, as those of OpenAI's and Anthropic's SDKs do.
 
@@ -254,10 +322,10 @@ def _set_aliased_fields(value: Any, saved: Any) -> None:
 def is_known_to_pydantic(kind: Any) -> bool:
     """Return whether Pydantic can write and read instances of a class that has no fields."""
     try:
-        _adapter(kind)
+        adapter(kind)
     except (TypeError, RuntimeError):  # the base of Pydantic's errors depends on its version
         return False
-    return True
+    return not hasattr(kind, "get_secret_value")  # it would write a secret as stars
 
 
 def _dropped_keys(value: Any, saved: Any) -> Iterator[tuple[str, object]]:
@@ -279,8 +347,7 @@ def known_keys(kind: Any) -> frozenset[str] | None:
     """Return the keys that a class reads. None: the class decides what becomes of unknown keys."""
     decorators, known = kind.__pydantic_decorators__, fields_of_model(kind)
     aliases = [field.validation_alias for field in known.values() if field.validation_alias is not None]
-    sees_raw_input = any(each.info.mode != "after" for each in decorators.model_validators.values())
-    if "extra" in kind.model_config or kind.__pydantic_root_model__ or sees_raw_input:
+    if "extra" in kind.model_config or kind.__pydantic_root_model__ or reads_input_itself(kind):
         return None
     if not all(isinstance(alias, str) for alias in aliases):
         return None

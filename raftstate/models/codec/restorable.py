@@ -6,7 +6,7 @@ does not support pass: their programs read plain data.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from typing import Any, get_args, get_origin
 from uuid import UUID
@@ -16,11 +16,19 @@ import msgspec
 from raftstate.models.codec.datetimes import is_datetime
 from raftstate.models.codec.fields import is_record_class
 from raftstate.models.codec.hints import UNIONS
+from raftstate.models.codec.notes import UNKNOWN, Noted, note_of
 from raftstate.models.codec.plain import SavedInstance, UnsupportedError, is_plain
 from raftstate.models.codec.pydantic_models import is_model, values_of
-from raftstate.models.codec.typed import Sketch, direct_types, hints_of, native_type, sketch_of
+from raftstate.models.codec.typed import (
+    AmbiguousError,
+    Sketch,
+    direct_types,
+    hints_of,
+    native_type,
+    sketch_of,
+)
 
-_ADVICE = "Annotate the field with all types that it may have, as in `list[Task | Payment]`, or save a dict"
+_ADVICE = "Save a dict. In a class of your own, you can annotate the field with all types that it may have"
 
 
 def check(record: SavedInstance, decode: Callable[[bytes], object]) -> None:
@@ -29,10 +37,11 @@ def check(record: SavedInstance, decode: Callable[[bytes], object]) -> None:
     try:
         if _certainly_comes_back(record.value, kind):
             return
-        sketch = sketch_of(native_type(kind), decode(msgspec.msgpack.encode(record.saved)))
+        saved = decode(msgspec.msgpack.encode(record.saved))
+        sketch = sketch_of(native_type(kind), Noted(saved, note_of(record.value, saved) or UNKNOWN))
     except TypeError:
         return
-    except msgspec.ValidationError as error:
+    except (msgspec.ValidationError, AmbiguousError) as error:
         raise UnsupportedError(
             f"can't save {record.path}: `restore(type={kind.__name__})` would refuse it: {error}. {_ADVICE}"
         ) from None
@@ -85,7 +94,7 @@ def _compare(value: Any, sketch: Any, path: str) -> None:
             parts = (
                 (value[key], part, f"[{key!r}]") for key, part in zip(value, sketch.values(), strict=True)
             )
-    elif isinstance(value, list | tuple) and isinstance(sketch, list | tuple):
+    elif isinstance(value, list | tuple | deque) and isinstance(sketch, list | tuple | deque):
         if len(value) == len(sketch):
             parts = ((value[place], part, f"[{place}]") for place, part in enumerate(sketch))
     elif isinstance(value, set | frozenset) and isinstance(sketch, set | frozenset):

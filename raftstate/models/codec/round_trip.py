@@ -15,25 +15,25 @@ from typing import Any, get_args, get_origin
 from raftstate.models.codec.fields import fields, is_record, makes_fields
 from raftstate.models.codec.hints import is_named_tuple
 from raftstate.models.codec.plain import DIRECT, UnsupportedError, encode_plain, is_plain
-from raftstate.models.codec.pydantic_models import is_model, values_of
+from raftstate.models.codec.pydantic_models import has_own_code, is_model, is_model_class, values_of
 from raftstate.models.codec.restorable import are_equal
-from raftstate.models.codec.typed import direct_types, hints_of
+from raftstate.models.codec.typed import direct_types, hints_of, hints_of_model
 
 _Parts = Iterable[tuple[Any, Any, str]]
 """Each part, the part that came back for it, and its place."""
 
 
 def is_flat(value: Any) -> bool:
-    """Return whether a dataclass holds only simple values of its fields' types, or lists of them.
+    """Return whether a dataclass or a model holds only simple values of its fields' types, or lists of them.
 
     Most do. They certainly come back, so a job need not pay for trying that.
     """
     kind: Any = type(value)
     types = _flat_types(kind)
-    if types is None:
+    if types is None or getattr(value, "__pydantic_extra__", None):
         return False
     for name, direct, of_items in types:
-        part = getattr(value, name, ...)
+        part = vars(value).get(name, ...) if is_model_class(kind) else getattr(value, name, ...)
         if type(part) not in direct and not (
             type(part) is list and of_items and of_items.issuperset(map(type, part))
         ):
@@ -43,13 +43,13 @@ def is_flat(value: Any) -> bool:
 
 @lru_cache(maxsize=1_024)
 def _flat_types(kind: Any) -> list[tuple[str, frozenset[Any], frozenset[Any]]] | None:
-    """Return each field with its simple types, and those of its items. None: it is no dataclass, or runs
+    """Return each field with its simple types, and those of its items. None: it is neither, or runs
     code.
     """
-    if makes_fields(kind) or not is_dataclass(kind):
+    if makes_fields(kind) or not (is_dataclass(kind) or (is_model_class(kind) and not has_own_code(kind))):
         return None
     found = []
-    for name, each in hints_of(kind).items():
+    for name, each in (hints_of_model if is_model_class(kind) else hints_of)(kind).items():
         items = get_args(each.hint) if get_origin(each.hint) is list else ()
         found.append((name, each.direct & DIRECT, DIRECT & direct_types(items[0]) if items else frozenset()))
     return found
@@ -115,8 +115,6 @@ def _sort_key(element: object) -> bytes:
 def _difference(value: object, back: object) -> str:
     name, other = type(value).__name__, type(back).__name__
     if type(value) is type(back):
-        return (
-            f"it is {value!r:.80}, and would come back as {back!r:.80}. A validator must leave a valid value"
-            " as it is"
-        )
-    return f"it is a {name}, and would come back as a {other}. Name {name} in its annotation, or convert it"
+        return f"it is {value!r:.80}, and would come back as {back!r:.80}. Convert it to plain data"
+    advice = f"Convert it to plain data. If the annotation is your own, you can name {name} in it"
+    return f"it is a {name}, and would come back as a {other}. {advice}"

@@ -20,8 +20,9 @@ import msgspec
 
 from raftstate.models.codec.fields import fields_of, is_record_class
 from raftstate.models.codec.hints import UNIONS, is_named_tuple, is_typed_dict, members_of, unwrap_hint
+from raftstate.models.codec.notes import Noted
 from raftstate.models.codec.pydantic_models import is_model_class
-from raftstate.models.codec.typed import hints_of, native_type, sketch_of
+from raftstate.models.codec.typed import AmbiguousError, hints_of, native_type, sketch_of
 
 Schema = dict[str, Any]
 
@@ -105,6 +106,8 @@ def _schema_of_fields(hint: Any, defs: dict[str, Schema]) -> Schema:
 
 def from_json(data: Any, hint: Any) -> Any:
     """Convert the texts in JSON data to datetimes, UUIDs, bytes and int keys, where the type wants these."""
+    if type(data) is Noted:  # a stored instance has no such texts
+        return data if data.note.is_of_class else data._replace(plain=from_json(data.plain, hint))
     hint = unwrap_hint(hint)
     origin, args = get_origin(hint), get_args(hint)
     kind = origin or hint
@@ -147,7 +150,7 @@ def _from_json_to_one_of(data: Any, union: Any) -> Any:
     if not isinstance(data, str | list | dict):
         return data
     for member in (Any, *members_of(union)):
-        with suppress(msgspec.ValidationError):
+        with suppress(msgspec.ValidationError, AmbiguousError):
             converted = from_json(data, member)
             sketch_of(native_type(union), converted)
             return converted

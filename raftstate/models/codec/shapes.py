@@ -1,6 +1,6 @@
 """Stores the values of typed jobs and steps as plain data, and restores them by their annotations.
 
-Nothing that is stored names a class. Three checks make sure that a value comes back: `annotation_checks`
+`notes` say what the plain data drop. Three checks make sure that a value comes back: `annotation_checks`
 looks at the type before there is a value, `round_trip` at each value that is stored, and `typed` at the data
 that are read, which another version of the program may have stored.
 """
@@ -12,7 +12,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from functools import cached_property, lru_cache
 from types import FunctionType
-from typing import Any
+from typing import Any, get_args
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -22,11 +22,13 @@ from raftstate.models.codec import codec
 from raftstate.models.codec.annotation_checks import check_annotation
 from raftstate.models.codec.hints import name_of, unwrap_hint
 from raftstate.models.codec.input_schemas import input_schema
-from raftstate.models.codec.plain import SavedInstance, UnsupportedError, encode_plain
+from raftstate.models.codec.note_bytes import note_in, with_note
+from raftstate.models.codec.notes import Note, split
+from raftstate.models.codec.plain import SavedInstance, UnsupportedError, encode_plain, is_plain
 from raftstate.models.codec.round_trip import compare, is_flat
 from raftstate.models.codec.schemas import from_json
 from raftstate.models.codec.signatures import RESULT, annotation_of
-from raftstate.models.codec.typed import as_hint, hint_of
+from raftstate.models.codec.typed import AmbiguousError, as_hint, hint_of
 
 
 class Shape:
@@ -37,12 +39,16 @@ class Shape:
         return codec.encode(value, field)
 
     def convert(self, plain: object, what: str) -> Any:
-        """Return decoded data as their type. InvalidArgumentError names `what` and the field."""
-        return plain
+        """Return decoded data, which may be `Noted`, as their type. InvalidArgumentError names `what`."""
+        return split(plain)[0]
 
     def decode(self, raw: bytes, what: str) -> Any:
         """Return a stored value. Raises as `convert` does, or DataLossError."""
-        return self.convert(codec.decode(raw), what)
+        return self.convert(codec.decode_noted(raw), what)
+
+    def is_unchecked(self, raw: bytes) -> bool:
+        """Return whether `decode` depends on validators, because no note says that the value was valid."""
+        return False
 
     def json_schema(self) -> dict[str, Any] | None:
         """Return a JSON Schema for the data that `convert` takes; None: there is none."""
@@ -80,6 +86,7 @@ class _Annotated(Shape):
     """Takes the values of one type."""
 
     def __init__(self, hint: Any) -> None:
+        self._has_validators = check_annotation(hint)
         self._hint = hint_of(hint)
         self._name = name_of(hint)
 
@@ -90,14 +97,23 @@ class _Annotated(Shape):
             raise
         except Exception as error:  # a model's serializer may raise anything
             raise InvalidArgumentError(f"can't save {field}: {_reason(error)}", field=field) from error
-        if type(value) in self._hint.direct or (type(value) is self._hint.hint and is_flat(value)):
+        if type(value) in self._hint.direct:
+            return raw
+        raw = codec.add_notes(value, raw)
+        if type(value) is self._hint.hint and is_flat(value):
             return raw
         try:
-            back = self._convert(codec.decode(raw))
+            try:
+                back = self._convert(codec.decode_noted(raw))
+            except AmbiguousError:
+                if not is_plain(value):
+                    raise
+                raw = with_note(raw, Note(type(value).__name__))  # only now do plain data need a note
+                back = self._convert(codec.decode_noted(raw))
         except Exception as error:  # so may a validator
             raise InvalidArgumentError(
                 f"can't save {field}: this {type(value).__name__} would not come back as"
-                f" {self._name}: {_reason(error)}. Correct the value or the annotation",
+                f" {self._name}: {_reason(error)}. Correct the value, or convert it to another type",
                 field=field,
             ) from error
         try:
@@ -111,6 +127,9 @@ class _Annotated(Shape):
             return self._convert(plain)
         except Exception as error:  # a validator may raise anything
             raise InvalidArgumentError(f"{what} can't be read as {self._name}: {_reason(error)}") from error
+
+    def is_unchecked(self, raw: bytes) -> bool:
+        return self._has_validators and note_in(raw) is None
 
     def json_schema(self) -> dict[str, Any] | None:
         return self._schema
@@ -127,8 +146,23 @@ class _Annotated(Shape):
         return as_hint(from_json(plain, self._hint.hint), self._hint)
 
 
+class _InRootModel(_Annotated):
+    """Takes the values of a type whose `Annotated` tells Pydantic how to write them."""
+
+    def __init__(self, hint: Any) -> None:
+        from pydantic import RootModel
+
+        super().__init__(RootModel[hint])
+
+    def encode(self, value: object, field: str) -> bytes:
+        return super().encode(self._hint.hint.model_construct(value), field)
+
+    def convert(self, plain: object, what: str) -> Any:
+        return super().convert(plain, what).root
+
+
 def _reason(error: Exception) -> str:
-    if isinstance(error, msgspec.ValidationError):
+    if isinstance(error, msgspec.ValidationError | AmbiguousError):
         return str(error)
     return ", ".join([f"{type(error).__name__}: {error}", *getattr(error, "__notes__", ())])
 
@@ -159,8 +193,18 @@ def shape_of(hint: Any, what: str) -> Shape:
 def _shape(key: _Key) -> Shape:
     if unwrap_hint(key.hint) is Any:
         return _UNANNOTATED
-    check_annotation(key.hint)
-    return _Annotated(key.hint)
+    try:
+        return _Annotated(key.hint)
+    except UnsupportedError:
+        if not _has_serializer(key.hint):
+            raise
+    return _InRootModel(key.hint)
+
+
+def _has_serializer(hint: Any) -> bool:
+    return type(hint).__name__ in ("PlainSerializer", "WrapSerializer") or any(
+        map(_has_serializer, get_args(hint))
+    )
 
 
 _results: WeakKeyDictionary[Callable[..., object], Shape] = WeakKeyDictionary()

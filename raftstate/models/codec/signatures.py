@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, TypeVar, get_args, get_origin
 
-from raftstate.models.codec.hints import UNIONS, bind, resolve, unwrap_hint
+from raftstate.models.codec.hints import UNIONS, bind, members_of, resolve, unwrap_hint
 from raftstate.models.codec.plain import UnsupportedError
 
 RESULT = "return"
@@ -92,13 +92,26 @@ def _annotation(
         if not isinstance(written, type):
             names = _local_names(function, get_origin(owner) or owner)
             bound = _bound_by_owner(owner, function.__name__) | _bound_by_call(function, classes, names)
-            hint = bind(resolve(written, function.__globals__, names), {typing.Self: owner or Any, **bound})
+            hint = bind(_resolve(written, function, names), {typing.Self: owner or Any, **bound})
         return _awaited_type(hint) if name == RESULT else hint
     except Exception as error:  # noqa: BLE001 - the text of an annotation is code
         raise UnsupportedError(
-            f"the annotation `{written}` of {function.__qualname__} can't be resolved ({error}). Define or"
-            " import its classes at the top of the module, and not under `if TYPE_CHECKING`"
+            f"the annotation `{written}` of {function.__qualname__} can't be resolved ({error}). If the"
+            " function is your own, define or import its classes at the top of the module, and not under"
+            " `if TYPE_CHECKING`. Otherwise call it from an annotated function"
         ) from None
+
+
+def _resolve(written: Any, function: types.FunctionType, names: dict[str, Any]) -> Any:
+    """Resolve an annotation. An SDK may import a class only for type checkers, and export it in a package."""
+    try:
+        return resolve(written, function.__globals__, names)
+    except NameError as error:
+        package, name = function.__module__, error.name or ""
+        while package := package.rpartition(".")[0]:
+            if name not in names and isinstance(found := getattr(sys.modules.get(package), name, None), type):
+                return _resolve(written, function, {**names, name: found})
+        raise
 
 
 def _bound_by_owner(owner: Any, method: str) -> dict[Any, Any]:
@@ -123,8 +136,9 @@ def _bound_by_call(
     for parameter, kind in classes:
         with suppress(Exception):  # it has no annotation, or one that only a type checker can resolve
             hint = resolve(_annotations(function)[parameter], function.__globals__, names)
-            if get_origin(hint) is type and isinstance(get_args(hint)[0], TypeVar):
-                bound[get_args(hint)[0]] = kind
+            for member in members_of(hint):
+                if get_origin(member) is type and isinstance(get_args(member)[0], TypeVar):
+                    bound[get_args(member)[0]] = kind
     return bound
 
 

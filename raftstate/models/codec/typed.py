@@ -7,16 +7,18 @@ such class is replaced by a "stand-in". msgspec doesn't know that class, and cal
 The hook returns a "sketch": a class and the values of its fields, but no instance yet. `as_type` builds the
 instances. `restorable` only compares sketches, and so runs no code of the program's classes. Pydantic's
 models are the exception: they validate themselves, so their sketches are instances already.
+
+Saved data may be `Noted`; see `notes`. Each stand-in follows its own note, and hands the others to its parts.
 """
 
 from __future__ import annotations
 
 import enum
-import sys
 import types
 import typing
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from decimal import Decimal
 from functools import lru_cache
 from typing import Annotated, Any, Literal, NamedTuple, get_args, get_origin
@@ -24,7 +26,14 @@ from uuid import UUID
 
 import msgspec
 
-from raftstate.models.codec.datetimes import DATETIMES, to_date_subclass
+from raftstate.models.codec.datetimes import (
+    DATES,
+    DATETIMES,
+    KEEP_ZONE,
+    in_zone,
+    is_datetime,
+    to_date_subclass,
+)
 from raftstate.models.codec.fields import (
     fields_of,
     is_record_class,
@@ -36,16 +45,30 @@ from raftstate.models.codec.fields import (
 from raftstate.models.codec.hints import (
     UNIONS,
     annotations_of,
+    bare_name,
     bind,
     is_alias,
     is_named_tuple,
     is_typed_dict,
     members_of,
+    name_of,
     required_keys,
     unwrap_hint,
 )
-from raftstate.models.codec.plain import DIRECT, UnsupportedError, encode_plain
-from raftstate.models.codec.pydantic_models import fields_of_model, is_model_class, restore_model
+from raftstate.models.codec.notes import Note, Noted, note_of, split, with_noted_parts
+from raftstate.models.codec.plain import DIRECT, is_api_class, is_saved_alike
+from raftstate.models.codec.pydantic_models import (
+    adapter,
+    by_names,
+    custom_fields,
+    fields_of_model,
+    is_known_to_pydantic,
+    is_model_class,
+    is_sdk_class,
+    reads_input_itself,
+    restore_model,
+    restore_valid_model,
+)
 
 AS_THEY_ARE = (bytes, UUID, *DATETIMES)
 _DECODED_TYPES = DIRECT.union(AS_THEY_ARE)
@@ -56,28 +79,35 @@ _ANY_NUMBER = int | float | bool
 """Python does not mind other numbers in place of an int or a float, so they come back as they were."""
 
 
+class AmbiguousError(Exception):
+    """Several members of a union fit saved data. It is no ValueError, so nothing tries another reading."""
+
+
 class _StandIn(type):
     """The metaclass of stand-ins. Any object passes `isinstance`, so msgspec accepts the hook's results."""
 
     hint: Any
     sketch: Callable[[_StandIn, Any], object]
     """Converts saved data."""
-    members: list[Hint]
-    """The members of a union; empty until the first use, since classes may name themselves."""
+    members: list[tuple[str, Hint]]
+    """The members of a union, with their names; empty until the first use, since classes may name themselves."""
 
     def __instancecheck__(cls, _: object) -> bool:
         return True
 
 
+@dataclass(slots=True)
 class Sketch:
-    """An instance that is still to be made. `nested`: the fields that may have sketches in them."""
+    """An instance that is still to be made.
 
-    __slots__ = ("kind", "nested", "values")
+    `nested`: the fields that may have sketches in them. `was_valid`: see `new_record`.
+    """
 
-    def __init__(self, kind: Any, values: dict[str, Any], nested: list[str]) -> None:
-        self.kind = kind
-        self.values = values
-        self.nested = nested
+    kind: Any
+    values: dict[str, Any]
+    nested: list[str]
+    was_valid: bool = False
+    __hash__ = object.__hash__  # it may stand in a set
 
 
 class Hint(NamedTuple):
@@ -98,6 +128,7 @@ def as_type(saved: object, hint: Any) -> Any:
     Raises:
         msgspec.ValidationError: the data does not fit the type, or has fields that it lacks.
         TypeError: the type is not supported.
+        AmbiguousError: no note says which member of a union it was.
     """
     return _build(sketch_of(native_type(hint), saved))
 
@@ -114,24 +145,24 @@ def _build(sketch: Any) -> Any:
     """Return a value with instances in place of sketches."""
     if isinstance(sketch, Sketch):
         values = {**sketch.values, **{name: _build(sketch.values[name]) for name in sketch.nested}}
-        return _build_instance(sketch.kind, values)
+        return _build_instance(sketch.kind, values, sketch.was_valid)
     if isinstance(sketch, dict):
         for key, value in sketch.items():
             if type(value) not in DIRECT:
                 sketch[key] = _build(value)
     elif isinstance(sketch, list):
         sketch[:] = map(_build, sketch)
-    elif type(sketch) in (tuple, set, frozenset):
+    elif type(sketch) in (tuple, set, frozenset, deque):
         return type(sketch)(map(_build, sketch))
     return sketch
 
 
-def _build_instance(kind: Any, values: dict[str, object]) -> object:
+def _build_instance(kind: Any, values: dict[str, object], was_valid: bool) -> object:
     """Make an instance. Fields that its `__post_init__` has changed get their saved values again."""
     if issubclass(kind, tuple):
         return kind(**values)
     try:
-        instance = new_record(kind, values)
+        instance = new_record(kind, values, was_valid)
     except Exception as error:
         error.add_note(f"raised by {kind.__name__}")
         raise
@@ -139,16 +170,9 @@ def _build_instance(kind: Any, values: dict[str, object]) -> object:
         missing = object()
         for name, value in values.items():
             current = getattr(instance, name, missing)
-            if current is not value and (current is missing or not _is_saved_alike(current, value)):
+            if current is not value and (current is missing or not is_saved_alike(current, value)):
                 set_field(instance, name, value)
     return instance
-
-
-def _is_saved_alike(one: object, other: object) -> bool:
-    try:
-        return encode_plain(one, "", None) == encode_plain(other, "", None)
-    except UnsupportedError:
-        return False
 
 
 # ---- from saved data to sketches
@@ -156,6 +180,8 @@ def _is_saved_alike(one: object, other: object) -> bool:
 
 def sketch_of(native: Any, saved: object) -> Any:
     """Convert saved data to a type from `native_type`, with sketches in place of instances."""
+    if type(saved) is Noted and not isinstance(native, _StandIn):
+        saved = saved.plain
     if type(saved) is native:
         return saved
     try:
@@ -174,9 +200,14 @@ def _hook(kind: Any, saved: Any) -> object:
         except msgspec.ValidationError as error:
             raise ValueError(str(error)) from None  # msgspec adds where it is
     origin = get_origin(kind) or kind
+    if is_api_class(origin) and isinstance(saved, dict):
+        return origin.construct_from(saved, None)
     if isinstance(origin, type) and issubclass(origin, dict) and isinstance(saved, dict):
         return _sketch_dict(origin, get_args(kind), saved)
-    return to_date_subclass(kind, saved)
+    if origin is deque:
+        return deque(sketch_of(types.GenericAlias(list, get_args(kind) or Any), saved))
+    value = to_date_subclass(kind, saved)
+    return adapter(kind).validate_python(saved) if value is saved and is_known_to_pydantic(kind) else value
 
 
 def _sketch_dict(origin: Any, args: tuple[Any, ...], saved: dict[Any, Any]) -> object:
@@ -192,7 +223,7 @@ def _sketch_dict(origin: Any, args: tuple[Any, ...], saved: dict[Any, Any]) -> o
 
 def _with_keys(native: Any, saved: object) -> object:
     """Convert the keys of a dict. msgspec calls no hook for them, and a UUID is saved as text there."""
-    if not isinstance(saved, dict):
+    if native is None or not isinstance(saved, dict):
         return saved
     if native is UUID:
         return {msgspec.convert(key, UUID): part for key, part in saved.items()}
@@ -203,8 +234,17 @@ def _sketch_class(hint: Any, saved: Any) -> object:
     """Convert to a TypedDict, a named tuple, a model or a class with fields."""
     kind = get_origin(hint) or hint
     if is_model_class(kind):
-        return restore_model(kind, saved)
-    hints = hints_of(hint)
+        return _restore_model(kind, saved)
+    hints, note, saved = hints_of(hint), split(saved)[1], with_noted_parts(saved)
+    if is_named_tuple(kind) and note.detail and isinstance(saved, list):
+        saved = dict(zip(note.detail, saved, strict=True))
+        if unknown := saved.keys() - hints.keys():
+            raise msgspec.ValidationError(
+                f"`{kind.__name__}` has no field {min(unknown)!r}, and would lose it"
+            )
+        if missing := sorted(hints.keys() - saved.keys() - kind._field_defaults.keys()):
+            raise msgspec.ValidationError(f"Object missing required field `{missing[0]}`")
+        return Sketch(kind, {name: _part(hints[name], part, name) for name, part in saved.items()}, [*saved])
     if is_named_tuple(kind):
         if not isinstance(saved, list) or not 0 <= len(hints) - len(saved) <= len(kind._field_defaults):
             raise msgspec.ValidationError(f"Expected `array` of length {len(hints)}, got {saved!r:.80}")
@@ -215,7 +255,7 @@ def _sketch_class(hint: Any, saved: Any) -> object:
             raise msgspec.ValidationError(f"Expected `object`, got `{type(saved).__name__}`")
         if missing := sorted(required_keys(kind) - saved.keys()):
             raise msgspec.ValidationError(f"Object missing required field `{missing[0]}`")
-        return {key: _part(hints[key], each, key) if key in hints else each for key, each in saved.items()}
+        return {key: _part(hints.get(key, _ANY), each, key) for key, each in saved.items()}
     found = saved_fields(kind, saved)
     values: dict[str, Any] = {}
     nested = []
@@ -229,7 +269,63 @@ def _sketch_class(hint: Any, saved: Any) -> object:
     # Nested values come last: a scalar often shows that the class does not fit, which saves this work.
     for name in nested:
         values[name] = _part(hints[name], found[name], name)
-    return Sketch(kind, values, nested)
+    return Sketch(kind, values, nested, note.is_of_class)
+
+
+def _restore_model(kind: Any, saved: Any) -> object:
+    """Let a model validate itself. Then put back each stored field that its validators have changed."""
+    plain, note = split(saved)
+    data = {"root": plain} if kind.__pydantic_root_model__ else plain
+    if not isinstance(data, dict):
+        return restore_model(kind, plain)
+    parts = by_names(kind, with_noted_parts(Noted(data, note)))
+    stored, errors = _read_fields(kind, parts, note)
+    plains = {name: split(part)[0] for name, part in parts.items()} if stored or errors else data
+    given = plains if reads_input_itself(kind) else plains | stored
+    if note.is_of_class:
+        model: Any = restore_valid_model(kind, given, stored)
+    else:
+        model = restore_model(kind, given["root"] if kind.__pydantic_root_model__ else given)
+    values, known = vars(model), fields_of_model(kind)
+    for name in (*errors, *stored) if note.is_of_class else errors:
+        now, was = values.get(name, ...), parts[name].note if type(parts[name]) is Noted else None
+        if now is stored.get(name, errors) or _has_note(now, plains[name], was):
+            continue
+        if name in errors:
+            raise errors[name]
+        (values if name in known else model.__pydantic_extra__)[name] = stored[name]
+    model.model_fields_set.update(stored)
+    model.model_fields_set.difference_update(note.detail)
+    return model
+
+
+def _read_fields(kind: Any, parts: dict[str, Any], note: Note) -> tuple[dict[str, Any], dict[str, Exception]]:
+    """Read the stored fields of a model by their types alone, without its validators.
+
+    Return their values, and the errors of those that don't fit. The model may still know how to read these.
+    """
+    hints, custom, is_sdk = hints_of_model(kind), custom_fields(kind), is_sdk_class(kind)
+    stored, errors = {}, dict[str, Exception]()
+    for name, part in parts.items():
+        plain, own = split(part)
+        was_stored = bool(own.name) if type(part) is Noted else note.is_of_class
+        try:
+            if was_stored and is_sdk and name not in note.parts:
+                stored[name] = plain  # an SDK keeps what the server has sent, whatever the annotation says
+            elif was_stored and name in hints:
+                stored[name] = _build(_part(hints[name], part, name))
+            elif name in hints and name not in custom and not is_sdk and type(plain) in (dict, list):
+                sketch_of(hints[name].native, part)  # for an `AmbiguousError`, where Pydantic would guess
+        except (ValueError, TypeError) as error:
+            if was_stored and name not in custom and not is_sdk:
+                errors[name] = error
+    return stored, errors
+
+
+def _has_note(value: object, plain: object, note: Note | None) -> bool:
+    """Return whether a value would be stored with this plain form and this note."""
+    default = Note(type(plain).__name__)
+    return (note_of(value, plain) or default) == (note or default)
 
 
 def _part(hint: Hint, saved: object, key: object) -> object:
@@ -242,39 +338,46 @@ def _part(hint: Hint, saved: object, key: object) -> object:
 def _sketch_choice(hint: Any, saved: object) -> object:
     """Convert to the member of an enum, or the value of a `Literal`, that is saved like this."""
     for choice in _choices(hint):
-        if _is_saved_alike(choice, saved):
+        if is_saved_alike(choice, saved):
             return choice
     raise msgspec.ValidationError(f"Invalid enum value {saved!r:.80}")
 
 
 def _sketch_one_of(union: _StandIn, saved: Any) -> object:
-    """Convert to the member of a union that fits best."""
-
-    def distance(member: Hint) -> int:
-        kind = get_origin(member.hint) or member.hint
-        if type(saved) in member.direct:
-            return 0
-        if is_record_class(kind) and isinstance(saved, dict | list):
-            return 1 + abs(len(fields_of(kind)) - len(saved))  # how many fields were not saved
-        if is_model_class(kind) and isinstance(saved, dict):
-            return 1 + len(fields_of_model(kind).keys() ^ saved.keys())
-        if is_typed_dict(kind) and isinstance(saved, dict):
-            return 1 + len(saved.keys() - hints_of(member.hint).keys())
-        if isinstance(saved, list) and (kind is tuple or is_named_tuple(kind)):
-            return 1 + (0 if kind is tuple else abs(len(kind._fields) - len(saved)))
-        return sys.maxsize if kind is Decimal else sys.maxsize - 1  # Decimal takes numbers, too
-
-    if not union.members:
-        union.members = [*map(hint_of, members_of(union.hint))]
-    errors = []
-    for member in sorted(union.members, key=distance):
-        if type(saved) in member.direct:
-            return saved
+    """Convert to the member of a union that the note names, or else to the one that fits."""
+    if not union.members:  # Decimal comes last, because it takes numbers, too
+        members = sorted(members_of(union.hint), key=lambda each: each is Decimal)
+        union.members = [(bare_name(_without_metadata(each)), hint_of(each)) for each in members]
+    plain, note = split(saved)
+    named = [member for name, member in union.members if note.is_of_class and name == note.name]
+    is_scalar = type(plain) not in (dict, list)
+    if is_scalar and not note.name and any(type(plain) in member.direct for _, member in union.members):
+        return plain
+    fits, errors = [], []
+    for member in named or (member for _, member in union.members):
         try:
-            return sketch_of(member.native, saved)
-        except msgspec.ValidationError as error:
+            fits.append((member, sketch_of(member.native, saved)))
+        except (msgspec.ValidationError, TypeError) as error:
             errors.append(str(error))
-    raise msgspec.ValidationError("; or: ".join(errors))
+    if not fits:
+        raise msgspec.ValidationError("; or: ".join(errors))
+    if (is_scalar and not note.name) or all(sketch == fits[0][1] for _, sketch in fits[1:]):
+        return fits[0][1]
+    for _, sketch in fits if note.name else ():
+        if _has_note(value := _build(sketch), plain, note):
+            return value
+    names = " and ".join(f"`{name_of(member.hint)}`" for member, _ in fits)
+    raise AmbiguousError(
+        f"the data fit {names}, and nothing says which they were. Read them with an annotation that only one"
+        " of these fits, or give them anew as an instance of their class"
+    )
+
+
+def _sketch_zoned(_: _StandIn, saved: Any) -> object:
+    plain, note = split(saved)
+    return (
+        in_zone(plain, *note.detail) if is_datetime(plain) and note.detail else sketch_of(*DATETIMES, plain)
+    )
 
 
 # ---- types
@@ -294,11 +397,17 @@ def native_type(hint: Any) -> Any:
     if origin is Literal or (isinstance(kind, enum.EnumType) and not issubclass(kind, enum.Flag)):
         values = {type(each if origin else each.value) for each in _choices(hint)}
         is_supported = values <= {int, str, type(None)} if origin else values in ({int}, {str})
-        return hint if is_supported else _stand_in(hint, lambda _, saved: _sketch_choice(hint, saved))
+        return (
+            hint if is_supported else _stand_in(hint, lambda _, saved: _sketch_choice(hint, split(saved)[0]))
+        )
     if is_record_class(kind) or is_model_class(kind) or is_typed_dict(kind) or is_named_tuple(kind):
         return _stand_in(hint, lambda _, saved: _sketch_class(hint, saved))
-    if not args or origin is Callable:
+    if getattr(hint, "__module__", "") == "pydantic.types" and bare_name(hint).endswith(("Date", "Datetime")):
+        return (DATES if bare_name(hint).endswith("Date") else DATETIMES)[0]  # as `FutureDate`: only a rule
+    if not args or origin is Callable or is_api_class(kind):
         return hint
+    if origin is Annotated and any(each is KEEP_ZONE for each in args):
+        return _stand_in(hint, _sketch_zoned)
     if origin is Annotated:
         native = native_type(args[0])
         return hint if native is args[0] else native
@@ -309,14 +418,25 @@ def native_type(hint: Any) -> Any:
         )
         return hint if is_supported else _stand_in(hint, _sketch_one_of)
     parts = [_ANY_NUMBER if unwrap_hint(each) is int else native_type(each) for each in args]
-    if isinstance(origin, type) and issubclass(origin, Mapping):
-        parts[0] = native_type(unwrap_hint(args[0]))
-        if parts[0] is UUID or isinstance(parts[0], _StandIn):
-            with_any_keys = types.GenericAlias(origin, (Any, *parts[1:]))
-            return _stand_in(hint, lambda _, saved: sketch_of(with_any_keys, _with_keys(parts[0], saved)))
-    if all(part is arg for part, arg in zip(parts, args, strict=True)):
-        return hint
-    return origin[tuple(parts)]
+    is_mapping = isinstance(origin, type) and issubclass(origin, Mapping)
+    key = native_type(unwrap_hint(args[0])) if is_mapping else None
+    if not any(isinstance(each, _StandIn) for each in (key, *parts)) and key is not UUID:
+        parts[0] = key or parts[0]
+        return (
+            hint if all(part is arg for part, arg in zip(parts, args, strict=True)) else origin[tuple(parts)]
+        )
+    # Each part may have a note, and only a stand-in can take that.
+    parts = [each if each is ... or isinstance(each, _StandIn) else _standing_for(each) for each in parts]
+    native = types.GenericAlias(origin, (Any, *parts[1:]) if is_mapping else tuple(parts))
+    return _stand_in(hint, lambda _, saved: sketch_of(native, _with_keys(key, with_noted_parts(saved))))
+
+
+def _standing_for(native: Any) -> _StandIn:
+    return _stand_in(int if native is _ANY_NUMBER else native, lambda _, saved: sketch_of(native, saved))
+
+
+def _without_metadata(hint: Any) -> Any:
+    return hint.__origin__ if get_origin(hint) is Annotated else hint
 
 
 def _stand_in(hint: Any, sketch: Callable[[_StandIn, Any], object]) -> _StandIn:
@@ -350,6 +470,12 @@ def _hints_of(hint: Any) -> dict[str, Hint]:
             f"{error}. Classes that annotations name must stand in a module, not in a function or under"
             " `if TYPE_CHECKING`"
         ) from None
+
+
+@lru_cache(maxsize=1_024)
+def hints_of_model(kind: Any) -> dict[str, Hint]:
+    kind.model_rebuild(raise_errors=False)  # a model that names a later class is not complete before its use
+    return {name: hint_of(each.rebuild_annotation()) for name, each in fields_of_model(kind).items()}
 
 
 def _bound_fields(hint: Any, own: Any) -> dict[str, Any]:
@@ -389,3 +515,6 @@ def direct_types(hint: Any) -> frozenset[Any]:
     if hint in (int, float):
         return frozenset(get_args(_ANY_NUMBER))
     return frozenset({hint}) & _DECODED_TYPES if isinstance(hint, type) else frozenset()
+
+
+_ANY = hint_of(Any)

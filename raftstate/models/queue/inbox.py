@@ -19,9 +19,10 @@ from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.store import Row
 from raftstate.models.codec.codec import decode_row, encode_row
+from raftstate.models.codec.note_bytes import apart
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows, log
-from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_keys import JobKeys, below
 from raftstate.models.queue.stored.wait_record import NEVER_MS, Sent, WaitRecord
 from raftstate.protocol.operations import Put
 
@@ -42,7 +43,7 @@ def prepare_delivery(rows: JobRows, job: JobRecord, count: Row | None, topic: st
         change = rows.change(job, job.as_ready()) + end_of(rows, job, wait, data)
     else:
         number = 1 if count is None else decode_row(count.value, int, "the count of a job's messages") + 1
-        puts = Put(keys.message(topic, number), data), Put(keys.message_count, encode_row(number))
+        puts = *_put_message(keys, topic, number, data), Put(keys.message_count, encode_row(number))
         change = Change((unmoved(keys.message_count, count),), puts)
         if any(each.topic is not None for each in job.waits) and job.due_ms > now_ms():
             # A deploy may have changed the topic, and only a replay can tell. The job stays listed till then.
@@ -50,6 +51,11 @@ def prepare_delivery(rows: JobRows, job: JobRecord, count: Row | None, topic: st
         else:
             change += Change((rows.unmoved(job),))
     return change
+
+
+def _put_message(keys: JobKeys, topic: str, number: int, data: bytes) -> list[Put]:
+    rows = zip((keys.message(topic, number), keys.message_notes(topic, number)), apart(data), strict=True)
+    return [Put(key, value) for key, value in rows if value]
 
 
 async def wake(rows: JobRows, job: JobRecord, timeout: float | None) -> JobRecord | bool:
@@ -81,9 +87,9 @@ async def return_waking_message(rows: JobRows, job: JobRecord, timeout: float | 
     for name in job.resumes_after or ():
         row = await rows.store.get(keys.named("step wait", name), timeout=timeout)
         wait = None if row is None else decode_row(row.value, WaitRecord, "a wait")
-        if row is not None and wait is not None and wait.topic is not None and wait.value is not None:
-            reopened = encode_row(replace(wait, ended_ms=0, value=None))
-            puts = Put(keys.message(wait.topic, 0), wait.value), Put(row.key, reopened)
+        if row is not None and wait is not None and wait.topic is not None and (message := wait.noted_value):
+            reopened = encode_row(replace(wait, ended_ms=0, value=None, notes=b""))
+            puts = *_put_message(keys, wait.topic, 0, message), Put(row.key, reopened)
             return Change((), puts).owned_by(job.sealed_for)
     return Change()
 

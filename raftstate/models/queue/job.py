@@ -279,7 +279,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
     def _result_of(self, record: JobRecord) -> Out:
         if record.status == "done":
-            result: Out = self._rules.result_shape.decode(record.result, f"the result of {self._what}")
+            result: Out = self._rules.result_shape.decode(record.noted_result, f"the result of {self._what}")
             return result
         if record.status == "dead" and record.failure is not None:
             raise exception_of(record.failure, self._what)

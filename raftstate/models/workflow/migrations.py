@@ -12,6 +12,7 @@ from typing import Any
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.codec import codec
 from raftstate.models.codec.migrations import Migrations
+from raftstate.models.codec.notes import after_change
 from raftstate.models.workflow.rows import Loaded
 
 
@@ -48,4 +49,9 @@ def state_in(
     state = codec.decode(loaded.state)
     for migrate in migrations[schema:]:
         state = migrate(state)
-    return codec.decode(codec.encode(state), type, keys)
+    migrated = codec.decode(codec.encode(state), keys=keys)
+    return (
+        migrated
+        if type is Any
+        else codec.convert(after_change(codec.decode_noted(loaded.state), migrated), type)
+    )

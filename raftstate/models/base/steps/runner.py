@@ -375,6 +375,9 @@ class StepRunner:
         except InvalidArgumentError as error:  # too large for the store
             return await self._store_unstorable(name, error, seconds)
         self._code.pop(name, None)
+        return self._decode_result(name, encoded)
+
+    def _decode_result(self, name: str, encoded: bytes) -> StepResult:
         return StepResult(name, codec.decode(encoded), None)
 
     async def _store_unstorable(

@@ -144,7 +144,7 @@ class Dropper:
         start, end = below(keys.of_run("step caught", part))
         operations: list[Put | Delete] = [Delete(start, range_end=end)]
         if call.is_step:
-            operations += [Delete(keys.of_run(kind, part)) for kind in ("step failed", "step cut")]
+            operations += [Delete(keys.of_run(f"step {kind}", part)) for kind in ("failed", "cut", "notes")]
             operations += [Put(keys.of_run("step dropped", part), msgspec.msgpack.encode(self._retry.number))]
         entries = [written for written in reversed(call.written) if not written.entry.dropped_by]
         moved: set[bytes] = set()

@@ -243,8 +243,8 @@ class WorkerCalls:
         """Return an encoded message, or the wait if none came in time. `on_begin`: is called if it is new."""
         check_name(name, "wait")
         stored = self._steps.replay_wait(plain_name(name), "message")
-        if stored is not None and stored.value is not None:
-            return stored.value
+        if stored is not None and (message := stored.noted_value) is not None:
+            return message
         topic = plain_name(topic)
         check_name(topic, "message", "topic")
         encoded_question = b"" if question is None else codec.encode(question, "question")

@@ -21,6 +21,7 @@ from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
+from raftstate.models.codec.note_bytes import attach
 from raftstate.models.queue.run.journal import Call
 from raftstate.models.queue.run.outcomes import JobRun
 from raftstate.models.queue.run.raised import Raised
@@ -207,7 +208,8 @@ class Joining(Waiting):
             )
         wanted = self._wanted(self.value)
         start = self.children.index(wanted[0]) if wanted and wanted[0] in self.children else 0
-        return list(enumerate((self._outcomes[name][1].result for name in wanted), start))
+        outcomes = (self._outcomes[name][1] for name in wanted)
+        return list(enumerate((attach(each.result, each.notes) for each in outcomes), start))
 
     def _wanted(self, value: bytes) -> tuple[str, ...]:
         return self.children if (winner := codec.decode(value)) is None else (winner,)
@@ -219,8 +221,8 @@ class Joining(Waiting):
         if adding.missing and self.children != (self._new.name,):
             await _refuse_stored_step(run, self._new.name)
         for child in adding.missing:  # a deploy may have turned a step into this child
-            if (row := await run.stored(run.keys.named("step", child.name))) is not None:
-                self._outcomes[child.name] = 0, ChildOutcome("done", row.value)
+            if (result := await run.stored_result(child.name)) is not None:
+                self._outcomes[child.name] = 0, ChildOutcome("done", result)
         adding.missing = deque(each for each in adding.missing if each.name not in self._outcomes)
         if ended is None and self._outcomes and len(self._outcomes) == len(self.children):
             return replace(self._new, ended_ms=1, value=codec.encode(None))

@@ -21,6 +21,7 @@ from raftstate.models.base.outages import OutageProofStore
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.steps.stored import StoredRows
 from raftstate.models.base.store import Row
+from raftstate.models.codec.note_bytes import attach
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import JobKeys
@@ -188,6 +189,12 @@ class JobClaim:
     def stored(self, key: bytes) -> Awaitable[Row | None]:
         """Return a step's row, or None. It may be cached, so use this only for rows with no other writer."""
         return self._stored.get(self.rows.store, key)
+
+    async def stored_result(self, name: str) -> bytes | None:
+        """Return the encoded result of a step with its notes; None: it has none."""
+        row = await self.stored(self.keys.named("step", name))
+        notes = None if row is None else await self.stored(self.keys.named("step notes", name))
+        return row and attach(row.value, notes.value if notes else b"")
 
     @property
     def cached(self) -> dict[bytes, Row]:

@@ -25,6 +25,7 @@ from raftstate.models.base.steps.blocks import block
 from raftstate.models.base.steps.kept import UNSTORABLE, StepResult
 from raftstate.models.base.steps.runner import Arguments, StepRunner
 from raftstate.models.codec import codec
+from raftstate.models.codec.note_bytes import apart, attach
 from raftstate.models.queue.run.arguments import describe_arguments
 from raftstate.models.queue.run.children import Joining
 from raftstate.models.queue.run.journal import Call, Journal
@@ -131,7 +132,12 @@ class JobSteps(StepRunner):
         key = run.keys.named("step", name)
         if (row := run.cached.get(key)) is None or not self._pass(name, "step"):
             return None
-        return StepResult(name, codec.decode(row.value), None)
+        notes = run.cached.get(run.keys.named("step notes", name))
+        return self._decode_result(name, attach(row.value, notes.value) if notes else row.value)
+
+    def _decode_result(self, name: str, encoded: bytes) -> StepResult:
+        """See `StepRunner`. A typed job converts the result afterwards, and needs its notes for that."""
+        return StepResult(name, (codec.decode_noted if self.run.is_typed else codec.decode)(encoded), None)
 
     def _pass(self, name: str, kind: Kind) -> bool:
         if (
@@ -207,8 +213,8 @@ class JobSteps(StepRunner):
 
     async def _stored_result(self, name: str) -> StepResult | None:
         run = self.run
-        if (row := await run.stored(run.keys.named("step", name))) is not None:
-            return StepResult(name, codec.decode(row.value), None)
+        if (result := await run.stored_result(name)) is not None:
+            return self._decode_result(name, result)
         if (row := await run.stored(run.keys.named("step failed", name))) is not None:
             return StepResult(name, *codec.decode_row(row.value, tuple[str, str], f"step {name!r:.80}"))
         return None
@@ -218,7 +224,7 @@ class JobSteps(StepRunner):
         self._refuse_wait_in_step(name)
         join = Joining(self.run, WaitRecord("children", name, now_ms()), (name,), first=False)
         await join.until_ended()
-        return StepResult(name, codec.decode(join.results()[0][1]), None)
+        return self._decode_result(name, join.results()[0][1])
 
     async def _begin_attempt(self, name: str) -> None:
         await super()._begin_attempt(name)
@@ -235,7 +241,7 @@ class JobSteps(StepRunner):
     async def _store_result(
         self, name: str, encoded: bytes, error: str | None, seconds: float | None
     ) -> None:
-        run = self.run
+        run, (encoded, notes) = self.run, apart(encoded)
         if error is None:
             put, entry = Put(run.keys.named("step", name), encoded), TimelineRow("step", name, seconds)
         else:
@@ -244,6 +250,7 @@ class JobSteps(StepRunner):
             entry = TimelineRow("step", name, seconds, failure=Failure(f"{error}: {message}"[:1_000]))
         with run.calls.slow.ending(name) as deletes:
             rows: tuple[Put | Delete, ...] = put, run.entry(entry), *deletes
+            rows += (Put(run.keys.named("step notes", name), notes),) if notes else ()
             if (call := self._calls.get(name)) is None:
                 await run.write_lasting(*rows)
                 return

@@ -25,6 +25,7 @@ from raftstate.models.base.records import now_ms
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec import codec
+from raftstate.models.codec.note_bytes import attach, may_have_notes_apart
 from raftstate.models.queue.run.journal import Call
 from raftstate.models.queue.run.outcomes import JobRun
 from raftstate.models.queue.run.raised import Kind, Raised
@@ -80,7 +81,7 @@ class Waiting:
                 ended = await self.go_on()
         elif run.record.tries == 1 and 0 < run.record.was_due_ms <= ended.ended_ms:  # it has woken the job
             self._report(ended)
-        self.value = ended.value
+        self.value = ended.noted_value
 
     async def find(self) -> WaitRecord | None:
         """Return the wait, if it has ended before this run."""
@@ -220,11 +221,18 @@ class Receiving(Waiting):
             # In a race between topics, the message that was sent first wins.
             rivals = [await self._oldest(other) for other in set(run.calls.topics.values()) - {topic}]
             if all(_number_of(row) <= _number_of(each) for each in rivals if each is not None):
-                return PollResult(row.value, Change((unmoved(row.key, row),), (Delete(row.key),)))
+                return await self._take(topic, row)
             await asyncio.sleep(_SHORT_POLL_S)
             await run.require_function()
         start, end = below(run.keys.message(topic))
         return PollResult(None, Change((where(start, range_end=end).missing(),)))
+
+    async def _take(self, topic: str, message: Row) -> PollResult:
+        key, store = self._run.keys.message_notes(topic, _number_of(message)), self._run.rows.store
+        notes = await store.get(key) if may_have_notes_apart(message.value) else None
+        deletes = (Delete(message.key), *([Delete(key)] if notes else []))
+        value = attach(message.value, notes.value) if notes else message.value
+        return PollResult(value, Change((unmoved(message.key, message),), deletes))
 
     async def _oldest(self, topic: str) -> Row | None:
         page = await self._run.rows.store.range(

@@ -17,7 +17,7 @@ from raftstate.models.base.records import ID_BYTES_MAX, id_component, now_ms
 from raftstate.models.codec.shapes import PLAIN, Shape
 from raftstate.models.queue.stored.limits import NO_LIMITS
 from raftstate.models.queue.stored.record import JobRecord, queued_us
-from raftstate.models.queue.stored.rows import INLINE_BYTES_MAX, JobRows
+from raftstate.models.queue.stored.rows import JobRows
 from raftstate.protocol.limits import check_count
 from raftstate.protocol.operations import Delete
 
@@ -79,7 +79,6 @@ def new_job(
     now, delay_s = now_ms(), seconds(delay, "delay")
     job = JobRecord(
         token_hex(8) if id is None else plain_name(id),
-        data=encoded if len(encoded) <= INLINE_BYTES_MAX else None,
         created_ms=now,
         queued_us=queued_us(),
         due_ms=now + int(delay_s * 1e3) if delay_s else 0,
@@ -90,7 +89,7 @@ def new_job(
     for field, name in (("id", id), ("group", group), ("key", key)):
         if name is not None:
             check_long_name(name, field)
-    return job
+    return job.with_data(encoded)
 
 
 def with_trace(job: JobRecord, otherwise: str = "") -> JobRecord:

@@ -93,7 +93,7 @@ async def _notify(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout:
     if new is None or new.parent is None:
         outcome = ChildOutcome("deleted" if new is None else "replaced")
     else:
-        outcome = ChildOutcome(new.status, new.result, new.failure)
+        outcome = ChildOutcome(new.status, new.result, new.failure, new.result_notes)
     puts = Put(key, msgspec.msgpack.encode(outcome)), Put(keys.of_run("step outcomes"), b"")
     change = Change((unmoved(link_key, link),), puts).owned_by(parent.sealed_for)
     if any(each.kind == "children" and each.child in (None, name) for each in parent.waits):

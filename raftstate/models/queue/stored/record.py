@@ -16,11 +16,14 @@ from raftstate.models.base.filters import time_of
 from raftstate.models.base.records import ListRow, Record, id_component, now_ms
 from raftstate.models.base.store import Store, is_moving, load_keys
 from raftstate.models.base.tuples import Element, pack
+from raftstate.models.codec.note_bytes import apart, attach
 from raftstate.models.codec.shapes import PLAIN, Shape
 from raftstate.models.queue.stored.wait_record import NEVER_MS, Parent, WaitRecord
 from raftstate.protocol.sealed import Owner
 
 Status = Literal["scheduled", "waiting", "running", "done", "dead", "cancelled"]
+INLINE_BYTES_MAX = 1_000
+"""Larger job data get their own row, because the record is rewritten at each change of state."""
 ENDED: tuple[Status, ...] = ("done", "dead", "cancelled")
 Outcome = Literal["running", "done", "failed", "lost", "cancelled"]
 
@@ -144,6 +147,24 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     """The wait that `wake` ends, while a message on another topic replays the job."""
     keep_s: float | None = None
     """The `keep` of its last worker; see `retention`."""
+    data_notes: bytes = b""
+    result_notes: bytes = b""
+    """The notes that have no place within the data and the result; see `codec.note_bytes`."""
+
+    @property
+    def noted_result(self) -> bytes:
+        """The result with its notes."""
+        return attach(self.result, self.result_notes)
+
+    def with_result(self, encoded: bytes) -> JobRecord:
+        """Return the job with this result."""
+        result, notes = apart(encoded)
+        return replace(self, result=result, result_notes=notes)
+
+    def with_data(self, encoded: bytes) -> JobRecord:
+        """Return the job with these data. Large ones need `JobRows.put_data`, too."""
+        data, notes = apart(encoded)
+        return replace(self, data=data if len(data) <= INLINE_BYTES_MAX else None, data_notes=notes)
 
     @property
     def is_under_way(self) -> bool:

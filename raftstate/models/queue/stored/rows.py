@@ -57,6 +57,7 @@ from raftstate.models.base.scan import DELETED_KEYS_MAX, get_with_revision, has_
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec.codec import decode_row
+from raftstate.models.codec.note_bytes import apart, attach
 from raftstate.models.queue.stored import cron
 from raftstate.models.queue.stored.limits import NO_LIMITS, QueueLimits, starts_in
 from raftstate.models.queue.stored.parents import hand_over, notify_parent, withdraw_outcome
@@ -82,8 +83,6 @@ Listed = Literal[Status, "delayed"]
 WAITING, RUNNING = ("waiting", "restricted"), ("with", "restricted with")
 """The lists of plain jobs, and of restricted ones."""
 
-INLINE_BYTES_MAX = 1_000
-"""Larger job data get their own row, because the record is rewritten at each change of state."""
 JOBS_AT_ONCE = 25
 """How many jobs are changed in one transaction. Each takes up to four operations, and etcd allows 126."""
 _CLEARED_AT_ONCE = 10 * JOBS_AT_ONCE
@@ -374,9 +373,9 @@ class JobRows(Records[JobRecord]):
     async def data_of(self, job: JobRecord, timeout: float | None = None) -> bytes | None:
         """Return a job's data; None: it has been deleted."""
         if job.data is not None:
-            return job.data
+            return attach(job.data, job.data_notes)
         row = await self.store.get(self.key_in(job.id, "data"), timeout=timeout)
-        return None if row is None else row.value
+        return None if row is None else attach(row.value, job.data_notes)
 
     async def fire(self, schedule: JobRecord) -> bool:
         """Add the job of a schedule that is due, and move the schedule on. Others may do the same at once.
@@ -401,7 +400,7 @@ class JobRows(Records[JobRecord]):
         """Return the change that stores a job's data, if they are not in its record."""
         if job.data is not None:
             return Change()
-        return Change((), (Put(self.key_in(job.id, "data"), data, owner=job.sealed_for),))
+        return Change((), (Put(self.key_in(job.id, "data"), apart(data)[0], owner=job.sealed_for),))
 
     # ---- ended jobs
 

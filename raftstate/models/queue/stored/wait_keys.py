@@ -1,6 +1,7 @@
 """The rows of a job's steps, waits and messages. All keys begin with ("queue", name, "of", id).
 
     ("message", topic, number)       a message that no `receive` has taken
+    ("message notes", topic, number) its notes, if they have no place within it; see `codec.note_bytes`
     ("message count",)               the number of the last message
     ("message id", id)               a message with this id was sent, and which
     ("running", token, number)       a step that has been running for a while; see `slow_steps`
@@ -11,6 +12,8 @@ The others belong to one generation, and `again` begins the next. From the secon
 comes before them. Those that begin with "step" are read as one interval.
 
     ("step", name)                   a result, as earlier releases store and read it
+    ("step notes", name)             its notes, if they have no place within it
+    ("step valid", name)             a message from outside as it was first validated; without a name: the data
     ("step failed", name)            an error of `keep_errors`
     ("step caught", name, number)    an error that a replay raises again; an inner step's scope follows
     ("step order", scope, page)      the order of the outcomes; see `run.order`
@@ -96,6 +99,10 @@ class JobKeys:
     def message(self, topic: str, *number: int) -> bytes:
         """Return the key of a message, or the prefix of a topic."""
         return self._job + pack(("message", id_component(topic, "message", "topic"), *number))
+
+    def message_notes(self, topic: str, number: int) -> bytes:
+        """Return the key of a message's notes."""
+        return self._job + pack(("message notes", id_component(topic, "message", "topic"), number))
 
     def message_id(self, id: str) -> bytes:
         """Return the key which records that a message with this id was sent."""

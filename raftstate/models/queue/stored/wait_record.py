@@ -13,6 +13,7 @@ from raftstate.models.base.failures import Failure
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.records import now_ms
 from raftstate.models.codec import codec
+from raftstate.models.codec.note_bytes import apart, attach, detach
 from raftstate.protocol.compare import Compare
 
 WaitKind = Literal["sleep", "message", "children"]
@@ -93,10 +94,18 @@ class WaitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether `until_ms` was given as a datetime. Only `JobDriver` needs this."""
     schema: str = ""
     """The JSON Schema of the answers to a question, as JSON; empty: any answer fits."""
+    notes: bytes = b""
+    """The notes that have no place within `value`; see `codec.note_bytes`."""
+
+    @property
+    def noted_value(self) -> bytes | None:
+        """`value` with its notes."""
+        return self.value and attach(self.value, self.notes)
 
     def ended(self, value: bytes | None) -> WaitRecord:
         """Return the wait as it ends now."""
-        return replace(self, ended_ms=now_ms(), value=value, child=None)
+        value, notes = (None, b"") if value is None else apart(value)
+        return replace(self, ended_ms=now_ms(), value=value, child=None, notes=notes)
 
     def to_public(self) -> Wait:
         """Return the wait as programs see it."""
@@ -124,6 +133,8 @@ class ChildOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
     status: str
     result: bytes = b""
     failure: Failure | None = None
+    notes: bytes = b""
+    """The notes that have no place within `result`; see `codec.note_bytes`."""
 
 
 class Sent(msgspec.Struct, frozen=True):
@@ -135,7 +146,7 @@ class Sent(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, topic: str, data: bytes) -> Sent:
         """Return what is noted of a message."""
-        return cls(topic, blake2b(data, digest_size=8).digest())
+        return cls(topic, blake2b(detach(data)[0], digest_size=8).digest())
 
 
 class LastRetry(msgspec.Struct, frozen=True, omit_defaults=True):

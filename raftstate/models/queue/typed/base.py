@@ -30,6 +30,7 @@ from raftstate.models.queue.stored.wait_keys import check_name
 from raftstate.models.queue.stored.wait_record import JobLink
 from raftstate.models.queue.stream.writer import StreamWriter
 from raftstate.models.queue.typed.awaiting import Unawaited
+from raftstate.models.queue.typed.outside import read_outside
 from raftstate.protocol.operations import Put
 
 if TYPE_CHECKING:
@@ -288,13 +289,22 @@ class BaseContext:
             await writer.emit("answered", _event_data(answered))
         if isinstance(raw, bytes):
             try:
-                return shape.decode(raw, f"the message on topic {topic.name!r:.80}")
+                return await self._read_message(name, shape, raw, f"the message on topic {topic.name!r:.80}")
             except InvalidArgumentError as error:  # each try gets this message again
                 advice = f"To wait for another one, retry the job with from_step={plain_name(name)!r:.80}"
                 raise InvalidArgumentError(f"{error.message.rstrip('.')}. {advice}") from error.__cause__
         if default is NO_DEFAULT:
             raise raw.timed_out()
         return default
+
+    async def _read_message(self, name: str, shape: Shape, raw: bytes, what: str) -> Any:
+        if not shape.is_unchecked(raw):
+            return shape.decode(raw, what)
+        run = self._job._run
+        message, rows = await read_outside(run, run.keys.named("step valid", name), shape, raw, what)
+        if rows:  # not awaited, because the tasks of a job must go on in the order of its journal
+            run.calls.steps.in_background(run.write_lasting(*rows))
+        return message
 
     async def _emit(self, kind: str, data: object) -> None:
         _check_kind(kind)

@@ -37,7 +37,7 @@ def holds_others_back(job: JobRecord) -> bool:
 def after_try(rules: Rules, job: JobRecord, outcome: bytes | Failure) -> JobRecord:
     """Return a job's record after a try has returned or failed: done, waiting for a retry, or dead."""
     if isinstance(outcome, bytes):
-        return replace(job.ended("done", rules.keep_s), result=outcome, failure=None)
+        return replace(job.ended("done", rules.keep_s).with_result(outcome), failure=None)
     counted = job.tries - job.excused
     if outcome.is_final or counted > rules.retries:
         return job.with_outcome("failed", outcome).ended("dead", rules.keep_dead_s)

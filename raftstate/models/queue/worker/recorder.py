@@ -18,7 +18,7 @@ from raftstate.models.queue.inbox import warn_of_unread
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.record import ENDED, JobRecord, Rules
-from raftstate.models.queue.stored.rows import INLINE_BYTES_MAX, JobRows, log
+from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_record import Again, Ending, Parked, Requeued, Tidied
 from raftstate.models.queue.worker import outcomes
 from raftstate.models.queue.worker.pools.pool import Pool
@@ -57,10 +57,11 @@ class Recorder:
         rows = self._rows
         ready = outcomes.after_suspend(await adding.restrict(rows, job, None))
         if isinstance(ending, Again):
-            inline = ending.data if len(ending.data) <= INLINE_BYTES_MAX else None
-            ready = replace(ready, data=inline, generation=job.generation + 1, attempts=(), trace="")
+            ready = replace(
+                ready.with_data(ending.data), generation=job.generation + 1, attempts=(), trace=""
+            )
             stale = Change((), (Delete(rows.key_in(job.id, "data")),))
-            await rows.move(job, ready, rows.put_data(ready, ending.data) if inline is None else stale)
+            await rows.move(job, ready, rows.put_data(ready, ending.data) if ready.data is None else stale)
             return
         parked = replace(ready, waits=ending.waits, due_ms=min(each.until_ms for each in ending.waits))
         if not await rows.commit(rows.change(job, parked) + Change(ending.unchanged)):
@@ -102,7 +103,7 @@ class Recorder:
         if is_recorded:
             await self.report_end(after, data)
         elif after.status == "done":
-            await self.record_late(job, after.result, data)
+            await self.record_late(job, after.noted_result, data)
 
     async def record_late(self, job: JobRecord, result: bytes, data: bytes) -> None:
         """Record the result of a try whose lease was lost, if it still counts."""

@@ -1,0 +1,139 @@
+"""Notes say what the plain form of a value drops: its classes, the fields that were set, and time zones.
+
+`note_of` makes them when a value is stored, `note_bytes` keeps them with the value, and `typed` follows them.
+A note only chooses among what an annotation allows. It names a class without its module, and nothing is
+imported for it.
+
+A note also shows that a part was valid when it was stored. Data from outside have none.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import deque
+from datetime import UTC
+from typing import Any, NamedTuple
+from uuid import UUID
+
+import msgspec
+
+from raftstate.models.codec.datetimes import is_datetime, zone_name
+from raftstate.models.codec.fields import fields, is_record, saved_form
+from raftstate.models.codec.hints import bare_name, is_named_tuple
+from raftstate.models.codec.plain import DIRECT, is_plain, is_saved_alike, try_encode
+from raftstate.models.codec.pydantic_models import is_model, values_of
+
+_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
+_ALL = None
+"""The key of the one note that all parts of a container have."""
+
+
+class Note(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """What the plain form doesn't say about a value.
+
+    `name`: that of its class. `parts`: the notes of its parts, by their keys or places in the plain form.
+    Plain parts have none. `detail`: a model's unset fields, a NamedTuple's fields, or a datetime's zone.
+    """
+
+    name: str
+    parts: dict[Any, Note] = {}
+    detail: list[str] = []
+
+    @property
+    def is_of_class(self) -> bool:
+        """Whether the value was an instance, and no dict or list in place of one."""
+        return self.name not in ("", "dict", "list", "tuple")
+
+
+UNKNOWN = Note("")
+"""For a part that is read like data from outside: it is new, or a serializer of its class has written it."""
+
+
+class Noted(NamedTuple):
+    """Plain data with their note."""
+
+    plain: Any
+    note: Note
+
+
+def split(saved: Any) -> tuple[Any, Note]:
+    """Return the plain data and the note of what may be `Noted`."""
+    return saved if type(saved) is Noted else (saved, UNKNOWN)
+
+
+def with_noted_parts(saved: Any) -> Any:
+    """Return plain data in which the notes have moved one level down, to the parts."""
+    plain, note = split(saved)
+    if note is UNKNOWN or type(plain) not in (dict, list):
+        return plain
+    parts, for_all = plain.copy(), note.parts.get(_ALL)
+    for key, part in plain.items() if type(plain) is dict else enumerate(plain):
+        if (found := note.parts.get(key, for_all)) is not None:
+            parts[key] = Noted(part, found)
+        elif type(part) in (dict, list):
+            parts[key] = Noted(part, Note(type(part).__name__))
+    return parts
+
+
+def after_change(saved: Any, new: Any) -> Noted:
+    """Return changed plain data, with the notes of the parts of `saved` that are still the same."""
+    old, note = split(saved)
+    if is_saved_alike(old, new):
+        return Noted(new, note)
+    if type(old) is not dict or type(new) is not dict or note is UNKNOWN:
+        return Noted(new, UNKNOWN)
+    before = with_noted_parts(saved)
+    same = {key for key in new if key in old and is_saved_alike(old[key], new[key])}
+    parts = {key: after_change(before.get(key), part).note for key, part in new.items() if key not in same}
+    parts |= {key: before[key].note for key in same if type(before[key]) is Noted}
+    return Noted(new, Note("", parts, [key for key in note.detail if key in same]))
+
+
+def note_of(value: Any, saved: Any) -> Note | None:
+    """Return the note of a value whose plain form is `saved`. None: that form says it all."""
+    kind = type(value)
+    if kind in DIRECT:
+        return None if kind is type(saved) and (value == saved or value != value) else UNKNOWN
+    if kind in (dict, list) and is_plain(value) and value == saved:
+        return None
+    if is_model(value):
+        saved = {"root": saved} if value.__pydantic_root_model__ else saved
+        values = values_of(value)
+        unset = [name for name in values if name not in value.model_fields_set]
+        return Note(bare_name(kind), _notes_of(values, saved) if type(saved) is dict else {}, unset)
+    if isinstance(value, enum.Enum) or not (is_record(value) or isinstance(value, _CONTAINERS)):
+        return _note_of_scalar(value, saved)
+    shallow = saved_form(value, dict(fields(value))) if is_record(value) else value
+    if type(saved) is not (dict if isinstance(shallow, dict) else list):
+        return UNKNOWN
+    parts = _notes_of(shallow, saved)
+    if UNKNOWN in parts.values():  # only the model around it can read it
+        return UNKNOWN
+    if is_record(value) or is_named_tuple(kind):
+        return Note(bare_name(kind), parts, [*getattr(kind, "_fields", ())] if shallow is value else [])
+    first = next(iter(parts.values()), None)
+    if first is not None and len(parts) == len(saved) and all(each == first for each in parts.values()):
+        parts = {_ALL: first}
+    return Note(kind.__name__, parts) if parts or kind not in (dict, list) else None
+
+
+def _notes_of(value: Any, saved: Any) -> dict[Any, Note]:
+    """Return the notes of the parts. A part that the value lacks stands as `...`, which gives `UNKNOWN`."""
+    keys = saved if type(saved) is dict else range(len(saved))
+    if isinstance(value, set | frozenset):
+        by_bytes = {try_encode(each): each for each in value}
+        value = [by_bytes.get(try_encode(each), ...) for each in saved]
+    elif isinstance(value, dict):  # keys such as UUIDs have become text, and keep their order
+        is_by_key = len(value) != len(saved) or {*map(type, value)} == {str}
+        value = [value.get(key, ...) for key in saved] if is_by_key else value.values()
+    found = zip(keys, value if len(value) == len(saved) else [...] * len(saved), strict=True)
+    return {key: note for key, part in found if (note := note_of(part, saved[key])) is not None}
+
+
+def _note_of_scalar(value: Any, saved: Any) -> Note | None:
+    if not is_saved_alike(value, saved):
+        return UNKNOWN
+    if is_datetime(value):
+        return None if value.tzinfo in (None, UTC) else Note("datetime", {}, [zone_name(value)])
+    is_plain_enough = isinstance(value, str | int | float | UUID) and not isinstance(value, enum.Enum)
+    return None if is_plain_enough else Note(bare_name(type(value)))
