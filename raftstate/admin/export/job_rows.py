@@ -130,8 +130,9 @@ def to_line_value(kind: Element, value: bytes) -> Data:
         return Data(value)
     fields = codec.decode(value)
     decoded = {name: codec.decode(fields[name]) for name in _ENCODED[kind] if fields.get(name)}
-    notes = {"notes": found for name in decoded if (found := detach(fields[name])[1])}
-    return Data(codec.encode(fields | decoded | notes))
+    if notes := detach(fields.get("value") or fields.get("result") or b"")[1]:
+        decoded["notes"] = notes
+    return Data(codec.encode(fields | decoded))
 
 
 def from_line_value(kind: Element, value: Data) -> bytes:

@@ -8,7 +8,6 @@ never renamed.
 from __future__ import annotations
 
 import json
-from base64 import b64encode
 from collections.abc import AsyncIterator, Iterable
 from datetime import datetime
 from typing import Annotated, Any, ClassVar, NamedTuple, Self
@@ -140,11 +139,10 @@ class Thing(Line, frozen=True, kw_only=True):
 def text_of(line: Line) -> str:
     """Return a line as JSON. The notes of its values stand beside them, in the field "notes"."""
     fields = msgspec.to_builtins(line, enc_hook=_json_of)
-    values = {name: data for name in fields if isinstance(data := getattr(line, name, None), Data)}
-    notes = {
-        name: b64encode(found).decode() for name, data in values.items() if (found := detach(data.raw)[1])
-    }
-    return json.dumps(fields | {"notes": notes} if notes else fields, ensure_ascii=False, allow_nan=False)
+    for name in [*fields]:
+        if isinstance(data := getattr(line, name, None), Data) and (notes := detach(data.raw)[1]):
+            fields.setdefault("notes", {})[name] = msgspec.to_builtins(notes)
+    return json.dumps(fields, ensure_ascii=False, allow_nan=False)
 
 
 def _json_of(data: Data) -> Any:

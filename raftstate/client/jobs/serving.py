@@ -21,7 +21,6 @@ from raftstate.models.queue.run.escaping import unwrap_error
 from raftstate.models.queue.sync import pool_for_threads
 from raftstate.models.queue.typed.base import TypedRun
 from raftstate.models.queue.typed.context import AsyncJobContext
-from raftstate.models.queue.typed.outside import read_outside
 from raftstate.models.queue.typed.sync import JobContext
 from raftstate.models.queue.worker.lifecycle import Runners
 from raftstate.models.queue.worker.pools.pool import ByQueue, Calls, Pool, TaskPool
@@ -128,8 +127,8 @@ async def _store_schedule(queue: AsyncQueue, definition: Definition) -> None:
 
 def _run(definition: Definition, clients: Clients, job: Job) -> codec.Declared:
     shared = TypedRun(job._async, clients)
-    if definition._data_shape.is_unchecked(job._async._data):
-        job._run(_read_outside_data(job._async))
+    if (shape := definition._data_shape).is_unchecked(raw := job._async._data):
+        job._async.data = job._run(shared.read(shape, raw, f"the data of {job._async._what}"))
     with _unwrapping_errors(shared):
         result = definition.function(JobContext(job, shared), *_arguments(definition, job._async))
     return codec.Declared(result, definition._result_shape.encode)
@@ -138,17 +137,10 @@ def _run(definition: Definition, clients: Clients, job: Job) -> codec.Declared:
 async def _run_async(definition: Definition, clients: Clients, job: AsyncJob) -> codec.Declared:
     shared = TypedRun(job, clients)
     if definition._data_shape.is_unchecked(job._data):
-        await _read_outside_data(job)
+        job.data = await shared.read(definition._data_shape, job._data, f"the data of {job._what}")
     with _unwrapping_errors(shared):
         result = await definition.function(AsyncJobContext(job, shared), *_arguments(definition, job))
     return codec.Declared(result, definition._result_shape.encode)
-
-
-async def _read_outside_data(job: AsyncJob) -> None:
-    run, shape, what = job._run, job._rules.data_shape, f"the data of {job._what}"
-    job.data, rows = await read_outside(run, run.keys.of_run("step valid"), shape, job._data, what)
-    if rows:
-        await run.write_lasting(*rows)
 
 
 def _arguments(definition: Definition, job: AsyncJob) -> tuple[object, ...]:

@@ -68,6 +68,7 @@ from raftstate.models.base.store import Store
 from raftstate.models.base.ttl import Keep
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import encode_row
+from raftstate.models.codec.notes import split
 from raftstate.models.conversation.conversation import AsyncConversation
 
 log = get_logger("raftstate.models")
@@ -462,14 +463,8 @@ class AsyncAgent:
         Raises `InvalidArgumentError` if the data was written for another class, and does not fit.
         """
         record = await self._stored(timeout)
-        if record is None or record.data == NO_DATA:
-            return None
-        kind = self._rules.kind
-        return (
-            instance_of(codec.decode_noted(record.data), kind)
-            if is_class(kind)
-            else codec.decode(record.data)
-        )
+        data, kind = codec.decode_noted(NO_DATA if record is None else record.data), self._rules.kind
+        return instance_of(data, kind) if data is not None and is_class(kind) else split(data)[0]
 
     async def allows(self, event: str, *, timeout: float | None = None) -> bool:
         """Return whether the state allows an event now. This sends nothing."""

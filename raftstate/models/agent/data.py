@@ -52,12 +52,7 @@ def instance_of(data: object, kind: Any) -> Any:
     """Return plain data as an instance of a class. Raises InvalidArgumentError."""
     try:
         return as_type(from_json(data, kind), kind)
-    except (
-        msgspec.ValidationError,
-        TypeError,
-        ValueError,
-        AmbiguousError,
-    ) as error:  # also from `__post_init__`
+    except (TypeError, ValueError, AmbiguousError) as error:  # msgspec's, and those of `__post_init__`
         raise _invalid(kind, error) from error
 
 
@@ -72,31 +67,22 @@ def merge_data(old: object, sent: Any, given: object, kind: Any) -> object:
     `given`: the event's data as the sender gave it. `sent`: the same as plain data. `kind`: the argument
     `type`. Raises InvalidArgumentError for an instance that its own class would not restore.
     """
-    if isinstance(given, dict) and isinstance(split(old)[0], dict):
-        return _merge(
-            old,
-            by_names(kind, with_noted_parts(sent))
-            if is_class(kind) and is_model_class(kind)
-            else with_noted_parts(sent),
-            kind,
-        )
+    plain, note = split(old)
+    if isinstance(given, dict) and isinstance(plain, dict):
+        new = with_noted_parts(sent)
+        new = by_names(kind, new) if is_class(kind) and is_model_class(kind) else new
+        merged, kept = after_change(old, plain | {key: split(part)[0] for key, part in new.items()})
+        # The class validates all fields again, unless it would refuse or change the old ones.
+        name = note.name if is_class(kind) and not _is_stable(plain, note, kind) else ""
+        parts = kept.parts | {key: split(part)[1] for key, part in new.items()}
+        return Noted(merged, Note(name, parts, [key for key in kept.detail if key not in new]))
     if is_class(kind) and (is_record(given) or is_model(given)):
         codec.encode(given, "data", is_typed=True)
     return sent
 
 
-def _merge(old: Any, sent: dict[Any, Any], kind: Any) -> Noted:
-    """Return the old data with some new fields. The class validates them all, unless it refuses the old ones."""
-    plain, note = split(old)
-    merged, kept = after_change(old, plain | {key: split(part)[0] for key, part in sent.items()})
-    parts = kept.parts | {key: split(part)[1] for key, part in sent.items()}
-    name = note.name if is_class(kind) and not _is_stable(old, kind) else ""
-    return Noted(merged, Note(name, parts, [key for key in kept.detail if key not in sent]))
-
-
-def _is_stable(saved: Any, kind: Any) -> bool:
+def _is_stable(plain: object, note: Note, kind: Any) -> bool:
     """Return whether the validators of a class accept stored data again, and leave them as they are."""
-    plain, note = split(saved)
     try:
         return is_saved_alike(instance_of(Noted(plain, Note("", note.parts)), kind), plain)
     except InvalidArgumentError:
@@ -117,10 +103,9 @@ def check_and_encode(data: object, kind: Any, schema: bytes) -> bytes:
     """
     if is_class(kind):
         return _check_by_class(data, kind)
-    plain = split(data)[0]
     if schema:
-        _check_by_schema(plain, schema)
-    return encode_data(plain, has_class=False)
+        _check_by_schema(split(data)[0], schema)
+    return encode_data(split(data)[0], has_class=False)
 
 
 def _check_by_class(data: object, kind: Any) -> bytes:
@@ -132,10 +117,7 @@ def _check_by_class(data: object, kind: Any) -> bytes:
     raw = encode_data(instance, has_class=True)
     again = instance_of(codec.decode_noted(raw), kind)
     if not is_saved_alike(again, instance):
-        raise InvalidArgumentError(
-            f"the data {instance!r:.100} would come back as {again!r:.100}. Send data that this class can read",
-            field="data",
-        )
+        raise _invalid(kind, f"{instance!r:.100} would come back as {again!r:.100}")
     return raw
 
 

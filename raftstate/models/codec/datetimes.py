@@ -21,8 +21,12 @@ DATES: tuple[type[date]] = (type(_EPOCH.date()),)
 _ARGUMENTS = attrgetter("year", "month", "day", "hour", "minute", "second", "microsecond", "tzinfo")
 """Returns the positional arguments that make a copy of a datetime."""
 
-KEEP_ZONE = "raftstate: keep the zone"
-ZonedDatetime = Annotated[datetime, KEEP_ZONE]
+
+class KeepZone:
+    """Marks `ZonedDatetime`."""
+
+
+ZonedDatetime = Annotated[datetime, KeepZone()]
 """A datetime that comes back in its own time zone. With the annotation `datetime`, it comes back in UTC."""
 
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Optional
 
 import msgspec
 
-from raftstate.models.codec.hints import annotations_of
+from raftstate.models.codec.hints import annotations_of, is_named_tuple
 
 _PRE_INIT_HOOKS = ("__attrs_pre_init__",)
 _POST_INIT_HOOKS = ("__post_init__", "__attrs_post_init__")
@@ -56,6 +56,9 @@ def fields_of(kind: Any) -> tuple[Field, ...]:
             for each in msgspec.structs.fields(kind)
         )
     hints = annotations_of(kind)
+    if is_named_tuple(kind):  # it fills in its defaults itself
+        optional = kind._field_defaults
+        return tuple(Field(it, it, hints.get(it, Any), None, it not in optional) for it in kind._fields)
     if any(hint is dataclasses.InitVar or isinstance(hint, dataclasses.InitVar) for hint in hints.values()):
         raise TypeError("`InitVar` fields are not supported")
     is_dataclass = hasattr(kind, "__dataclass_fields__")
@@ -182,7 +185,7 @@ def new_record(kind: Any, values: dict[str, object], was_valid: bool) -> Any:
 
     `was_valid`: the fields are those of a stored instance, so a check that refuses them now doesn't count.
     """
-    if issubclass(kind, msgspec.Struct):
+    if issubclass(kind, msgspec.Struct | tuple):
         return kind(**values)
     record = object.__new__(kind)
     _call_hooks(record, _PRE_INIT_HOOKS)

@@ -15,17 +15,10 @@ from uuid import UUID
 import msgspec
 
 from raftstate.models.codec import codec
+from raftstate.models.codec import pydantic_models as models
 from raftstate.models.codec.datetimes import DATES, DATETIMES
 from raftstate.models.codec.fields import fields_of, is_record_class
 from raftstate.models.codec.hints import is_named_tuple, is_typed_dict, members_of, required_keys
-from raftstate.models.codec.pydantic_models import (
-    custom_fields,
-    fields_of_model,
-    is_custom,
-    is_model_class,
-    is_sdk_class,
-    reads_input_itself,
-)
 from raftstate.models.codec.typed import hints_of
 
 _SCALARS: dict[Any, str] = {
@@ -79,10 +72,11 @@ def forms_of(hint: Any, in_model: bool = False) -> list[Form]:
 def _forms_of_member(hint: Any, in_model: bool) -> list[Form]:
     kind: Any = get_origin(hint) or hint
     if kind is Annotated:
-        return forms_of(Custom if in_model and is_custom(hint.__metadata__) else hint.__origin__, in_model)
+        is_custom = in_model and models.is_custom(hint.__metadata__)
+        return forms_of(Custom if is_custom else hint.__origin__, in_model)
     if kind is Literal:
         return [_form_of_value(each, in_model) for each in get_args(hint)]
-    if is_model_class(kind):
+    if models.is_model_class(kind):
         return _forms_of_model(kind)
     if not isinstance(kind, type):
         return [Form(hint, kind, "unknown", in_model)]
@@ -141,13 +135,12 @@ def _form_of_record(form: Form) -> Form:
 def _forms_of_model(kind: Any) -> list[Form]:
     if kind.__module__ == "pydantic.main" and kind.__name__ == "BaseModel":
         return [Form(kind, kind, "unknown", in_model=False)]
-    if kind.__pydantic_decorators__.model_serializers or reads_input_itself(kind) or is_sdk_class(kind):
+    is_custom = kind.__pydantic_decorators__.model_serializers or models.reads_input_itself(kind)
+    if is_custom or models.is_sdk_class(kind):
         return [Form(kind, kind, "custom", in_model=True)]
     kind.model_rebuild()  # a model that names a later class is not complete before its first use
-    known = fields_of_model(kind)
-    fields = {
-        name: Custom if name in custom_fields(kind) else each.annotation for name, each in known.items()
-    }
+    known, custom = models.fields_of_model(kind), models.custom_fields(kind)
+    fields = {name: Custom if name in custom else each.annotation for name, each in known.items()}
     if kind.__pydantic_root_model__:
         return [form._replace(kind=kind) for form in forms_of(fields["root"], in_model=True)]
     required = frozenset(name for name, each in known.items() if each.is_required())

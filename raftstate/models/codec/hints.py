@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal, NewType, TypeVar, Union, get_args, g
 import msgspec
 from typing_extensions import ReadOnly
 
-from raftstate.models.codec.datetimes import KEEP_ZONE
+from raftstate.models.codec.datetimes import KeepZone
 
 UNIONS = (Union, types.UnionType)
 _NAME_MAX = 120
@@ -86,8 +86,7 @@ def unwrap_hint(hint: Any) -> Any:
 
 
 def _is_rule(metadata: object) -> bool:
-    is_ours = metadata is KEEP_ZONE
-    return is_ours or isinstance(metadata, msgspec.Meta) or hasattr(metadata, "__get_pydantic_core_schema__")
+    return isinstance(metadata, msgspec.Meta | KeepZone) or hasattr(metadata, "__get_pydantic_core_schema__")
 
 
 @lru_cache(maxsize=1_024)
@@ -126,7 +125,7 @@ def bind(hint: Any, bound: dict[Any, Any]) -> Any:
 
 def bare_name(hint: Any) -> str:
     """Return the name of a class as a note has it: without its module and its type arguments."""
-    name: str = getattr(get_origin(hint) or hint, "__name__", "")
+    name: str = getattr(getattr(hint, "__origin__", hint), "__name__", "")
     return "Path" if name in ("PosixPath", "WindowsPath") else name.partition("[")[0]
 
 

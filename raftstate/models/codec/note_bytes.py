@@ -20,8 +20,8 @@ from raftstate.models.codec.notes import Note
 
 _MARK = b"\xc1notes"
 """Begins the notes. No MessagePack begins with its first byte."""
-_BYTES = struct.Struct(">BI")
-"""The long header of bytes (0xc6) or of a map (0xdf)."""
+_LONG = struct.Struct(">BI")
+"""The long header of an array (0xdd) or a map (0xdf), with the length."""
 _MAPS, _ARRAYS = {*range(0x81, 0x90), 0xDE, 0xDF}, {*range(0x91, 0xA0), 0xDC, 0xDD}
 _ITEMS = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _ENTRIES = msgspec.msgpack.Decoder(dict[Any, msgspec.Raw])
@@ -29,9 +29,16 @@ _NOTE = msgspec.msgpack.Decoder(Note)
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def with_note(plain: bytes, note: Note | None) -> bytes:
+def with_note(plain: bytes, note: Note | msgspec.Raw | None) -> bytes:
     """Return an encoded value with its note."""
-    return plain if note is None else _insert(plain, _encode(note))
+    if note is None:
+        return plain
+    marked = _MARK + _encode(note)
+    if (found := _first_map(plain)) is None:
+        return _MARK + _encode([marked, plain])
+    at, entries = found[0], _ENTRIES.decode(found[1])
+    head = _LONG.pack(0xDF, len(entries) + 1) + _encode(next(iter(entries))) + _encode(marked)
+    return plain[:at] + head + plain[at + {0xDE: 3, 0xDF: 5}.get(plain[at], 1) :]
 
 
 def note_in(raw: bytes) -> Note | None:
@@ -50,7 +57,7 @@ def attach(plain: bytes, notes: bytes) -> bytes:
     """Undo `detach` or `apart`. Notes of another value are ignored."""
     content = msgspec.msgpack.decode(notes, type=bytes) if notes else b""
     checksum, note = content[:8], content[8:]
-    return _insert(plain, note) if note and checksum == xxh3_64_digest(plain + note) else plain
+    return with_note(plain, msgspec.Raw(note)) if note and checksum == xxh3_64_digest(plain + note) else plain
 
 
 def apart(raw: bytes) -> tuple[bytes, bytes]:
@@ -63,43 +70,22 @@ def may_have_notes_apart(plain: bytes) -> bool:
     return plain not in (b"\xc0", b"\xc2", b"\xc3") and _first_map(plain) is None
 
 
-def _insert(plain: bytes, note: bytes) -> bytes:
-    found = _first_map(plain)
-    if found is None:
-        return _MARK + _BYTES.pack(0xC6, len(note)) + note + plain
-    at, entries = found[0], _ENTRIES.decode(found[1])
-    entry = _encode(next(iter(entries))) + _MARK.join([_BYTES.pack(0xC6, len(_MARK + note)), note])
-    return plain[:at] + _BYTES.pack(0xDF, len(entries) + 1) + entry + plain[at + len(_header(len(entries))) :]
-
-
 def _remove(raw: bytes) -> tuple[bytes, bytes]:
-    """Undo `_insert`."""
+    """Undo `with_note`, and return the note encoded."""
     if raw[: len(_MARK)] == _MARK:
-        start = len(_MARK) + _BYTES.size
-        end = start + _BYTES.unpack_from(raw, len(_MARK))[1]
-        return raw[end:], raw[start:end]
-    found = _first_map(raw) if _MARK in raw else None
-    if found is None or raw[found[0]] != 0xDF:
-        return raw, b""
-    at, count = found[0], _BYTES.unpack_from(raw, found[0])[1]
-    if len(entries := _ENTRIES.decode(found[1])) == count:  # no key is there twice
-        return raw, b""
-    start = at + 2 * _BYTES.size + len(_encode(next(iter(entries))))
-    end = start + _BYTES.unpack_from(raw, start - _BYTES.size)[1]
-    return raw[:at] + _header(count - 1) + raw[end:], raw[start + len(_MARK) : end]
-
-
-def _header(count: int) -> bytes:
-    """Return the shortest header of a map, which is the one that msgspec writes."""
-    if count < 16:
-        return bytes([0x80 + count])
-    return struct.pack(">BH", 0xDE, count) if count < 1 << 16 else _BYTES.pack(0xDF, count)
+        marked, plain = msgspec.msgpack.decode(raw[len(_MARK) :])
+        return plain, marked[len(_MARK) :]
+    at, found = (_first_map(raw) if _MARK in raw else None) or (0, b"")
+    if not found or raw[at] != 0xDF or len(entries := _ENTRIES.decode(found)) == _LONG.unpack_from(found)[1]:
+        return raw, b""  # no key is there twice
+    items = _ITEMS.decode(_LONG.pack(0xDD, 2 * len(entries) + 2) + memoryview(found)[_LONG.size :])
+    marked = msgspec.msgpack.decode(items[1])
+    return raw[:at] + _encode(entries) + raw[at + len(found) :], marked[len(_MARK) :]
 
 
 def _first_map(raw: Any, at: int = 0) -> tuple[int, Any] | None:
     """Return the offset and the bytes of the first map that has entries."""
-    first = memoryview(raw)[0]
-    if first in _MAPS:
+    if (first := memoryview(raw)[0]) in _MAPS:
         return at, raw
     items = _ITEMS.decode(raw) if first in _ARRAYS else []
     at += len(raw) - sum(map(len, items))

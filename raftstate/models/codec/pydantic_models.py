@@ -80,10 +80,9 @@ def _fix_dump(value: Any, dump: Any) -> object:
     return dump
 
 
-def as_json(value: object) -> object:
+def as_json(value: Any) -> object:
     """Return a value of a class that Pydantic knows, as Pydantic writes it in JSON."""
-    kind: Any = type(value)
-    return adapter(kind).dump_python(value, mode="json")
+    return adapter(value.__class__).dump_python(value, mode="json")
 
 
 @lru_cache(maxsize=128)
@@ -271,11 +270,12 @@ def custom_fields(kind: Any) -> frozenset[str]:
     )
 
 
-def has_own_code(kind: Any) -> bool:
-    """Return whether the program's own code has a part in how a model is written or read."""
-    return bool(
-        custom_fields(kind) or _conditional_names(kind) or kind.__pydantic_decorators__.model_serializers
-    )
+def is_simple_model(value: Any) -> bool:
+    """Return whether a value is a model that is written and read without the program's own code."""
+    kind: Any = type(value)
+    if not is_model_class(kind) or value.__pydantic_extra__ or kind.__pydantic_decorators__.model_serializers:
+        return False
+    return not custom_fields(kind) and not _conditional_names(kind)
 
 
 def is_custom(metadata: Iterable[object]) -> bool:
@@ -319,13 +319,17 @@ def _set_aliased_fields(value: Any, saved: Any) -> None:
             _set_aliased_fields(vars(value).get(name), saved.get(name))
 
 
+@lru_cache(maxsize=1_024)
 def is_known_to_pydantic(kind: Any) -> bool:
-    """Return whether Pydantic can write and read instances of a class that has no fields."""
+    """Return whether Pydantic can write and read instances of a class that has no fields.
+
+    It takes `object` for any class, and writes a secret as stars.
+    """
     try:
         adapter(kind)
     except (TypeError, RuntimeError):  # the base of Pydantic's errors depends on its version
         return False
-    return not hasattr(kind, "get_secret_value")  # it would write a secret as stars
+    return kind not in (object, type(...)) and not hasattr(kind, "get_secret_value")
 
 
 def _dropped_keys(value: Any, saved: Any) -> Iterator[tuple[str, object]]:

@@ -12,7 +12,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from functools import cached_property, lru_cache
 from types import FunctionType
-from typing import Any, get_args
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -25,7 +25,8 @@ from raftstate.models.codec.input_schemas import input_schema
 from raftstate.models.codec.note_bytes import note_in, with_note
 from raftstate.models.codec.notes import Note, split
 from raftstate.models.codec.plain import SavedInstance, UnsupportedError, encode_plain, is_plain
-from raftstate.models.codec.round_trip import compare, is_flat
+from raftstate.models.codec.restorable import certainly_comes_back
+from raftstate.models.codec.round_trip import compare
 from raftstate.models.codec.schemas import from_json
 from raftstate.models.codec.signatures import RESULT, annotation_of
 from raftstate.models.codec.typed import AmbiguousError, as_hint, hint_of
@@ -99,16 +100,14 @@ class _Annotated(Shape):
             raise InvalidArgumentError(f"can't save {field}: {_reason(error)}", field=field) from error
         if type(value) in self._hint.direct:
             return raw
-        raw = codec.add_notes(value, raw)
-        if type(value) is self._hint.hint and is_flat(value):
-            return raw
         try:
+            raw = codec.add_notes(value, raw)
+            if certainly_comes_back(value, self._hint.hint):
+                return raw
             try:
                 back = self._convert(codec.decode_noted(raw))
-            except AmbiguousError:
-                if not is_plain(value):
-                    raise
-                raw = with_note(raw, Note(type(value).__name__))  # only now do plain data need a note
+            except AmbiguousError:  # only now do plain data need a note: it says that they are no instance
+                raw = with_note(raw, Note(type(value).__name__)) if is_plain(value) else raw
                 back = self._convert(codec.decode_noted(raw))
         except Exception as error:  # so may a validator
             raise InvalidArgumentError(
@@ -146,21 +145,6 @@ class _Annotated(Shape):
         return as_hint(from_json(plain, self._hint.hint), self._hint)
 
 
-class _InRootModel(_Annotated):
-    """Takes the values of a type whose `Annotated` tells Pydantic how to write them."""
-
-    def __init__(self, hint: Any) -> None:
-        from pydantic import RootModel
-
-        super().__init__(RootModel[hint])
-
-    def encode(self, value: object, field: str) -> bytes:
-        return super().encode(self._hint.hint.model_construct(value), field)
-
-    def convert(self, plain: object, what: str) -> Any:
-        return super().convert(plain, what).root
-
-
 def _reason(error: Exception) -> str:
     if isinstance(error, msgspec.ValidationError | AmbiguousError):
         return str(error)
@@ -193,18 +177,7 @@ def shape_of(hint: Any, what: str) -> Shape:
 def _shape(key: _Key) -> Shape:
     if unwrap_hint(key.hint) is Any:
         return _UNANNOTATED
-    try:
-        return _Annotated(key.hint)
-    except UnsupportedError:
-        if not _has_serializer(key.hint):
-            raise
-    return _InRootModel(key.hint)
-
-
-def _has_serializer(hint: Any) -> bool:
-    return type(hint).__name__ in ("PlainSerializer", "WrapSerializer") or any(
-        map(_has_serializer, get_args(hint))
-    )
+    return _Annotated(key.hint)
 
 
 _results: WeakKeyDictionary[Callable[..., object], Shape] = WeakKeyDictionary()

@@ -14,6 +14,7 @@ Saved data may be `Noted`; see `notes`. Each stand-in follows its own note, and 
 from __future__ import annotations
 
 import enum
+import operator
 import types
 import typing
 from collections import defaultdict, deque
@@ -26,14 +27,8 @@ from uuid import UUID
 
 import msgspec
 
-from raftstate.models.codec.datetimes import (
-    DATES,
-    DATETIMES,
-    KEEP_ZONE,
-    in_zone,
-    is_datetime,
-    to_date_subclass,
-)
+from raftstate.models.codec import pydantic_models as models
+from raftstate.models.codec.datetimes import DATES, DATETIMES, KeepZone, in_zone, to_date_subclass
 from raftstate.models.codec.fields import (
     fields_of,
     is_record_class,
@@ -57,18 +52,6 @@ from raftstate.models.codec.hints import (
 )
 from raftstate.models.codec.notes import Note, Noted, note_of, split, with_noted_parts
 from raftstate.models.codec.plain import DIRECT, is_api_class, is_saved_alike
-from raftstate.models.codec.pydantic_models import (
-    adapter,
-    by_names,
-    custom_fields,
-    fields_of_model,
-    is_known_to_pydantic,
-    is_model_class,
-    is_sdk_class,
-    reads_input_itself,
-    restore_model,
-    restore_valid_model,
-)
 
 AS_THEY_ARE = (bytes, UUID, *DATETIMES)
 _DECODED_TYPES = DIRECT.union(AS_THEY_ARE)
@@ -90,7 +73,7 @@ class _StandIn(type):
     sketch: Callable[[_StandIn, Any], object]
     """Converts saved data."""
     members: list[tuple[str, Hint]]
-    """The members of a union, with their names; empty until the first use, since classes may name themselves."""
+    """The members of a union, with their names; empty at first, since classes may name themselves."""
 
     def __instancecheck__(cls, _: object) -> bool:
         return True
@@ -159,8 +142,6 @@ def _build(sketch: Any) -> Any:
 
 def _build_instance(kind: Any, values: dict[str, object], was_valid: bool) -> object:
     """Make an instance. Fields that its `__post_init__` has changed get their saved values again."""
-    if issubclass(kind, tuple):
-        return kind(**values)
     try:
         instance = new_record(kind, values, was_valid)
     except Exception as error:
@@ -206,8 +187,9 @@ def _hook(kind: Any, saved: Any) -> object:
         return _sketch_dict(origin, get_args(kind), saved)
     if origin is deque:
         return deque(sketch_of(types.GenericAlias(list, get_args(kind) or Any), saved))
-    value = to_date_subclass(kind, saved)
-    return adapter(kind).validate_python(saved) if value is saved and is_known_to_pydantic(kind) else value
+    if models.is_known_to_pydantic(kind) and not issubclass(origin, DATES):  # as `Path`
+        return models.adapter(kind).validate_python(saved)
+    return to_date_subclass(kind, saved)
 
 
 def _sketch_dict(origin: Any, args: tuple[Any, ...], saved: dict[Any, Any]) -> object:
@@ -216,8 +198,8 @@ def _sketch_dict(origin: Any, args: tuple[Any, ...], saved: dict[Any, Any]) -> o
     made = sketch_of(types.GenericAlias(dict, (args[0] if args else Any, value)), saved)
     if not issubclass(origin, defaultdict):
         return origin(made)
-    factory = int if value is _ANY_NUMBER else getattr(value, "hint", value)
-    factory = get_origin(factory) or factory
+    factory = getattr(value, "hint", value)
+    factory = int if factory is _ANY_NUMBER else get_origin(factory) or factory
     return origin(factory if isinstance(factory, type) and factory is not Any else None, made)
 
 
@@ -233,23 +215,13 @@ def _with_keys(native: Any, saved: object) -> object:
 def _sketch_class(hint: Any, saved: Any) -> object:
     """Convert to a TypedDict, a named tuple, a model or a class with fields."""
     kind = get_origin(hint) or hint
-    if is_model_class(kind):
+    if models.is_model_class(kind):
         return _restore_model(kind, saved)
     hints, note, saved = hints_of(hint), split(saved)[1], with_noted_parts(saved)
-    if is_named_tuple(kind) and note.detail and isinstance(saved, list):
-        saved = dict(zip(note.detail, saved, strict=True))
-        if unknown := saved.keys() - hints.keys():
-            raise msgspec.ValidationError(
-                f"`{kind.__name__}` has no field {min(unknown)!r}, and would lose it"
-            )
-        if missing := sorted(hints.keys() - saved.keys() - kind._field_defaults.keys()):
-            raise msgspec.ValidationError(f"Object missing required field `{missing[0]}`")
-        return Sketch(kind, {name: _part(hints[name], part, name) for name, part in saved.items()}, [*saved])
     if is_named_tuple(kind):
-        if not isinstance(saved, list) or not 0 <= len(hints) - len(saved) <= len(kind._field_defaults):
+        if not isinstance(saved, list) or len(saved) > len(names := note.detail or [*hints]):
             raise msgspec.ValidationError(f"Expected `array` of length {len(hints)}, got {saved!r:.80}")
-        parts = {name: _part(hints[name], part, name) for name, part in zip(hints, saved, strict=False)}
-        return Sketch(kind, parts, [*parts])
+        saved = dict(zip(names, saved, strict=False))
     if is_typed_dict(kind):
         if not isinstance(saved, dict):
             raise msgspec.ValidationError(f"Expected `object`, got `{type(saved).__name__}`")
@@ -277,23 +249,23 @@ def _restore_model(kind: Any, saved: Any) -> object:
     plain, note = split(saved)
     data = {"root": plain} if kind.__pydantic_root_model__ else plain
     if not isinstance(data, dict):
-        return restore_model(kind, plain)
-    parts = by_names(kind, with_noted_parts(Noted(data, note)))
+        return models.restore_model(kind, plain)
+    parts = models.by_names(kind, with_noted_parts(Noted(data, note)))
     stored, errors = _read_fields(kind, parts, note)
     plains = {name: split(part)[0] for name, part in parts.items()} if stored or errors else data
-    given = plains if reads_input_itself(kind) else plains | stored
+    given = plains if models.reads_input_itself(kind) else plains | stored
     if note.is_of_class:
-        model: Any = restore_valid_model(kind, given, stored)
+        model: Any = models.restore_valid_model(kind, given, stored)
     else:
-        model = restore_model(kind, given["root"] if kind.__pydantic_root_model__ else given)
-    values, known = vars(model), fields_of_model(kind)
+        model = models.restore_model(kind, given["root"] if kind.__pydantic_root_model__ else given)
+    values = vars(model)
     for name in (*errors, *stored) if note.is_of_class else errors:
-        now, was = values.get(name, ...), parts[name].note if type(parts[name]) is Noted else None
-        if now is stored.get(name, errors) or _has_note(now, plains[name], was):
+        now, was = values.get(name, errors), parts[name].note if type(parts[name]) is Noted else None
+        if name in values and (now is stored.get(name, errors) or _has_note(now, plains[name], was)):
             continue
         if name in errors:
             raise errors[name]
-        (values if name in known else model.__pydantic_extra__)[name] = stored[name]
+        (values if name in hints_of(kind) else model.__pydantic_extra__)[name] = stored[name]
     model.model_fields_set.update(stored)
     model.model_fields_set.difference_update(note.detail)
     return model
@@ -304,7 +276,7 @@ def _read_fields(kind: Any, parts: dict[str, Any], note: Note) -> tuple[dict[str
 
     Return their values, and the errors of those that don't fit. The model may still know how to read these.
     """
-    hints, custom, is_sdk = hints_of_model(kind), custom_fields(kind), is_sdk_class(kind)
+    hints, custom, is_sdk = hints_of(kind), models.custom_fields(kind), models.is_sdk_class(kind)
     stored, errors = {}, dict[str, Exception]()
     for name, part in parts.items():
         plain, own = split(part)
@@ -335,8 +307,9 @@ def _part(hint: Hint, saved: object, key: object) -> object:
         raise msgspec.ValidationError(f"{error} - at `$.{key}`") from None
 
 
-def _sketch_choice(hint: Any, saved: object) -> object:
+def _sketch_choice(stand_in: _StandIn, saved: Any) -> object:
     """Convert to the member of an enum, or the value of a `Literal`, that is saved like this."""
+    hint, saved = stand_in.hint, split(saved)[0]
     for choice in _choices(hint):
         if is_saved_alike(choice, saved):
             return choice
@@ -347,7 +320,7 @@ def _sketch_one_of(union: _StandIn, saved: Any) -> object:
     """Convert to the member of a union that the note names, or else to the one that fits."""
     if not union.members:  # Decimal comes last, because it takes numbers, too
         members = sorted(members_of(union.hint), key=lambda each: each is Decimal)
-        union.members = [(bare_name(_without_metadata(each)), hint_of(each)) for each in members]
+        union.members = [(bare_name(each), hint_of(each)) for each in members]
     plain, note = split(saved)
     named = [member for name, member in union.members if note.is_of_class and name == note.name]
     is_scalar = type(plain) not in (dict, list)
@@ -375,9 +348,7 @@ def _sketch_one_of(union: _StandIn, saved: Any) -> object:
 
 def _sketch_zoned(_: _StandIn, saved: Any) -> object:
     plain, note = split(saved)
-    return (
-        in_zone(plain, *note.detail) if is_datetime(plain) and note.detail else sketch_of(*DATETIMES, plain)
-    )
+    return in_zone(plain, note.detail[0]) if note.name == "datetime" else sketch_of(DATETIMES[0], plain)
 
 
 # ---- types
@@ -397,16 +368,14 @@ def native_type(hint: Any) -> Any:
     if origin is Literal or (isinstance(kind, enum.EnumType) and not issubclass(kind, enum.Flag)):
         values = {type(each if origin else each.value) for each in _choices(hint)}
         is_supported = values <= {int, str, type(None)} if origin else values in ({int}, {str})
-        return (
-            hint if is_supported else _stand_in(hint, lambda _, saved: _sketch_choice(hint, split(saved)[0]))
-        )
-    if is_record_class(kind) or is_model_class(kind) or is_typed_dict(kind) or is_named_tuple(kind):
+        return hint if is_supported else _stand_in(hint, _sketch_choice)
+    if is_record_class(kind) or models.is_model_class(kind) or is_typed_dict(kind) or is_named_tuple(kind):
         return _stand_in(hint, lambda _, saved: _sketch_class(hint, saved))
     if getattr(hint, "__module__", "") == "pydantic.types" and bare_name(hint).endswith(("Date", "Datetime")):
         return (DATES if bare_name(hint).endswith("Date") else DATETIMES)[0]  # as `FutureDate`: only a rule
     if not args or origin is Callable or is_api_class(kind):
         return hint
-    if origin is Annotated and any(each is KEEP_ZONE for each in args):
+    if origin is Annotated and any(isinstance(each, KeepZone) for each in args):
         return _stand_in(hint, _sketch_zoned)
     if origin is Annotated:
         native = native_type(args[0])
@@ -422,21 +391,15 @@ def native_type(hint: Any) -> Any:
     key = native_type(unwrap_hint(args[0])) if is_mapping else None
     if not any(isinstance(each, _StandIn) for each in (key, *parts)) and key is not UUID:
         parts[0] = key or parts[0]
-        return (
-            hint if all(part is arg for part, arg in zip(parts, args, strict=True)) else origin[tuple(parts)]
-        )
+        return hint if all(map(operator.is_, parts, args)) else origin[tuple(parts)]
     # Each part may have a note, and only a stand-in can take that.
-    parts = [each if each is ... or isinstance(each, _StandIn) else _standing_for(each) for each in parts]
+    parts = [each if each is ... or isinstance(each, _StandIn) else _wrap(each) for each in parts]
     native = types.GenericAlias(origin, (Any, *parts[1:]) if is_mapping else tuple(parts))
     return _stand_in(hint, lambda _, saved: sketch_of(native, _with_keys(key, with_noted_parts(saved))))
 
 
-def _standing_for(native: Any) -> _StandIn:
-    return _stand_in(int if native is _ANY_NUMBER else native, lambda _, saved: sketch_of(native, saved))
-
-
-def _without_metadata(hint: Any) -> Any:
-    return hint.__origin__ if get_origin(hint) is Annotated else hint
+def _wrap(native: Any) -> _StandIn:
+    return _stand_in(native, lambda _, saved: sketch_of(native, saved))
 
 
 def _stand_in(hint: Any, sketch: Callable[[_StandIn, Any], object]) -> _StandIn:
@@ -463,6 +426,9 @@ def hints_of(hint: Any) -> dict[str, Hint]:
 
 @lru_cache(maxsize=1_024)
 def _hints_of(hint: Any) -> dict[str, Hint]:
+    if models.is_model_class(get_origin(hint) or hint):
+        hint.model_rebuild(raise_errors=False)  # one that names a later class is not complete before its use
+        return {name: hint_of(each.rebuild_annotation()) for name, each in hint.model_fields.items()}
     try:
         return {name: hint_of(each) for name, each in _bound_fields(hint, get_origin(hint) or hint).items()}
     except NameError as error:
@@ -470,12 +436,6 @@ def _hints_of(hint: Any) -> dict[str, Hint]:
             f"{error}. Classes that annotations name must stand in a module, not in a function or under"
             " `if TYPE_CHECKING`"
         ) from None
-
-
-@lru_cache(maxsize=1_024)
-def hints_of_model(kind: Any) -> dict[str, Hint]:
-    kind.model_rebuild(raise_errors=False)  # a model that names a later class is not complete before its use
-    return {name: hint_of(each.rebuild_annotation()) for name, each in fields_of_model(kind).items()}
 
 
 def _bound_fields(hint: Any, own: Any) -> dict[str, Any]:
@@ -495,9 +455,6 @@ def _bound_fields(hint: Any, own: Any) -> dict[str, Any]:
 
 
 def _annotations(kind: Any) -> dict[str, Any]:
-    if is_named_tuple(kind):
-        hints = annotations_of(kind)
-        return {name: hints.get(name, Any) for name in kind._fields}
     return annotations_of(kind) if is_typed_dict(kind) else {each.name: each.hint for each in fields_of(kind)}
 
 

@@ -49,9 +49,5 @@ def state_in(
     state = codec.decode(loaded.state)
     for migrate in migrations[schema:]:
         state = migrate(state)
-    migrated = codec.decode(codec.encode(state), keys=keys)
-    return (
-        migrated
-        if type is Any
-        else codec.convert(after_change(codec.decode_noted(loaded.state), migrated), type)
-    )
+    new = codec.decode(codec.encode(state), keys=keys)
+    return new if type is Any else codec.convert(after_change(codec.decode_noted(loaded.state), new), type)

@@ -13,7 +13,7 @@ comes before them. Those that begin with "step" are read as one interval.
 
     ("step", name)                   a result, as earlier releases store and read it
     ("step notes", name)             its notes, if they have no place within it
-    ("step valid", name)             a message from outside as it was first validated; without a name: the data
+    ("step valid", name)             a message from outside as first validated; without a name: the data
     ("step failed", name)            an error of `keep_errors`
     ("step caught", name, number)    an error that a replay raises again; an inner step's scope follows
     ("step order", scope, page)      the order of the outcomes; see `run.order`

@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 import json
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
+from contextlib import suppress
 from datetime import datetime
 from functools import cached_property, partial
 from hashlib import blake2b
@@ -17,8 +18,10 @@ from raftstate.errors import FailedPreconditionError, InvalidArgumentError, JobC
 from raftstate.models.base.arguments import check_whole, plain_name, unwrap_partial
 from raftstate.models.base.steps.blocks import block
 from raftstate.models.base.steps.kept import is_final
+from raftstate.models.base.steps.running import RunningSteps
 from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
+from raftstate.models.codec.plain import is_saved_alike
 from raftstate.models.codec.shapes import Shape, result_shape
 from raftstate.models.queue.definition import Definition, Topic
 from raftstate.models.queue.job import AsyncJob
@@ -30,7 +33,6 @@ from raftstate.models.queue.stored.wait_keys import check_name
 from raftstate.models.queue.stored.wait_record import JobLink
 from raftstate.models.queue.stream.writer import StreamWriter
 from raftstate.models.queue.typed.awaiting import Unawaited
-from raftstate.models.queue.typed.outside import read_outside
 from raftstate.protocol.operations import Put
 
 if TYPE_CHECKING:
@@ -56,6 +58,28 @@ class TypedRun:
     def writer(self) -> StreamWriter:
         """Writes its events."""
         return StreamWriter(self._run)
+
+    async def read(self, shape: Shape, raw: bytes, what: str, name: str | None = None) -> Any:
+        """Return the message of the wait `name`, or the job's data, as the first run got them.
+
+        Values from outside have no notes, so their class validates them. The run stores the result, for a
+        replay in which a validator decides otherwise, perhaps because it looks at the clock.
+        """
+        if not shape.is_unchecked(raw):
+            return shape.decode(raw, what)
+        run, keys = self._run, self._run.keys
+        row = await run.stored(key := keys.named("step valid", name) if name else keys.of_run("step valid"))
+        given, first = codec.decode_row(row.value, tuple[bytes, bytes], what) if row else (b"", b"")
+        if given == (checksum := blake2b(raw, digest_size=8).digest()):
+            with suppress(InvalidArgumentError):  # a new reading also has the fields that are not stored
+                if is_saved_alike(value := shape.decode(raw, what), codec.decode(first)):
+                    return value
+            return shape.decode(first, what)
+        value = shape.decode(raw, what)
+        with suppress(InvalidArgumentError):  # its class reads more than it writes, so each run validates it
+            put = Put(key, codec.encode_row((checksum, shape.encode(value, "data"))))
+            RunningSteps.in_background(run.write_lasting(put))  # a wait here would reorder the job's tasks
+        return value
 
     def fail(self, error: Exception) -> Escaping:
         """Wrap a programming error so that it passes `except Exception`, and remember it as the try's end."""
@@ -289,22 +313,13 @@ class BaseContext:
             await writer.emit("answered", _event_data(answered))
         if isinstance(raw, bytes):
             try:
-                return await self._read_message(name, shape, raw, f"the message on topic {topic.name!r:.80}")
+                return await self._shared.read(shape, raw, f"the message on topic {topic.name!r:.80}", name)
             except InvalidArgumentError as error:  # each try gets this message again
                 advice = f"To wait for another one, retry the job with from_step={plain_name(name)!r:.80}"
                 raise InvalidArgumentError(f"{error.message.rstrip('.')}. {advice}") from error.__cause__
         if default is NO_DEFAULT:
             raise raw.timed_out()
         return default
-
-    async def _read_message(self, name: str, shape: Shape, raw: bytes, what: str) -> Any:
-        if not shape.is_unchecked(raw):
-            return shape.decode(raw, what)
-        run = self._job._run
-        message, rows = await read_outside(run, run.keys.named("step valid", name), shape, raw, what)
-        if rows:  # not awaited, because the tasks of a job must go on in the order of its journal
-            run.calls.steps.in_background(run.write_lasting(*rows))
-        return message
 
     async def _emit(self, kind: str, data: object) -> None:
         _check_kind(kind)

@@ -57,9 +57,8 @@ class Recorder:
         rows = self._rows
         ready = outcomes.after_suspend(await adding.restrict(rows, job, None))
         if isinstance(ending, Again):
-            ready = replace(
-                ready.with_data(ending.data), generation=job.generation + 1, attempts=(), trace=""
-            )
+            ready = replace(ready, generation=job.generation + 1, attempts=(), trace="")
+            ready = ready.with_data(ending.data)
             stale = Change((), (Delete(rows.key_in(job.id, "data")),))
             await rows.move(job, ready, rows.put_data(ready, ending.data) if ready.data is None else stale)
             return
