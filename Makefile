@@ -128,6 +128,10 @@ replays: $(VENV)/.all  ## Replay 3,000 random concurrent jobs on SQLite, and 200
 	@$(PY) -m tests.system.replays --programs 200 --store cluster --first-seed 3000
 	@$(PY) -m tests.system.replays --programs 200 --store postgres --first-seed 3200
 
+.PHONY: values
+values: $(VENV)/.all  ## Pass the classes of five SDKs through steps and replays, and read values after 2,000 changes of classes.
+	@$(PY) -m tests.system.values
+
 # An older pip would install pysyncobj without the checksums of its files, which a test compares.
 $(VENV)/.peers: $(VENV)/.dev
 	@echo "installing clients of other systems"

@@ -39,6 +39,8 @@ from raftstate.models.queue.timeline.events import TimelineRow
 
 EMPTY = Data(b"")
 WAIT = "step wait"
+NOTES = "notes"
+"""Precedes the key of a value in the line of its notes. Earlier releases import any row, but no new field."""
 
 _TYPES: dict[Element, Any] = {
     WAIT: WaitRecord,
@@ -51,9 +53,6 @@ _TYPES: dict[Element, Any] = {
     "step children": JobLink,
     "step retry": LastRetry,
     "step dropped": int,
-    "step notes": bytes,
-    "step valid": tuple[bytes, bytes],
-    "message notes": bytes,
     "under": Parent,
     "running": RunningRecord,
     "step failed": tuple[str, str],

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from raftstate.admin.export import job_rows
 from raftstate.admin.export.checks import require_new, require_size
-from raftstate.admin.export.job_rows import WAIT, LogLine, RowLine
+from raftstate.admin.export.job_rows import NOTES, WAIT, LogLine, RowLine
 from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, Thing, Wanted, named
 from raftstate.admin.export.staging import LONG_AGO_MS, apply, operation_batches
 from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields, ms_of
@@ -26,12 +26,14 @@ from raftstate.models.base.names import map_in_batches
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack, unpack
+from raftstate.models.codec.note_bytes import apart, attach, detach
 from raftstate.models.queue.queue import queues
 from raftstate.models.queue.stored import adding, cron
 from raftstate.models.queue.stored.limits import NO_LIMITS, QueueLimits
 from raftstate.models.queue.stored.parents import link_in, notify_parent
 from raftstate.models.queue.stored.record import (
     ENDED,
+    INLINE_BYTES_MAX,
     Attempt,
     JobRecord,
     Status,
@@ -220,9 +222,12 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
             job = await with_owner(rows.store, job, self.owner, None)
         if self.restricted or job.key_hash or job.parent or job.waits or rows.limits != NO_LIMITS:
             job = await adding.restrict(rows, job, None)
-        values = {prefix + pack(key): value for key, value in job_rows.rows_of(parts)}
+        found = {("data",): self.data.raw, ("result",): job.result, **dict(job_rows.rows_of(parts))}
+        found = {key: attach(raw, found.get((NOTES, *key), b"")) for key, raw in found.items()}
+        job = job.with_data(data := found.pop(("data",))).with_result(found.pop(("result",)))
+        values = {prefix + pack(key): value for key, value in found.items() if key[0] != NOTES}
         if job.data is None:
-            values[rows.key_in(self.id, "data")] = self.data.raw
+            values[rows.key_in(self.id, "data")] = apart(data)[0]
         deletes = []
         if old is not None:
             present = scan(rows.store, *below(prefix), keys_only=True)
@@ -257,6 +262,8 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
         job = JobRecord(
             self.id,
             deadline_of(self)[1] if self.status in ENDED else 0,
+            data=self.data.raw if len(self.data.raw) <= INLINE_BYTES_MAX else None,
+            result=self.result.raw or (NULL.raw if self.status == "done" else b""),
             created_ms=ms_of(self.created_at),
             queued_us=queued_us() if self.queued_at is None else microseconds(self.queued_at),
             due_ms=0 if self.due_at is None else ms_of(self.due_at),
@@ -264,8 +271,6 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
             **same_fields(self, *_JOB_FIELDS),
             **times,
         )
-        job = job.with_data(self.data.raw)
-        job = job.with_result(self.result.raw or (NULL.raw if self.status == "done" else b""))
         if self.failure is not None:
             fields = same_fields(self.failure, *_FAILURE_FIELDS)
             job = replace(job, failure=Failure(arguments=raw_of(self.failure.arguments), **fields))
@@ -354,6 +359,10 @@ async def _job_lines(rows: JobRows, job: JobRecord) -> list[Line]:
     data = job.data or data_row
     if data is None:
         raise DataLossError(f"job {job.id!r:.80} of queue {rows.name!r} has lost its data; delete it")
+    values |= {("data",): attach(data, job.data_notes), ("result",): job.noted_result}
+    for key, raw in [*values.items()]:
+        values[key], notes = detach(raw)
+        values |= {(NOTES, *key): notes} if notes else {}
     times = {name: getattr(job, f"{name}_ms") for name in _TIMES}
     fields: dict[str, Any] = {f"{name}_at": at_ms(ms) for name, ms in times.items() if ms}
     if job.until_ms:
@@ -364,8 +373,8 @@ async def _job_lines(rows: JobRows, job: JobRecord) -> list[Line]:
     line = JobLine(
         queue=str(rows.name),
         id=job.id,
-        data=data_of(data),
-        result=Data(job.noted_result) if job.result else job_rows.EMPTY,
+        data=data_of(values.pop(("data",))),
+        result=Data(result) if (result := values.pop(("result",))) else job_rows.EMPTY,
         created_at=at_ms(job.created_ms),
         queued_at=moment_of(job.queued_us),
         due_at=at_ms(job.due_ms) if 0 < job.due_ms < NEVER_MS else None,

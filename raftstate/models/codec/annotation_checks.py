@@ -8,14 +8,13 @@ The fields of a library's classes are left to `round_trip`. Many are never set, 
 
 from __future__ import annotations
 
-import sys
 from collections import abc
 from typing import Any
 from uuid import UUID
 
 from raftstate.models.codec.fields import makes_fields
 from raftstate.models.codec.forms import Form, forms_of
-from raftstate.models.codec.hints import is_named_tuple, name_of
+from raftstate.models.codec.hints import is_named_tuple, is_of_library, name_of
 from raftstate.models.codec.plain import UnsupportedError, is_api_class
 from raftstate.models.codec.pydantic_models import is_known_to_pydantic
 
@@ -43,10 +42,8 @@ def _check(hint: Any, in_model: bool, where: str, seen: list[tuple[Any, bool]]) 
         if form.only or (form.hint, form.in_model) in seen:
             continue
         seen.append((form.hint, form.in_model))
-        if form.fields is not None and _is_of_library(form.hint):
-            continue
         if form.fields is not None:
-            for key, part in form.fields.items():
+            for key, part in () if is_of_library(form.hint) else form.fields.items():
                 name = form.kind._fields[key] if is_named_tuple(form.kind) else key
                 place = where if form.kind is tuple else f" in the field {name_of(form.hint)}.{name}"
                 _check(part, form.in_model, place, seen)
@@ -54,19 +51,9 @@ def _check(hint: Any, in_model: bool, where: str, seen: list[tuple[Any, bool]]) 
             _check(form.item, form.in_model, where, seen)
             _check(form.key, form.in_model, where, seen)
             _check_keys(form, where)
-        if form.in_model and form.kind in (set, frozenset) and _has_objects(form.item):
-            raise UnsupportedError(
-                f"`{name_of(form.hint)}`{where} is a set that Pydantic can't dump. Use a list"
-            )
-
-
-def _is_of_library(hint: Any) -> bool:
-    module = sys.modules.get(getattr(hint, "__module__", ""))
-    return "-packages" in (getattr(module, "__file__", None) or "")
-
-
-def _has_objects(hint: Any) -> bool:
-    return any(form.stored == "object" for form in forms_of(hint, in_model=True))
+        is_set_in_model = form.in_model and form.kind in (set, frozenset)
+        if is_set_in_model and any(each.stored == "object" for each in forms_of(form.item, in_model=True)):
+            raise UnsupportedError(f"`{name_of(form.hint)}`{where} is a set that Pydantic can't dump")
 
 
 def _advice(form: Form) -> str | None:

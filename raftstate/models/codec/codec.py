@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from datetime import datetime
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, NamedTuple, TypeVar, cast, overload
 from uuid import UUID
 
 import msgspec
@@ -103,8 +103,7 @@ def decode(raw: bytes, type: Any = Any, keys: Collection[Key] | None = None) -> 
     if type is not Any:
         return convert(decode_noted(raw, keys), type)
     try:
-        plain = apart(raw)[0]
-        return _DECODER.decode(plain) if keys is None else _decode_some(plain, keys)
+        return _DECODER.decode(apart(raw)[0]) if keys is None else _decode_some(raw, keys)
     except InvalidArgumentError:
         raise
     except (msgspec.DecodeError, ValueError) as error:
@@ -120,12 +119,11 @@ def decode_noted(raw: bytes, keys: Collection[Key] | None = None) -> Any:
 def convert(state: object, type: type[T]) -> T:
     """Return a decoded state as an instance of a type. Raises InvalidArgumentError."""
     try:
-        instance: T = as_type(state, type)
+        return cast(T, as_type(state, type))
     except (msgspec.ValidationError, TypeError, AmbiguousError) as error:
         raise InvalidArgumentError(
             f"the saved state is not a {type}: {error}. A migration can bring it into that form"
         ) from error
-    return instance
 
 
 encode_row = msgspec.msgpack.Encoder(enc_hook=plain_scalar).encode

@@ -39,6 +39,11 @@ def is_alias(hint: Any) -> bool:
     return type(get_origin(hint) or hint).__name__ == "TypeAliasType"
 
 
+def is_of_library(hint: Any) -> bool:
+    """Return whether a class belongs to an installed package."""
+    return "-packages" in str(getattr(sys.modules.get(hint.__module__), "__file__", ""))
+
+
 def is_typed_dict(kind: Any) -> bool:
     """Return whether this is a TypedDict. `typing.is_typeddict` misses those of `typing_extensions`."""
     return isinstance(kind, type) and issubclass(kind, dict) and hasattr(kind, "__required_keys__")
@@ -112,8 +117,7 @@ def bind(hint: Any, bound: dict[Any, Any]) -> Any:
         return bound.get(hint, Any)
     origin, args = get_origin(hint), get_args(hint)
     if variables := getattr(hint, "__pydantic_generic_metadata__", {}).get("parameters"):
-        is_bound = any(each in bound for each in variables)
-        return hint[tuple(bind(each, bound) for each in variables)] if is_bound else hint
+        return hint[tuple(bind(it, bound) for it in variables)] if bound.keys() & variables else hint
     if origin is Literal or not args:
         return hint
     parts = tuple(bind(each, bound) for each in args)

@@ -43,8 +43,7 @@ def with_note(plain: bytes, note: Note | msgspec.Raw | None) -> bytes:
 
 def note_in(raw: bytes) -> Note | None:
     """Return the note of an encoded value."""
-    note = _remove(raw)[1]
-    return _NOTE.decode(note) if note else None
+    return _NOTE.decode(note) if (note := _remove(raw)[1]) else None
 
 
 def detach(raw: bytes) -> tuple[bytes, bytes]:

@@ -111,8 +111,7 @@ def note_of(value: Any, saved: Any) -> Note | None:
         return UNKNOWN
     if is_record(value) or is_named_tuple(kind):
         return Note(bare_name(kind), parts, [*getattr(kind, "_fields", ())] if shallow is value else [])
-    first = next(iter(parts.values()), None)
-    if first is not None and len(parts) == len(saved) and all(each == first for each in parts.values()):
+    if parts and [*parts.values()] == [first := next(iter(parts.values()))] * len(saved):
         parts = {_ALL: first}
     return Note(kind.__name__, parts) if parts or kind not in (dict, list) else None
 

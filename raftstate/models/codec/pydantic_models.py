@@ -145,7 +145,7 @@ def by_names(kind: Any, data: dict[Any, Any]) -> dict[Any, Any]:
         alias: name
         for name, field in known.items()
         for alias in getattr(field.validation_alias, "choices", [field.validation_alias])
-        if isinstance(alias, str) and alias not in known
+        if isinstance(alias, str) and alias not in known and name not in data
     }
     return {names.get(key, key): value for key, value in data.items()}
 
@@ -233,14 +233,13 @@ def restore_valid_model(kind: Any, data: dict[str, Any], stored: dict[str, Any])
     `data`: all that is to be validated. `stored`: the fields that need no validation. Raises as
     `restore_model` does.
     """
-    is_root, known = kind.__pydantic_root_model__, fields_of_model(kind)
     others = {name: part for name, part in data.items() if name not in stored}
     if is_sdk_class(kind) and not others:  # the SDK has not validated it either
         return kind.model_construct()
     try:
-        return restore_model(kind, data["root"] if is_root else data)
+        return restore_model(kind, data["root"] if kind.__pydantic_root_model__ else data)
     except Exception as error:  # a validator may raise anything
-        if any(each.is_required() and name not in data for name, each in known.items()):
+        if any(each.is_required() and name not in data for name, each in fields_of_model(kind).items()):
             raise
         model = kind.model_construct(**stored)
         try:

@@ -27,16 +27,9 @@ from uuid import UUID
 
 import msgspec
 
+from raftstate.models.codec import fields
 from raftstate.models.codec import pydantic_models as models
 from raftstate.models.codec.datetimes import DATES, DATETIMES, KeepZone, in_zone, to_date_subclass
-from raftstate.models.codec.fields import (
-    fields_of,
-    is_record_class,
-    makes_fields,
-    new_record,
-    saved_fields,
-    set_field,
-)
 from raftstate.models.codec.hints import (
     UNIONS,
     annotations_of,
@@ -44,6 +37,7 @@ from raftstate.models.codec.hints import (
     bind,
     is_alias,
     is_named_tuple,
+    is_of_library,
     is_typed_dict,
     members_of,
     name_of,
@@ -143,16 +137,16 @@ def _build(sketch: Any) -> Any:
 def _build_instance(kind: Any, values: dict[str, object], was_valid: bool) -> object:
     """Make an instance. Fields that its `__post_init__` has changed get their saved values again."""
     try:
-        instance = new_record(kind, values, was_valid)
+        instance = fields.new_record(kind, values, was_valid)
     except Exception as error:
         error.add_note(f"raised by {kind.__name__}")
         raise
-    if makes_fields(kind):
+    if fields.makes_fields(kind):
         missing = object()
         for name, value in values.items():
             current = getattr(instance, name, missing)
             if current is not value and (current is missing or not is_saved_alike(current, value)):
-                set_field(instance, name, value)
+                fields.set_field(instance, name, value)
     return instance
 
 
@@ -214,10 +208,14 @@ def _with_keys(native: Any, saved: object) -> object:
 
 def _sketch_class(hint: Any, saved: Any) -> object:
     """Convert to a TypedDict, a named tuple, a model or a class with fields."""
-    kind = get_origin(hint) or hint
+    kind, note = get_origin(hint) or hint, split(saved)[1]
+    # A library may return a subclass of what it has annotated. One in the same module needs no import.
+    for each in kind.__subclasses__() if note.name != kind.__name__ and is_of_library(kind) else ():
+        if (each.__name__, each.__module__) == (note.name, kind.__module__):
+            kind = hint = each
     if models.is_model_class(kind):
         return _restore_model(kind, saved)
-    hints, note, saved = hints_of(hint), split(saved)[1], with_noted_parts(saved)
+    hints, saved = hints_of(hint), with_noted_parts(saved)
     if is_named_tuple(kind):
         if not isinstance(saved, list) or len(saved) > len(names := note.detail or [*hints]):
             raise msgspec.ValidationError(f"Expected `array` of length {len(hints)}, got {saved!r:.80}")
@@ -228,7 +226,7 @@ def _sketch_class(hint: Any, saved: Any) -> object:
         if missing := sorted(required_keys(kind) - saved.keys()):
             raise msgspec.ValidationError(f"Object missing required field `{missing[0]}`")
         return {key: _part(hints.get(key, _ANY), each, key) for key, each in saved.items()}
-    found = saved_fields(kind, saved)
+    found = fields.saved_fields(kind, saved)
     values: dict[str, Any] = {}
     nested = []
     for name, part in found.items():
@@ -332,10 +330,15 @@ def _sketch_one_of(union: _StandIn, saved: Any) -> object:
             fits.append((member, sketch_of(member.native, saved)))
         except (msgspec.ValidationError, TypeError) as error:
             errors.append(str(error))
+        except AmbiguousError as error:  # the note may still point to another member
+            fits.append((member, error))
     if not fits:
         raise msgspec.ValidationError("; or: ".join(errors))
-    if (is_scalar and not note.name) or all(sketch == fits[0][1] for _, sketch in fits[1:]):
-        return fits[0][1]
+    first = fits[0][1]
+    if (is_scalar and not note.name) or all(sketch == first for _, sketch in fits[1:]):
+        if type(first) is AmbiguousError:
+            raise first
+        return first
     for _, sketch in fits if note.name else ():
         if _has_note(value := _build(sketch), plain, note):
             return value
@@ -369,7 +372,8 @@ def native_type(hint: Any) -> Any:
         values = {type(each if origin else each.value) for each in _choices(hint)}
         is_supported = values <= {int, str, type(None)} if origin else values in ({int}, {str})
         return hint if is_supported else _stand_in(hint, _sketch_choice)
-    if is_record_class(kind) or models.is_model_class(kind) or is_typed_dict(kind) or is_named_tuple(kind):
+    has_fields = fields.is_record_class(kind) or models.is_model_class(kind)
+    if has_fields or is_typed_dict(kind) or is_named_tuple(kind):
         return _stand_in(hint, lambda _, saved: _sketch_class(hint, saved))
     if getattr(hint, "__module__", "") == "pydantic.types" and bare_name(hint).endswith(("Date", "Datetime")):
         return (DATES if bare_name(hint).endswith("Date") else DATETIMES)[0]  # as `FutureDate`: only a rule
@@ -448,14 +452,16 @@ def _bound_fields(hint: Any, own: Any) -> dict[str, Any]:
     found = {name: bind(each, bound) for name, each in declared.items()}
     for base in vars(kind).get("__orig_bases__", kind.__bases__):
         origin = get_origin(base) or base
-        if hasattr(origin, "__orig_bases__") and (is_record_class(origin) or is_typed_dict(origin)):
+        if hasattr(origin, "__orig_bases__") and (fields.is_record_class(origin) or is_typed_dict(origin)):
             inherited, in_base = _bound_fields(bind(base, bound), own), _annotations(origin)
             found |= {name: each for name, each in inherited.items() if in_base[name] == declared.get(name)}
     return found
 
 
 def _annotations(kind: Any) -> dict[str, Any]:
-    return annotations_of(kind) if is_typed_dict(kind) else {each.name: each.hint for each in fields_of(kind)}
+    if is_typed_dict(kind):
+        return annotations_of(kind)
+    return {each.name: each.hint for each in fields.fields_of(kind)}
 
 
 def direct_types(hint: Any) -> frozenset[Any]:

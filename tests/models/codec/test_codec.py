@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.codec import codec
+from raftstate.models.codec.note_bytes import detach
 
 
 class Color(enum.Enum):
@@ -178,7 +179,7 @@ def test_every_state_that_can_be_encoded_decodes_to_its_own_type(state: Everythi
         raw = codec.encode(state)
     except InvalidArgumentError:
         return
-    assert codec.encode(state, is_typed=True) == raw
+    assert detach(codec.encode(state, is_typed=True))[0] == raw
     assert comparable(codec.decode(raw, Everything)) == comparable(state)
 
 

@@ -11,6 +11,7 @@ import pytest
 
 import raftstate
 from raftstate.models.codec import codec
+from raftstate.models.codec.note_bytes import detach
 from raftstate.models.codec.shapes import shape_of
 
 
@@ -105,4 +106,4 @@ def test_a_typed_job_takes_a_subclass_of_str(hint) -> None:
 
 @pytest.mark.parametrize("hint", [Any, dict, dict[str, Any]])
 def test_a_typed_job_takes_a_dump_with_enums(hint) -> None:
-    assert shape_of(hint, "result").encode(GIVEN, "result") == codec.encode(PLAIN)
+    assert detach(shape_of(hint, "result").encode(GIVEN, "result"))[0] == codec.encode(PLAIN)

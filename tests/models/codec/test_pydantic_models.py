@@ -63,6 +63,10 @@ class Order:
     first: Task | None = None
 
 
+class Counting(BaseModel):
+    count: Annotated[int, AfterValidator(lambda count: count + 1)]
+
+
 class Everything(BaseModel, strict=True):
     user_id: UUID = Field(alias="userId")
     pets: list[Annotated[Cat | Dog, Field(discriminator="kind")]]
@@ -106,10 +110,11 @@ EVERYTHING = Everything(
         (EVERYTHING, Everything),
         (Order([Payment(name="b", amount=1), Task(name="a")], Task(name="c")), Order),
         ({"a": [Task(name="a")]}, dict[str, list[Task]]),
+        (Counting(count=1), Counting),
         (Box[Payment](content=Payment(name="b", amount=1)), Box[Payment]),
         (RootModel[list[Task]]([Task(name="a")]), RootModel[list[Task]]),
     ],
-    ids=["everything", "in a dataclass", "in containers", "generic", "root"],
+    ids=["everything", "in a dataclass", "in containers", "validator", "generic", "root"],
 )
 def test_a_model_comes_back_equal(state, kind):
     assert codec.decode(codec.encode(state, is_typed=True), kind) == state
@@ -123,24 +128,19 @@ class Login(BaseModel):
     password: SecretStr
 
 
-class Counting(BaseModel):
-    count: Annotated[int, AfterValidator(lambda count: count + 1)]
-
-
 @pytest.mark.parametrize(
     ("state", "says"),
     [
         ({"a": Login(password="x")}, r"state\['a'\]: .*it has a SecretStr"),
         (Plan(tasks=[Payment(name="b", amount=1)]), "`Task` has no field 'amount'"),
-        (Counting(count=1), r"state\.count: it is a int, and would come back as 3"),
-        (Box(content=Task(name="a")), r"state\.content: it is a Task, and would come back as {"),
+        (Box(content=Task(name="a")), r"state\.content: it is a Task, and would come back as a dict"),
         (Box(content=object()), "it is a builtins.object"),
         (Box(content=2**70), r"can't save state\.content"),
-        (Dog(born=date(2030, 1, 1)), r"state\.born: it is a date, and would come back as '2030-01-01'"),
+        (Dog(born=date(2030, 1, 1)), r"state\.born: it is a date, and would come back as a str"),
         (Box[set[Cat]](content={Cat()}), "Pydantic can't dump it"),
         (Box[Iterable[int]](content=[1]), "it has an iterator"),
     ],
-    ids=["secret", "subclass", "validator", "untyped", "object", "large", "extra", "set", "iterator"],
+    ids=["secret", "subclass", "untyped", "object", "large", "extra", "set", "iterator"],
 )
 def test_a_model_that_would_not_come_back_is_refused(state, says):
     with pytest.raises(InvalidArgumentError, match=says):

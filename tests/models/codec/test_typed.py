@@ -277,13 +277,16 @@ def test_everyday_states_are_restored_by_their_own_class(fields: dict[str, Any])
         (Loose(task=Payment("a", 1)), r"can't save state: .* `Task` has no field 'amount'.* at `\$.task`"),
         (
             [Loose(anything=Task("a"))],
-            r"state\[0\].anything: it is a Task, and would come back as {'name'",
+            r"state\[0\].anything: it is a Task, and would come back as a dict",
         ),
         ({"a": Loose(some=[1, Task("a")])}, r"state\['a'\].some\[1\]: it is a Task, and would come back as"),
-        (Loose(anything={1, 2}), r"state.anything: it is a set, and would come back as \[1, 2\]"),
+        (Loose(anything={1, 2}), r"state.anything: it is a set, and would come back as a list"),
         (Loose(tasks=[Same("a")]), r"state.tasks\[0\]: it is a Same, and would come back as a Task"),
         (Loose(error=5), r"can't save state: .*Expected `str \| null`, got `int` - at `\$.error`"),
-        (Loose(counts=defaultdict(list)), r"state.counts: it is a defaultdict, and would come back as"),
+        (
+            Loose(counts=defaultdict(list)),
+            r"state.counts: it is defaultdict\(<class 'list'>.* would come back as",
+        ),
     ],
 )
 def test_a_state_that_its_own_class_can_not_restore_is_refused_on_saving(state: Any, message: str) -> None:

@@ -1,4 +1,4 @@
-"""Checks all classes of the SDKs and many changes of classes, and prints the figures. Exit code 1: a fault."""
+"""Checks all classes of the SDKs and many changes of classes, and prints the figures."""
 
 from __future__ import annotations
 

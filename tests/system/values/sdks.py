@@ -1,4 +1,4 @@
-"""Fills the response classes of other people's SDKs at random, and passes them through a step and a replay."""
+"""Fills the response classes of SDKs at random, and passes them through a step and a replay."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from functools import cache
 from random import Random
 from types import UnionType
 from typing import Annotated, Any, Literal, NamedTuple, get_args, get_origin
+from uuid import UUID
 
 import pydantic
 
@@ -30,6 +31,7 @@ _SCALARS: dict[Any, list[Any]] = {
     float: [0.0, 0.5, 3],
     bool: [False, True],
     bytes: [b"", b"\xff\x00"],
+    UUID: [str(UUID(int=7))],
     Decimal: ["1.10"],
     datetime: [datetime(2026, 1, 1, 23, 30, tzinfo=UTC).isoformat()],
     type(None): [None],
@@ -68,7 +70,7 @@ def fill(hint: Any, random: Random, depth: int = 0) -> Any:
 
 @cache
 def _fields(kind: type) -> list[tuple[str, Any, bool]] | None:
-    """Return the key and the type of each field, and whether it is required. None: the class has no fields."""
+    """Return the key and the type of each field, and whether it is required. None: it has no fields."""
     if issubclass(kind, pydantic.BaseModel):
         kind.model_rebuild(raise_errors=False)
         return [(it.alias or name, it.annotation, it.is_required()) for name, it in kind.model_fields.items()]
@@ -155,7 +157,7 @@ def _pydantic_ai() -> Sdk:
 
 
 def _langchain() -> Sdk:
-    from langchain_core.load import dumpd
+    from langchain_core.messages import BaseMessage, convert_to_openai_messages
 
     packages = [
         importlib.import_module(f"langchain_core.{name}") for name in ("messages", "outputs", "documents")
@@ -166,7 +168,10 @@ def _langchain() -> Sdk:
         is_own = kind.__module__.startswith(tuple(modules)) and not kind.__name__.startswith("Base")
         return is_own and issubclass(kind, pydantic.BaseModel)
 
-    return Sdk(_classes_in(modules, is_wanted), lambda kind, data: kind(**data), dumpd)
+    def request(value: Any) -> object:
+        return convert_to_openai_messages([value]) if isinstance(value, BaseMessage) else value.model_dump()
+
+    return Sdk(_classes_in(modules, is_wanted), lambda kind, data: kind(**data), request)
 
 
 def stripe_client(answer: Callable[[str], object]) -> Any:
@@ -224,7 +229,7 @@ def _values(sdk: Sdk, kind: type, random: Random, count: int) -> list[Any]:
         try:
             value = sdk.make(kind, fill(kind, random))
             sdk.request(value)
-        except Exception:  # noqa: BLE001, S112 - the SDK refuses these data, so draw others
+        except Exception:  # noqa: BLE001 - the SDK refuses these data, so draw others
             continue
         if len(values := [*values, value]) == count:
             break
