@@ -79,8 +79,8 @@ def finish(url: str) -> None:
 
 def check_results(url: str) -> None:
     with raftstate.connect(url, timeout=60) as store:
-        assert store.queue(parent).get("j").result(timeout=30) == CASE
-        assert store.queue("parent").get("j").data == [1_000, 200]
+        assert store.queue(parent).job("j").result(timeout=30) == CASE
+        assert store.queue("parent").job("j").data == [1_000, 200]
 
 
 def check_states(url: str) -> None:

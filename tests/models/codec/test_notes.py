@@ -113,8 +113,8 @@ def test_each_value_of_a_job_survives_a_deploy(
             assert run("import", tmp_path / "all", "--url", url).code == 0
         parent, child, _ = release(kind, None, seen)
         JobDriver().run(later, parent, child)
-        assert [*seen, later.queue(parent).get(job.id).result()] == [expected] * 6
-        assert later.queue("parent").get(job.id).data == codec.decode(codec.encode(value, as_fields=True))
+        assert [*seen, later.queue(parent).job(job.id).result()] == [expected] * 6
+        assert later.queue("parent").job(job.id).data == codec.decode(codec.encode(value, as_fields=True))
 
 
 @pytest.mark.parametrize("is_from_outside", [False, True])

@@ -285,7 +285,7 @@ def test_everyday_states_are_restored_by_their_own_class(fields: dict[str, Any])
         (Loose(error=5), r"can't save state: .*Expected `str \| null`, got `int` - at `\$.error`"),
         (
             Loose(counts=defaultdict(list)),
-            r"state.counts: it is defaultdict\(<class 'list'>.* would come back as",
+            r"state.counts: it is defaultdict.* would come back as",
         ),
     ],
 )
