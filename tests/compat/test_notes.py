@@ -33,7 +33,7 @@ def test_the_release_and_this_code_read_the_values_and_exports_of_each_other(
     ours, copy, theirs = (f"sqlite:///{tmp_path}/{name}.db" for name in ("ours", "copy", "theirs"))
     raftstate.connect(copy).close()
     noted.begin(ours)
-    assert run("export", tmp_path / "jobs", "--model", "job", "--url", ours).code == 0
+    assert run("export", tmp_path / "jobs", "--model", "jobs", "--url", ours).code == 0
     assert '"notes"' in (tmp_path / "jobs").read_text()
     release("raftstate.cli", "import", tmp_path / "jobs", "--url", copy)
     printed = release("tests.compat.noted", ours, copy, theirs)

@@ -70,7 +70,7 @@ def _advice(form: Form) -> str | None:
         return "is code, and only data are stored. Use a name or an enum that stands for it"
     if hasattr(kind, "get_secret_value"):
         return "would be stored readable. Exclude that field, or give it a serializer"
-    if is_api_class(kind) or (is_known_to_pydantic(kind) and kind.__name__ != "BaseModel"):
+    if is_api_class(kind) or (is_known_to_pydantic(form.kind) and kind.__name__ != "BaseModel"):
         return None
     return (
         "has no fields that can be stored. Put the data that you need in a dataclass, a Pydantic model or"
