@@ -22,7 +22,7 @@ from raftstate.models.codec.fields import fields_of, is_record_class
 from raftstate.models.codec.hints import UNIONS, is_named_tuple, is_typed_dict, members_of, unwrap_hint
 from raftstate.models.codec.notes import Noted
 from raftstate.models.codec.pydantic_models import is_model_class
-from raftstate.models.codec.typed import AmbiguousError, hints_of, native_type, sketch_of
+from raftstate.models.codec.typed import hints_of, native_type, sketch_of
 
 Schema = dict[str, Any]
 
@@ -150,7 +150,7 @@ def _from_json_to_one_of(data: Any, union: Any) -> Any:
     if not isinstance(data, str | list | dict):
         return data
     for member in (Any, *members_of(union)):
-        with suppress(msgspec.ValidationError, AmbiguousError):
+        with suppress(msgspec.ValidationError):
             converted = from_json(data, member)
             sketch_of(native_type(union), converted)
             return converted

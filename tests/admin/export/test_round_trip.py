@@ -197,7 +197,7 @@ def test_a_running_job_comes_back_as_waiting_and_loses_no_retry(source: Place, t
             JobRecord,
             JobLine,
             "worker turn is_shared owner_hash owner_key_id slot key_slot is_restricted"
-            " resumes_after timed_wait keep_s",
+            " resumes_after timed_wait keep_s data_notes result_notes",
         ),
         (AgentRecord, AgentLine, "id table schema"),
         (Noted, TransitionLine, "spent_ms"),

@@ -198,9 +198,12 @@ async def test_json_that_was_accepted_can_be_read_by_the_class(knows_type):
     ):
         with pytest.raises(InvalidArgumentError, match="the data"):
             await agent.send("set", bad)
-    await agent.send("set", {"parts": [{"due": "2030-01-01T00:00:00Z", "parts": [{"number": 2}]}]})
+    with pytest.raises(InvalidArgumentError, match="fit `Case` and `CaseModel`"):
+        await typed.send("set", {"parts": [{"due": "2030-01-01T00:00:00Z", "parts": [{"number": 2}]}]})
+    price = {"amount": "2", "step": "on"}
+    await agent.send("set", {"parts": [{"due": "2030-01-01T00:00:00Z", "parts": [price]}]})
     assert await typed.data() == Plan(
-        datetime(2029, 1, 1), [Plan(datetime(2030, 1, 1, tzinfo=UTC), [Case(2)])]
+        datetime(2029, 1, 1), [Plan(datetime(2030, 1, 1, tzinfo=UTC), [Price(Decimal(2), Step.ON)])]
     )
 
 

@@ -89,11 +89,9 @@ def job(
 
     These rules hold for the types of data, results and messages:
 
-    - An annotation that can't come back is refused before the function runs. Examples are an HTTP client's
-      response, and a union whose members are stored alike: `str | Decimal`, `Hit | dict`, or two classes with
-      the same fields.
-    - A value that would come back changed is refused. Examples are an instance of a subclass, and a model
-      whose validator changes a valid value again.
+    - An annotation that can't come back is refused before the function runs. An example is an HTTP client's
+      response. In a union, one member that can come back is enough.
+    - A value that would come back changed is refused. An example is an instance of a subclass.
     - Without an annotation, as for a lambda, the value must be plain data. An enum then comes back as its
       value.
     - A type variable must be known: from the class of a method, as in `Table[Hit]`, or from a class that you

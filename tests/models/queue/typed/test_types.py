@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+from collections.abc import Iterator
 from dataclasses import dataclass
 from decimal import Decimal
 
@@ -109,15 +110,15 @@ async def test_no_handler_takes_a_result_that_does_not_fit_for_a_failed_step(sto
 async def test_an_annotation_that_cannot_come_back_is_refused_before_the_function_runs(store):
     calls = []
 
-    def price() -> str | Decimal:
+    def price() -> Iterator[str]:
         calls.append("price")
-        return "1"
+        return iter("1")
 
     async def priced(job):
         await job.step("price", price)
 
     @raftstate.job
-    def vague(job: JobContext, data: str | Decimal) -> None:
+    def vague(job: JobContext, data: Iterator[str]) -> None:
         calls.append("vague")
 
     assert "the result of step 'price'" in await failure_of(store, priced)
