@@ -20,7 +20,7 @@ import msgspec
 
 from raftstate.models.codec.fields import fields_of, is_record_class
 from raftstate.models.codec.hints import UNIONS, is_named_tuple, is_typed_dict, members_of, unwrap_hint
-from raftstate.models.codec.notes import Noted
+from raftstate.models.codec.notes import Noted, split, with_noted_parts
 from raftstate.models.codec.pydantic_models import is_model_class
 from raftstate.models.codec.typed import hints_of, native_type, sketch_of
 
@@ -106,8 +106,13 @@ def _schema_of_fields(hint: Any, defs: dict[str, Schema]) -> Schema:
 
 def from_json(data: Any, hint: Any) -> Any:
     """Convert the texts in JSON data to datetimes, UUIDs, bytes and int keys, where the type wants these."""
-    if type(data) is Noted:  # a stored instance has no such texts
-        return data if data.note.is_of_class else data._replace(plain=from_json(data.plain, hint))
+    if type(data) is Noted:
+        if data.note.is_of_class and all(each.name for each in data.note.parts.values()):
+            return data  # a stored instance has no such texts
+        parts = from_json(with_noted_parts(data), hint)
+        if type(parts) is dict:
+            return Noted({key: split(each)[0] for key, each in parts.items()}, data.note)
+        return Noted([split(each)[0] for each in parts] if type(parts) is list else parts, data.note)
     hint = unwrap_hint(hint)
     origin, args = get_origin(hint), get_args(hint)
     kind = origin or hint

@@ -253,13 +253,13 @@ class Loose:
 async def test_a_program_that_restores_plain_data_may_annotate_its_classes_loosely() -> None:
     workflow = writer(MemoryStore())
     state = Loose("mail", datetime(2026, 1, 2, tzinfo=UTC).date())
-    with pytest.raises(InvalidArgumentError, match="would come back as '2026-01-02'"):
+    with pytest.raises(InvalidArgumentError, match="would come back as a str"):
         await workflow.checkpoint(state)
     assert await workflow.restore() is None
     await workflow.checkpoint(state)
     assert (await restored(workflow))[0] == {"name": "mail", "due": "2026-01-02"}
     await workflow.restore(type=dict)
-    with pytest.raises(InvalidArgumentError, match="would come back as '2026-01-02'"):
+    with pytest.raises(InvalidArgumentError, match="would come back as a str"):
         await workflow.checkpoint(state)
 
 

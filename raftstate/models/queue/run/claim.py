@@ -194,7 +194,7 @@ class JobClaim:
         """Return the encoded result of a step with its notes; None: it has none."""
         row = await self.stored(self.keys.named("step", name))
         notes = None if row is None else await self.stored(self.keys.named("step notes", name))
-        return row and attach(row.value, notes.value if notes else b"")
+        return None if row is None else attach(row.value, notes.value if notes else b"")
 
     @property
     def cached(self) -> dict[bytes, Row]:
