@@ -192,6 +192,9 @@ def _module(module: Any, names: list[str]) -> Iterator[Entry]:
         thing, path = getattr(module, name), f"{module.__name__}.{name}"
         if inspect.isfunction(thing):
             yield Entry(2, name, _signature(path, thing), _doc(thing))
+        elif hasattr(thing, "__metadata__"):  # an `Annotated`, whose marker has the description
+            kind, marker = get_args(thing)
+            yield Entry(2, f"type {name}", f"{path} = Annotated[{kind.__name__}, ...]", _doc(type(marker)))
         elif not inspect.isclass(thing):
             values = ", ".join(map(repr, get_args(thing)))
             yield Entry(2, f"type {name}", f"{path} = Literal[{values}]", "")

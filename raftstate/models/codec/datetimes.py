@@ -23,11 +23,10 @@ _ARGUMENTS = attrgetter("year", "month", "day", "hour", "minute", "second", "mic
 
 
 class KeepZone:
-    """Marks `ZonedDatetime`."""
+    """The datetime comes back in its own time zone. With the annotation `datetime`, it comes back in UTC."""
 
 
 ZonedDatetime = Annotated[datetime, KeepZone()]
-"""A datetime that comes back in its own time zone. With the annotation `datetime`, it comes back in UTC."""
 
 
 def zone_name(value: datetime) -> str:

@@ -59,6 +59,8 @@ def dump_model(model: Any) -> object:
 
 def _fix_dump(value: Any, dump: Any) -> object:
     """Return a dump with the fields that Pydantic has cut off, and with URLs, paths and the like as text."""
+    if is_model(value) and is_sdk_class(value.__class__) and isinstance(dump, dict):
+        dump = values_of(value) | dump  # an SDK excludes a field only to keep it out of its requests
     if _is_dumped_as_base(value, dump):
         return dump_model(value) if is_model(value) else value
     if isinstance(dump, dict):
@@ -115,7 +117,9 @@ def _is_dumped_as_base(value: Any, dump: Any) -> bool:
 
 @lru_cache(maxsize=1_024)
 def _dumped_names(kind: Any) -> frozenset[str]:
-    return frozenset(name for name, field in fields_of_model(kind).items() if not field.exclude)
+    return frozenset(
+        name for name, it in fields_of_model(kind).items() if not it.exclude or is_sdk_class(kind)
+    )
 
 
 @lru_cache(maxsize=1_024)
@@ -259,9 +263,8 @@ def reads_input_itself(kind: Any) -> bool:
 def custom_fields(kind: Any) -> frozenset[str]:
     """Return the fields that the program's own code reads or writes."""
     decorators = kind.__pydantic_decorators__
-    hooks = [each.info for each in decorators.field_validators.values() if each.info.mode != "after"]
-    hooks += [each.info for each in decorators.field_serializers.values()]
-    hooked = {name for each in hooks for name in each.fields}
+    readers = [each for each in decorators.field_validators.values() if each.info.mode != "after"]
+    hooked = {name for it in (*readers, *decorators.field_serializers.values()) for name in it.info.fields}
     return frozenset(
         name
         for name, each in fields_of_model(kind).items()
