@@ -117,9 +117,7 @@ def _is_dumped_as_base(value: Any, dump: Any) -> bool:
 
 @lru_cache(maxsize=1_024)
 def _dumped_names(kind: Any) -> frozenset[str]:
-    return frozenset(
-        name for name, it in fields_of_model(kind).items() if not it.exclude or is_sdk_class(kind)
-    )
+    return frozenset(name for name, it in kind.model_fields.items() if not it.exclude or is_sdk_class(kind))
 
 
 @lru_cache(maxsize=1_024)
