@@ -18,6 +18,7 @@ from raftstate.admin.export.values import Data
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.tuples import Element
 from raftstate.models.codec import codec
+from raftstate.models.codec.note_bytes import detach
 from raftstate.models.queue.run.calls import QUESTION_BYTES_MAX
 from raftstate.models.queue.run.order import Entry
 from raftstate.models.queue.stored.caught import Caught
@@ -40,6 +41,8 @@ EMPTY = Data(b"")
 WAIT = "step wait"
 ERROR = "error"
 """The data of a dead job's error. They are a row in an export, because earlier releases refuse new fields."""
+NOTES = "notes"
+"""Precedes the key of a value in the line of its notes. Earlier releases import any row, but no new field."""
 
 _TYPES: dict[Element, Any] = {
     WAIT: WaitRecord,
@@ -62,7 +65,7 @@ _TYPES: dict[Element, Any] = {
     "stream": int | EventRow,
 }
 _ENCODED: dict[Element, tuple[str, ...]] = {WAIT: ("question", "value"), "step outcome": ("result",)}
-"""The fields of rows that hold encoded data. Lines show them decoded."""
+"""The fields of rows that hold encoded data. Lines show them decoded, and their notes in "notes"."""
 
 
 class LogLine(Part, frozen=True, kw_only=True, tag="log"):
@@ -129,6 +132,8 @@ def to_line_value(kind: Element, value: bytes) -> Data:
         return Data(value)
     fields = codec.decode(value)
     decoded = {name: codec.decode(fields[name]) for name in _ENCODED[kind] if fields.get(name)}
+    if notes := detach(fields.get("value") or fields.get("result") or b"")[1]:
+        decoded["notes"] = notes
     return Data(codec.encode(fields | decoded))
 
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from raftstate.admin.export import job_rows
 from raftstate.admin.export.checks import require_new, require_size
-from raftstate.admin.export.job_rows import WAIT, LogLine, RowLine
+from raftstate.admin.export.job_rows import NOTES, WAIT, LogLine, RowLine
 from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, Thing, Wanted, named
 from raftstate.admin.export.staging import LONG_AGO_MS, apply, operation_batches
 from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields, ms_of
@@ -26,6 +26,7 @@ from raftstate.models.base.names import map_in_batches
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack, unpack
+from raftstate.models.codec.note_bytes import apart, attach, detach
 from raftstate.models.queue.queue import queues
 from raftstate.models.queue.stored import adding, cron
 from raftstate.models.queue.stored.failures import encode_error
@@ -33,6 +34,7 @@ from raftstate.models.queue.stored.limits import NO_LIMITS, QueueLimits
 from raftstate.models.queue.stored.parents import link_in, notify_parent
 from raftstate.models.queue.stored.record import (
     ENDED,
+    INLINE_BYTES_MAX,
     Attempt,
     JobRecord,
     Status,
@@ -40,7 +42,7 @@ from raftstate.models.queue.stored.record import (
     queued_us,
     with_owner,
 )
-from raftstate.models.queue.stored.rows import INLINE_BYTES_MAX, JobRows
+from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
 from raftstate.models.queue.stored.wait_record import NEVER_MS, Parent, WaitRecord
 from raftstate.protocol.compare import where
@@ -221,12 +223,15 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
             job = await with_owner(rows.store, job, self.owner, None)
         if self.restricted or job.key_hash or job.parent or job.waits or rows.limits != NO_LIMITS:
             job = await adding.restrict(rows, job, None)
-        values = {prefix + pack(key): value for key, value in job_rows.rows_of(parts)}
-        details = values.pop(rows.key_in(self.id, job_rows.ERROR), b"")
+        found = {("data",): self.data.raw, ("result",): job.result, **dict(job_rows.rows_of(parts))}
+        details = found.pop((job_rows.ERROR,), b"")
         if job.failure is not None:
             job = replace(job, failure=replace(job.failure, details=details))
+        found = {key: attach(raw, found.get((NOTES, *key), b"")) for key, raw in found.items()}
+        job = job.with_data(data := found.pop(("data",))).with_result(found.pop(("result",)))
+        values = {prefix + pack(key): value for key, value in found.items() if key[0] != NOTES}
         if job.data is None:
-            values[rows.key_in(self.id, "data")] = self.data.raw
+            values[rows.key_in(self.id, "data")] = apart(data)[0]
         deletes = []
         if old is not None:
             present = scan(rows.store, *below(prefix), keys_only=True)
@@ -358,6 +363,10 @@ async def _job_lines(rows: JobRows, job: JobRecord) -> list[Line]:
     data = job.data or data_row
     if data is None:
         raise DataLossError(f"job {job.id!r:.80} of queue {rows.name!r} has lost its data; delete it")
+    values |= {("data",): attach(data, job.data_notes), ("result",): job.noted_result}
+    for key, raw in [*values.items()]:
+        values[key], notes = detach(raw)
+        values |= {(NOTES, *key): notes} if notes else {}
     times = {name: getattr(job, f"{name}_ms") for name in _TIMES}
     fields: dict[str, Any] = {f"{name}_at": at_ms(ms) for name, ms in times.items() if ms}
     if job.until_ms:
@@ -371,8 +380,8 @@ async def _job_lines(rows: JobRows, job: JobRecord) -> list[Line]:
     line = JobLine(
         queue=str(rows.name),
         id=job.id,
-        data=data_of(data),
-        result=Data(job.result) if job.result else job_rows.EMPTY,
+        data=data_of(values.pop(("data",))),
+        result=Data(result) if (result := values.pop(("result",))) else job_rows.EMPTY,
         created_at=at_ms(job.created_ms),
         queued_at=moment_of(job.queued_us),
         due_at=at_ms(job.due_ms) if 0 < job.due_ms < NEVER_MS else None,

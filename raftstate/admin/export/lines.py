@@ -19,6 +19,7 @@ from raftstate.admin.export.values import Data, to_json
 from raftstate.models.base import records
 from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
+from raftstate.models.codec.note_bytes import detach
 
 FORMAT = 1
 Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
@@ -136,8 +137,11 @@ class Thing(Line, frozen=True, kw_only=True):
 
 
 def text_of(line: Line) -> str:
-    """Return a line as JSON."""
+    """Return a line as JSON. The notes of its values stand beside them, in the field "notes"."""
     fields = msgspec.to_builtins(line, enc_hook=_json_of)
+    for name in [*fields]:
+        if isinstance(data := getattr(line, name, None), Data) and (notes := detach(data.raw)[1]):
+            fields.setdefault("notes", {})[name] = msgspec.to_builtins(notes)
     return json.dumps(fields, ensure_ascii=False, allow_nan=False)
 
 

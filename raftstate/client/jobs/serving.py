@@ -127,6 +127,8 @@ async def _store_schedule(queue: AsyncQueue, definition: Definition) -> None:
 
 def _run(definition: Definition, clients: Clients, job: Job) -> codec.Declared:
     shared = TypedRun(job._async, clients)
+    if (shape := definition._data_shape).is_unchecked(raw := job._async._data):
+        job._async.data = job._run(shared.read(shape, raw, f"the data of {job._async._what}"))
     with _unwrapping_errors(shared):
         result = definition.function(JobContext(job, shared), *_arguments(definition, job._async))
     return codec.Declared(result, definition._result_shape.encode)
@@ -134,6 +136,8 @@ def _run(definition: Definition, clients: Clients, job: Job) -> codec.Declared:
 
 async def _run_async(definition: Definition, clients: Clients, job: AsyncJob) -> codec.Declared:
     shared = TypedRun(job, clients)
+    if definition._data_shape.is_unchecked(job._data):
+        job.data = await shared.read(definition._data_shape, job._data, f"the data of {job._what}")
     with _unwrapping_errors(shared):
         result = await definition.function(AsyncJobContext(job, shared), *_arguments(definition, job))
     return codec.Declared(result, definition._result_shape.encode)

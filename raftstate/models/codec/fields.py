@@ -5,12 +5,13 @@ from __future__ import annotations
 import dataclasses
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple, Optional
 
 import msgspec
 
-from raftstate.models.codec.hints import annotations_of
+from raftstate.models.codec.hints import annotations_of, is_named_tuple
 
 _PRE_INIT_HOOKS = ("__attrs_pre_init__",)
 _POST_INIT_HOOKS = ("__post_init__", "__attrs_post_init__")
@@ -55,6 +56,9 @@ def fields_of(kind: Any) -> tuple[Field, ...]:
             for each in msgspec.structs.fields(kind)
         )
     hints = annotations_of(kind)
+    if is_named_tuple(kind):  # it fills in its defaults itself
+        optional = kind._field_defaults
+        return tuple(Field(it, it, hints.get(it, Any), None, it not in optional) for it in kind._fields)
     if any(hint is dataclasses.InitVar or isinstance(hint, dataclasses.InitVar) for hint in hints.values()):
         raise TypeError("`InitVar` fields are not supported")
     is_dataclass = hasattr(kind, "__dataclass_fields__")
@@ -176,9 +180,12 @@ def saved_fields(kind: Any, saved: Any) -> dict[str, Any]:
     return saved if layout.are_names_keys else {layout.names[key]: value for key, value in saved.items()}
 
 
-def new_record(kind: Any, values: dict[str, object]) -> Any:
-    """Make an instance with these fields, and defaults for others, and run its `__post_init__`."""
-    if issubclass(kind, msgspec.Struct):
+def new_record(kind: Any, values: dict[str, object], was_valid: bool) -> Any:
+    """Make an instance with these fields, and defaults for others, and run its `__post_init__`.
+
+    `was_valid`: the fields are those of a stored instance, so a check that refuses them now doesn't count.
+    """
+    if issubclass(kind, msgspec.Struct | tuple):
         return kind(**values)
     record = object.__new__(kind)
     _call_hooks(record, _PRE_INIT_HOOKS)
@@ -187,7 +194,8 @@ def new_record(kind: Any, values: dict[str, object]) -> Any:
             set_field(record, field.name, values[field.name])
         elif field.default is not None:
             set_field(record, field.name, field.default(record))
-    _call_hooks(record, _POST_INIT_HOOKS)
+    with suppress(*((ValueError, AssertionError) if was_valid else ())):
+        _call_hooks(record, _POST_INIT_HOOKS)
     return record
 
 

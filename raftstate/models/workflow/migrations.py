@@ -12,6 +12,7 @@ from typing import Any
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.codec import codec
 from raftstate.models.codec.migrations import Migrations
+from raftstate.models.codec.notes import after_change
 from raftstate.models.workflow.rows import Loaded
 
 
@@ -48,4 +49,5 @@ def state_in(
     state = codec.decode(loaded.state)
     for migrate in migrations[schema:]:
         state = migrate(state)
-    return codec.decode(codec.encode(state), type, keys)
+    new = codec.decode(codec.encode(state), keys=keys)
+    return new if type is Any else codec.convert(after_change(codec.decode_noted(loaded.state), new), type)

@@ -1,0 +1,95 @@
+"""Keeps a value's notes with its MessagePack, where earlier releases don't see them.
+
+The notes stand in the value's first map, as an extra first entry. That entry has the key of the second one,
+and a decoder keeps the last entry of a key. So every release reads the same plain data. The notes are
+encrypted and copied with the value, and are gone once a program writes the value anew.
+
+A value without a map, such as a NamedTuple of numbers, has no such place. In memory, its notes stand before
+it. No release could read that, so `apart` splits them off before the value is stored.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Any
+
+import msgspec
+from xxhash import xxh3_64_digest
+
+from raftstate.models.codec.notes import Note
+
+_MARK = b"\xc1notes"
+"""Begins the notes. No MessagePack begins with its first byte."""
+_LONG = struct.Struct(">BI")
+"""The long header of an array (0xdd) or a map (0xdf), with the length."""
+_MAPS, _ARRAYS = {*range(0x81, 0x90), 0xDE, 0xDF}, {*range(0x91, 0xA0), 0xDC, 0xDD}
+_ITEMS = msgspec.msgpack.Decoder(list[msgspec.Raw])
+_ENTRIES = msgspec.msgpack.Decoder(dict[Any, msgspec.Raw])
+_NOTE = msgspec.msgpack.Decoder(Note)
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def with_note(plain: bytes, note: Note | msgspec.Raw | None) -> bytes:
+    """Return an encoded value with its note."""
+    if note is None:
+        return plain
+    marked = _MARK + _encode(note)
+    if (found := _first_map(plain)) is None:
+        return _MARK + _encode([marked, plain])
+    at, entries = found[0], _ENTRIES.decode(found[1])
+    head = _LONG.pack(0xDF, len(entries) + 1) + _encode(next(iter(entries))) + _encode(marked)
+    return plain[:at] + head + plain[at + {0xDE: 3, 0xDF: 5}.get(plain[at], 1) :]
+
+
+def note_in(raw: bytes) -> Note | None:
+    """Return the note of an encoded value."""
+    return _NOTE.decode(note) if (note := _remove(raw)[1]) else None
+
+
+def detach(raw: bytes) -> tuple[bytes, bytes]:
+    """Return an encoded value without its notes, and these with a checksum. Empty: it has none."""
+    plain, note = _remove(raw)
+    return plain, note and _encode(xxh3_64_digest(plain + note) + note)
+
+
+def attach(plain: bytes, notes: bytes) -> bytes:
+    """Undo `detach` or `apart`. Notes of another value are ignored."""
+    content = msgspec.msgpack.decode(notes, type=bytes) if notes else b""
+    checksum, note = content[:8], content[8:]
+    return with_note(plain, msgspec.Raw(note)) if note and checksum == xxh3_64_digest(plain + note) else plain
+
+
+def apart(raw: bytes) -> tuple[bytes, bytes]:
+    """Return what may be stored as a value, and the notes that must be stored beside it; often none."""
+    return detach(raw) if raw[: len(_MARK)] == _MARK else (raw, b"")
+
+
+def may_have_notes_apart(plain: bytes) -> bool:
+    """Return whether to look for notes beside a stored value. None, False and True never need any."""
+    return plain not in (b"\xc0", b"\xc2", b"\xc3") and _first_map(plain) is None
+
+
+def _remove(raw: bytes) -> tuple[bytes, bytes]:
+    """Undo `with_note`, and return the note encoded."""
+    if raw[: len(_MARK)] == _MARK:
+        marked, plain = msgspec.msgpack.decode(raw[len(_MARK) :])
+        return plain, marked[len(_MARK) :]
+    at, found = (_first_map(raw) if _MARK in raw else None) or (0, b"")
+    if not found or raw[at] != 0xDF or len(entries := _ENTRIES.decode(found)) == _LONG.unpack_from(found)[1]:
+        return raw, b""  # no key is there twice
+    items = _ITEMS.decode(_LONG.pack(0xDD, 2 * len(entries) + 2) + memoryview(found)[_LONG.size :])
+    marked = msgspec.msgpack.decode(items[1])
+    return raw[:at] + _encode(entries) + raw[at + len(found) :], marked[len(_MARK) :]
+
+
+def _first_map(raw: Any, at: int = 0) -> tuple[int, Any] | None:
+    """Return the offset and the bytes of the first map that has entries."""
+    if (first := memoryview(raw)[0]) in _MAPS:
+        return at, raw
+    items = _ITEMS.decode(raw) if first in _ARRAYS else []
+    at += len(raw) - sum(map(len, items))
+    for item in items:
+        if (found := _first_map(item, at)) is not None:
+            return found
+        at += len(item)
+    return None
