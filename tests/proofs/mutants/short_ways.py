@@ -13,7 +13,8 @@ MUTANTS = (
         Edit(
             _GENERATION,
             "                tables.flush()\n",
-            "                for table in set(Table) - {Table.INDEX}:\n                    tables._flush(table)\n",
+            "                for table in set(Table) - {Table.INDEX}:\n"
+            "                    tables._flush(table)\n",
         ),
         Edit(_GENERATION, "self._written_bytes + self._version.flush_bytes", "self._written_bytes"),
         caught_by="test_a_checkpoint_has_the_buffered_rows_and_none_that_came_later",

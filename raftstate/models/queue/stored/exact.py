@@ -72,7 +72,7 @@ def _form_of(kind: Any) -> tuple[Callable[[Any], Any], Callable[[Any], Any]]:
     if issubclass(kind, Enum):
         return lambda member: member.value, kind
     if is_record_class(kind):
-        return lambda record: dict(fields(record)), lambda content: new_record(kind, content)
+        return lambda record: dict(fields(record)), lambda content: new_record(kind, content, was_valid=True)
     if is_model_class(kind):  # by its state, since validators may change values
         return kind.__getstate__, lambda state: (model := kind.__new__(kind), model.__setstate__(state))[0]
     if hasattr(kind, "construct_from"):  # an object of Stripe's, without the API key that it carries
