@@ -192,11 +192,14 @@ def _judge_members(nodes: Sequence[NodeStatus], nodes_up: Sequence[NodeStatus]) 
     missing = [member for member in members if member.id not in answered]
     found = f"{len(members)} members ({len(voters)} voters), {len(nodes_up)} answer"
     spare = (len(voters) - 1) // 2 - sum(not member.learner for member in missing)
-    if missing:
-        names = ", ".join(f"{member.name} ({member.client_address})" for member in missing)
+    names = ", ".join(f"{member.name} ({member.client_address})" for member in missing)
+    if spare < 0:
+        advice = f"start {names}; if their data are lost, see `raftstate recover --help`"
+        yield failed("members", f"{found}; that is no majority", advice)
+    elif missing:
         advice = f"start {names}, or have it replaced (raftstate member replace)"
-        make_finding = failed if spare <= 0 else warning
-        yield make_finding("members", f"{found}; {max(0, spare)} more may fail", advice)
+        make_finding = failed if spare == 0 else warning
+        yield make_finding("members", f"{found}; {spare} more may fail", advice)
     elif len(voters) == 1:
         advice = (
             "one voter survives no failure: add two (raftstate member add). "

@@ -200,6 +200,7 @@ def test_a_healthy_cluster() -> None:
     ("change", "check", "verdict", "found"),
     [
         (lambda: judged(node(1), node(2)), "members", FAILED, "2 answer; 0 more may fail"),
+        (lambda: judged(node(1)), "members", FAILED, "1 answer; that is no majority"),
         (lambda: judged(node(1), node(2), node(3, role="leader")), "leader", FAILED, "no node leads"),
         (lambda: judged(node(1, role="follower"), node(2)), "leader", FAILED, "no node leads term 4"),
         (lambda: judged(node(1), node(2), node(3, leader_id=0)), "leader", WARNING, "n3 does not follow"),
