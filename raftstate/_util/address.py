@@ -17,14 +17,15 @@ _NOT_IN_A_HOST = frozenset("/@?#, ")
 _SECRET_NAMES = r"(?:token|pass(?:word|wd)?|pwd|secret)"
 NAMED_SECRET = re.compile(rf"{_SECRET_NAMES}(?:\s*=|%3D|['\"]\s*:)", re.IGNORECASE)
 """The start of a password in a query, in libpq's or ODBC's keywords, or in JSON."""
-_NAME = r"(?:passw(?:or)?d|pwd|secret|(?:secret|access|refresh|auth|api)[-_]?(?:key|token)|authorization)"
+_NAME = "(?:passwo?r?d|pwd|cookie|secret|(?:secret|access|refresh|auth|api)[-_]?(?:key|token)|authorization)"
 _QUOTED = r"""b?'(?:\\.|[^'\\\n])*'?|b?"(?:\\.|[^"\\\n])*"?|\{[^}\n]*\}?|\*\*\*(?!\w)"""
 _BARE = r"(?!(?:False|None)\b)(?:basic |bearer |token )?(?:[^\s&;]|[&;](?![\w ]+=))+"
 _SECRETS = (
-    r"(?<!\S)((?>\S*?://?[^\s:/@]*+:))\S+(?=@)",  # postgresql://ann:PASSWORD@host
+    # postgresql://ann:PASSWORD@host, but not http://host:8000/users/ann@example.com
+    r"(?<!\S)((?>\S*?(?!https?://[^\s:/@]*+:\d+/)(?<![a-z])[a-z]*+://?[^\s:/@]*+:))\S+(?=@)",
     r"(https?://)[^\s:/@]++(?=@)",  # https://TOKEN@host
     # password=VALUE, "password": VALUE, ("password", VALUE), password: VALUE and --password VALUE
-    rf"""((?:{_NAME}(?:\\*+['"] *+[:,]| *+=(?!=))|(?<![a-z]){_NAME}:|--password ) *+)(?:{_QUOTED}|{_BARE})""",
+    rf"""((?:{_NAME}(?:\\*+['"] *+[:,]|\s*=(?!= ))|(?<![a-z]){_NAME}:|--password ) *)(?:{_QUOTED}|{_BARE})""",
     # /path?name=VALUE&name=VALUE, but for the options that say which store a URL of ours means
     r"""((?:/[^\s/?]*+\?|&)(?!(?:cluster|listen|schema|sslmode|tls)=)[^\s=&?]*+=)[^\s&"<>]*[^\s&"<>'),.:\]]""",
     r"(\b(?:authorization|cookie): *+)[^\r\n']+",

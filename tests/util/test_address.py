@@ -60,6 +60,7 @@ def test_valid_new_addresses_are_accepted(host: str) -> None:
         "Login(password=***, name='ann') {'api_key': ***, 'n': 1}",
         "Authorization: ***\nAccept: text/plain",
         "{'Authorization': ***} [(b'x-api-key', ***)]",
+        "{'Cookie': ***} [(b'cookie', ***)] password\t=*** http://ann:***@host:8000/users",
         "Illegal header value b'Bearer ***'",
         "Command '['mysql', '--password', ***]' failed, and so did mysql --password ***",
     ],
@@ -77,6 +78,7 @@ def test_secrets_are_hidden(shown: str) -> None:
         "use render_as_string(hide_password=False), or max_tokens=5",
         "postgresql://ann@host:5432/app?schema=jobs&sslmode=require",
         "if password == given:",
+        "Not Found for url 'http://localhost:8000/users/ann@example.com'",
     ],
 )
 def test_other_texts_stay(text: str) -> None:

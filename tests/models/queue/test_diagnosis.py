@@ -294,3 +294,5 @@ def test_any_arguments_make_a_short_text() -> None:
         r"\\ud800, <list( instance at \w+)?>, n=1", describe_arguments([Odd(), broken], {"n": 1})
     )
     assert len(describe_arguments(["x" * 10_000] * 50, {})) == 1_000
+    signed = f"https://host/{'a' * 200}?signature={'sesame' * 50}"
+    assert describe_arguments([[signed]], {}) == f"['https://host/{'a' * 200}?signature=***']"

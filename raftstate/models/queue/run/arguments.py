@@ -8,10 +8,20 @@ from collections.abc import Mapping, Sequence
 from raftstate._util.address import hide_secrets
 from raftstate.models.base.failures import escape_surrogates
 
-_ARGUMENT_MAX, _TEXT_MAX = 300, 1_000
+_ARGUMENT_MAX, _TEXT_MAX, _SEARCHED_MAX = 300, 1_000, 5_000
 
-_short = reprlib.Repr()
-_short.maxstring = _short.maxother = _ARGUMENT_MAX
+
+class _Short(reprlib.Repr):
+    def repr_instance(self, x: object, level: int) -> str:
+        """Hide secrets before a text is cut, since a cut may remove their names."""
+        text, half = hide_secrets(super().repr_instance(x, level)), _ARGUMENT_MAX // 2
+        return text if len(text) <= _ARGUMENT_MAX else f"{text[: half - 2]}...{text[1 - half :]}"
+
+    repr_str = repr_instance
+
+
+_short = _Short()
+_short.maxother = _SEARCHED_MAX
 _short.maxdict = _short.maxlist = _short.maxtuple = _short.maxset = 10
 _short.maxlevel = 3
 
