@@ -354,7 +354,8 @@ async def test_an_error_with_odd_insides_can_be_replayed_printed_and_pickled(
     with pytest.raises(type(error), match=re.escape(str(error))) as raised:
         await job.result(0)
     assert seen == [str(error)] * 2
-    assert str(pickle.loads(pickle.dumps(raised.value))) == str(raised.value)
+    copy = pickle.loads(pickle.dumps(raised.value))
+    assert (str(copy), isinstance(copy, type(error))) == (str(raised.value), True)
 
 
 # ---- retry()

@@ -277,8 +277,8 @@ def _stand_in_for(kind: type[Exception], is_from_child: bool) -> type[Exception]
         why = vars(error).get("_stored_missing", {}).get(name, "it is not among the stored attributes")
         raise AttributeError(_MISSING.format(kind.__name__, name, why))
 
-    def pickled(error: Exception) -> tuple[type, tuple[str]]:
-        return JobFailedError if is_from_child else Exception, (text(error),)
+    def pickled(error: Exception) -> tuple[Callable[[Caught], Exception], tuple[Caught]]:
+        return Caught.exception, (Caught.of(error),)
 
     if (kind, is_from_child) not in _stand_ins:
         bases: tuple[type, ...] = (kind,)
