@@ -10,6 +10,7 @@ import json
 import re
 import typing
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any
 
@@ -48,11 +49,11 @@ def is_class(kind: Any) -> bool:
     return kind is not None and not isinstance(kind, Mapping)
 
 
-def instance_of(data: object, kind: Any) -> Any:
-    """Return plain data as an instance of a class. Raises InvalidArgumentError."""
+def instance_of(data: object, kind: Any, refusals: Any = (TypeError, ValueError, AmbiguousError)) -> Any:
+    """Return plain data as an instance of a class. Raises InvalidArgumentError in place of `refusals`."""
     try:
         return as_type(from_json(data, kind), kind)
-    except (TypeError, ValueError, AmbiguousError) as error:  # msgspec's, and those of `__post_init__`
+    except refusals as error:  # msgspec's, and those of `__post_init__`
         raise _invalid(kind, error) from error
 
 
@@ -67,18 +68,24 @@ def merge_data(old: object, sent: Any, given: object, kind: Any) -> object:
     `given`: the event's data as the sender gave it. `sent`: the same as plain data. `kind`: the argument
     `type`. Raises InvalidArgumentError for an instance that its own class would not restore.
     """
-    plain, note = split(old)
+    (plain, note), (new, own), after = split(old), split(sent), sent
+    # The class validates all fields again, unless it would refuse or change the old ones.
+    name = note.name if note.name and is_class(kind) and not _is_stable(plain, note, kind) else ""
     if isinstance(given, dict) and isinstance(plain, dict):
         new = with_noted_parts(sent)
         new = by_names(kind, new) if is_class(kind) and is_model_class(kind) else new
         merged, kept = after_change(old, plain | {key: split(part)[0] for key, part in new.items()})
-        # The class validates all fields again, unless it would refuse or change the old ones.
-        name = note.name if is_class(kind) and not _is_stable(plain, note, kind) else ""
         parts = kept.parts | {key: split(part)[1] for key, part in new.items()}
-        return Noted(merged, Note(name, parts, [key for key in kept.detail if key not in new]))
-    if is_class(kind) and (is_record(given) or is_model(given)):
+        after = Noted(merged, Note(name, parts, [key for key in kept.detail if key not in new]))
+    elif is_class(kind) and (is_record(given) or is_model(given)):
         codec.encode(given, "data", is_typed=True)
-    return sent
+        after = sent if type(given) is (typing.get_origin(kind) or kind) else Noted(new, Note("", own.parts))
+    if is_class(kind) and given is not None and type(sent) is Noted:
+        # A sender may have changed an instance since its validation, so the new parts are checked as plain.
+        new, changed = after_change(old, split(after)[0])
+        with suppress(AmbiguousError):  # the notes of `after` decide that
+            instance_of(Noted(new, Note(name, changed.parts)), kind, (TypeError, ValueError))
+    return after
 
 
 def _is_stable(plain: object, note: Note, kind: Any) -> bool:

@@ -25,7 +25,7 @@ _BASE_MODEL = PrivateNames(
     "pydantic.main",
     "BaseModel.__pydantic_decorators__.model_serializers BaseModel.__pydantic_decorators__.model_validators"
     " BaseModel.__pydantic_root_model__ BaseModel.__pydantic_validator__",
-    words="__pydantic_extra__ __pydantic_generic_metadata__",
+    words="__pydantic_extra__ __pydantic_generic_metadata__ __pydantic_post_init__",
 )
 
 
@@ -255,6 +255,13 @@ def restore_valid_model(kind: Any, data: dict[str, Any], stored: dict[str, Any])
 def reads_input_itself(kind: Any) -> bool:
     """Return whether a validator of a model gets the data before Pydantic has read them."""
     return any(each.info.mode != "after" for each in kind.__pydantic_decorators__.model_validators.values())
+
+
+@lru_cache(maxsize=1_024)
+def has_validators(kind: Any) -> bool:
+    """Return whether the program's own code may run when a model is validated."""
+    hooks = [getattr(kind.__pydantic_decorators__, f"{it}_validators") for it in ("field", "model", "root")]
+    return any([*hooks, kind.__pydantic_post_init__, "Validator" in repr(fields_of_model(kind))])
 
 
 @lru_cache(maxsize=1_024)

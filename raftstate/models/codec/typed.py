@@ -19,6 +19,7 @@ import types
 import typing
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
+from copy import copy
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import lru_cache
@@ -136,6 +137,7 @@ def _build(sketch: Any) -> Any:
 
 def _build_instance(kind: Any, values: dict[str, object], was_valid: bool) -> object:
     """Make an instance. Fields that its `__post_init__` has changed get their saved values again."""
+    saved = _copy(values) if was_valid and fields.makes_fields(kind) else values
     try:
         instance = fields.new_record(kind, values, was_valid)
     except Exception as error:
@@ -143,11 +145,25 @@ def _build_instance(kind: Any, values: dict[str, object], was_valid: bool) -> ob
         raise
     if fields.makes_fields(kind):
         missing = object()
-        for name, value in values.items():
+        for name, value in saved.items():
             current = getattr(instance, name, missing)
             if current is not value and (current is missing or not is_saved_alike(current, value)):
                 fields.set_field(instance, name, value)
     return instance
+
+
+def _copy(value: Any) -> Any:
+    """Copy what a validator may change in place. `deepcopy` would also copy attributes that are no data."""
+    if type(value) in (list, tuple, set, deque):
+        return type(value)(map(_copy, value))
+    if isinstance(value, dict):
+        dict.update(value := copy(value), {key: _copy(part) for key, part in value.items()})
+    elif models.is_model(value):
+        vars(value := copy(value)).update(_copy(vars(value)))
+    elif fields.is_record(value):
+        for name, part in fields.fields(value := copy(value)):
+            fields.set_field(value, name, _copy(part))
+    return value
 
 
 # ---- from saved data to sketches
@@ -239,7 +255,7 @@ def _sketch_class(hint: Any, saved: Any) -> object:
     # Nested values come last: a scalar often shows that the class does not fit, which saves this work.
     for name in nested:
         values[name] = _part(hints[name], found[name], name)
-    return Sketch(kind, values, nested, note.is_of_class)
+    return Sketch(kind, values, nested, note.name == bare_name(kind))
 
 
 def _restore_model(kind: Any, saved: Any) -> object:
@@ -251,9 +267,11 @@ def _restore_model(kind: Any, saved: Any) -> object:
     parts = models.by_names(kind, with_noted_parts(Noted(data, note)))
     stored, errors = _read_fields(kind, parts, note)
     plains = {name: split(part)[0] for name, part in parts.items()} if stored or errors else data
-    given = plains if models.reads_input_itself(kind) else plains | stored
-    if note.is_of_class:
-        model: Any = models.restore_valid_model(kind, given, stored)
+    given = plains | {name: stored[name] for name in stored.keys() - models.custom_fields(kind)}
+    if note.is_of_class and models.has_validators(kind):
+        stored, plains = _copy((stored, plains))
+    if note.name == bare_name(kind) or (note.is_of_class and models.is_sdk_class(kind)):
+        model: Any = models.restore_valid_model(kind, given, stored)  # what another class took may be invalid
     else:
         model = models.restore_model(kind, given["root"] if kind.__pydantic_root_model__ else given)
     values = vars(model)

@@ -1,8 +1,8 @@
 """Notes keep what the plain form drops: in jobs, workflows, agents and exports, and through a deploy."""
 
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta, timezone
-from typing import Annotated, NamedTuple
+from datetime import UTC, date, datetime, timedelta, timezone
+from typing import Annotated, Any, NamedTuple
 from zoneinfo import ZoneInfo
 
 import msgpack
@@ -229,3 +229,87 @@ def test_the_methods_of_sdks_are_steps(store):
     JobDriver().run(store, ask)
     job.refresh()
     assert (job.error, seen) == (None, [(answer, signed(by="ann"), stripe.checkout.Session, "b")] * 2)
+
+
+@dataclass
+class Item:
+    cents: int
+
+
+@dataclass
+class Basket:
+    items: list[Item]
+
+    def __post_init__(self):
+        self.items[0].cents *= 100
+
+
+class Cart(pydantic.BaseModel):
+    items: list[Item]
+
+    @pydantic.model_validator(mode="after")
+    def in_cents(self):
+        self.items[0].cents *= 100
+        return self
+
+
+class Trail(pydantic.BaseModel):
+    items: dict[str, Annotated[Any, pydantic.AfterValidator(lambda marks: marks.append("seen") or marks)]]
+
+
+@pytest.mark.parametrize("value", [Basket([Item(1)]), Cart(items=[Item(1)]), Trail(items={"a": []})])
+def test_a_validator_that_changes_a_part_in_place_does_not_change_it_again(store, value):
+    shape = shape_of(type(value), "data")
+    store.workflow("w").checkpoint(value)
+    assert shape.decode(shape.encode(value, "data"), "data") == value
+    assert store.workflow("w").restore(type=type(value)).state == value
+
+
+def test_a_validator_that_reads_the_input_gets_it_plain():
+    class Day(pydantic.BaseModel):
+        day: Annotated[date, pydantic.BeforeValidator(date.fromisoformat)]
+        _year: int = 0
+
+        @pydantic.model_validator(mode="after")
+        def with_year(self):
+            self._year = self.day.year
+            return self
+
+    shape = shape_of(Day, "data")
+    assert shape.decode(shape.encode(Day(day="2026-01-02"), "data"), "data")._year == 2026
+
+
+class Draft(pydantic.BaseModel):
+    hour: int
+
+
+class Order(pydantic.BaseModel):
+    gift: Gift
+    answer: Approve | Reject | None = None
+
+
+def test_what_another_class_has_taken_is_not_taken_for_valid(store):
+    store.workflow("w").checkpoint(Draft(hour=0))
+    with pytest.raises(InvalidArgumentError, match="it is past"):
+        store.workflow("w").restore(type=Gift)
+    with pytest.raises(InvalidArgumentError, match="it is past"):
+        shape_of(Order, "data").encode({"gift": Draft(hour=0)}, "data")
+    agent = store.agent("a", type=Gift, states={"open": {"set": "open"}})
+    with pytest.raises(InvalidArgumentError, match="it is past"):
+        agent.send("set", Draft(hour=0))
+    agent.send("set", pydantic.create_model("Form", hour=(str, ...))(hour="1"))
+    assert agent.data().hour == 1
+
+
+def test_an_agent_validates_what_was_changed_in_an_instance(store):
+    agent = store.agent("a", type=Order, states={"open": {"set": "open"}})
+    agent.send("set", Order(gift=Gift(hour=1, cents=2)))
+    order = agent.data()
+    order.gift.hour = 0
+    for data in (order, {"gift": order.gift}):
+        with pytest.raises(InvalidArgumentError, match="it is past"):
+            agent.send("set", data)
+    CLOCK["hour"], order = 2, agent.data()
+    for order.answer in (Reject("ann"), None):
+        agent.send("set", order)
+        assert (agent.data(), order.gift.cents) == (order, 200)
