@@ -31,6 +31,9 @@ CASES = (
     Case("get-unary", 64),
     Case("put-pipeline", 64),
 )
+LAG_RATES = (2_000, 8_000, 12_000)
+LAG_AGAINST = "99c2b6cc"
+"""The last release."""
 LAG_SECONDS_PER_SECOND = 2
 """How much longer `lag` runs per load than `compare` per case: it only times 50 writes a second."""
 IDLE_SECONDS_PER_SECOND = 2
@@ -58,9 +61,9 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     of_lag = argparse.Namespace(
         seconds=args.seconds * LAG_SECONDS_PER_SECOND,
         runs=args.runs,
-        peers=",".join(lag.PEERS),
-        rates=None,
-        against=None,
+        peers=lag.BATCHED,
+        rates=LAG_RATES,
+        against=LAG_AGAINST,
     )
     # Say now what is missing, not after minutes.
     agents.systems(of_agents.peers)
@@ -70,7 +73,7 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     lags = lag.run(of_lag)
     rows = compare.measure(CASES, peers, Keys("uniform:10000"), seconds=args.seconds, runs=args.runs)
     return {
-        "lag": lags,
+        "lag": lags | {"against": LAG_AGAINST},
         "compare": [row for row in rows if row["workload"] not in OVER_GRPC],
         "grpc": [row for row in rows if row["workload"] in OVER_GRPC],
         "idle": idle.run(argparse.Namespace(seconds=args.seconds * IDLE_SECONDS_PER_SECOND, peers="etcd")),
@@ -89,7 +92,7 @@ def print_figures(console: Console, args: argparse.Namespace, figures: dict[str,
     compare.print_figures(console, figures["compare"] + figures["grpc"])
     overload.print_figures(console, args, figures["overload"])
     idle.print_figures(console, args, figures["idle"])
-    lag.print_figures(console, args, figures["lag"])
+    lag.print_figures(console, argparse.Namespace(against=LAG_AGAINST), figures["lag"])
     failover.print_figures(console, args, figures["failover"])
     jobs.print_figures(console, args, figures["jobs"])
     agents.print_figures(console, args, figures["agents"])

@@ -67,21 +67,16 @@ from its acknowledgement. One process times 50 writes a second, and another one 
 all runs are pooled, and none is left out. The bound is what raftstate's bounded reads promise: an answer has
 every write that was acknowledged longer ago. In overload, reads wait for that, so they get slower and their
 answers stay fresh. The machine is virtual, and "stolen" is the time that its host gave to others. That raises
-the lags. `python -m bench lag` measures this alone.
+the lags. So does a system that can't reach its rate: then up to 4,096 writes queue before it.
+[`python -m bench lag`](#fixed-rates-and-another-commit) measures this alone.
 """
-LAG_SYSTEMS = {
-    "raftstate": "Loads are shares of what 256 writers reach on raftstate, {highest_per_s[raftstate]:,}/s.",
-    "etcd-batched": "`etcd-batched` gets the same rates, and puts that are due together share a transaction.",
-    "etcd": (
-        "`etcd` gets a call for each put, at shares of its own highest load ({highest_per_s[etcd]:,}/s)"
-        " and in one run."
-    ),
-    "release": "`release` is raftstate at commit `{release}`, at the same rates and in one run.",
-}
-LOADS = {"idle": "idle", "load50": "50 %", "load80": "80 %", "overload": "150 %"}
-DISK = """
-The next table has what the three nodes wrote to the disk in the same runs. Writes of the load are unwritten
-if they were refused, or not sent because 4,096 were waiting.
+LAG_SYSTEMS = """
+`etcd-batched` is etcd; its puts that are due together share a transaction, and its reads promise no age.
+`{against}` is that earlier commit of raftstate, with its own client.
+"""
+LAG_PAIRS = """
+Today's runs and those of `{against}` took turns. These are the medians of the ratios in each pair of runs,
+today's over the earlier commit's.
 """
 CALL_RATIOS = (
     ("turn", "raftstate", "langgraph-postgres"),
@@ -260,7 +255,6 @@ def _jobs(figures: dict[str, Any]) -> Iterator[str]:
 
 def _lag(figures: dict[str, Any]) -> Iterator[str]:
     systems = figures["systems"]
-    rows = [(load, name, its[load]) for load in LOADS for name, its in systems.items() if load in its]
     columns = {
         "from the sending: median": ("propagation_ms", "p50"),
         "99 %": ("propagation_ms", "p99"),
@@ -270,35 +264,37 @@ def _lag(figures: dict[str, Any]) -> Iterator[str]:
     }
     yield "## How far followers are behind"
     yield prose(LAG)
+    if "commit" in figures:
+        yield (
+            f"That command made these figures at commit `{figures['commit']}`, with {figures['runs']} runs of"
+            f" {figures['seconds']:g} s, on this machine: {figures['machine']}."
+        )
     yield table(
-        ("load", "system", "writes/s", *columns, "stolen CPU, %"),
+        ("writes/s", "system", "reached", *columns, "disk, MB/s", "stolen CPU, %"),
         [
             (
-                LOADS[load],
+                _rate(load),
                 name,
                 f"{row['load_per_s']:,}",
                 *(f"{row[kind][figure]:.1f}" if kind in row else "" for kind, figure in columns.values()),
+                f"{row['disk_mb_per_s']:.1f}",
                 f"{row['stolen_percent']:.1f}",
             )
-            for load, name, row in rows
+            for load in systems["raftstate"]
+            for name, row in ((name, its[load]) for name, its in systems.items())
         ],
     )
-    yield " ".join(LAG_SYSTEMS[name].format(**figures) for name in systems)
-    if "release" in systems:
-        yield prose(DISK)
-        yield table(
-            ("load", "system", "unwritten", "MB/s", "KB for each write", "over the release's"),
-            [
-                (LOADS[load], name, *_disk(row, systems["release"].get(load)))
-                for load, name, row in rows
-                if row["load_per_s"]
-            ],
-        )
+    yield prose(LAG_SYSTEMS.format(**figures))
+    yield prose(LAG_PAIRS.format(**figures))
+    paired = {"from the sending: median": "propagation_p50_ms", "99 %": "propagation_p99_ms"}
+    yield table(
+        ("writes/s", *paired),
+        [
+            (_rate(load), *(f"{its[figure]['median']:.2f} x" for figure in paired.values()))
+            for load, its in figures["pairs"].items()
+        ],
+    )
 
 
-def _disk(row: dict[str, Any], released: dict[str, Any] | None) -> tuple[str, ...]:
-    def each_kb(of: dict[str, Any]) -> float:
-        return float(of["disk_mb_per_s"] * 1e3 / of["load_per_s"])
-
-    over = f"{each_kb(row) / each_kb(released):.2f} x" if released and each_kb(released) else ""
-    return f"{row['unwritten']:,}", f"{row['disk_mb_per_s']:.1f}", f"{each_kb(row):.1f}", over
+def _rate(load: str) -> str:
+    return f"{int(load.removeprefix('rate')):,}"

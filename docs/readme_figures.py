@@ -46,8 +46,11 @@ def _rows(results: dict[str, Any]) -> list[tuple[str, ...]]:
     pipeline = requests("put-pipeline", 64)
     if pipeline:
         pipeline["etcd-batched"] = pipeline.pop("etcd")
-    # Plain etcd is left out, because it carries a lower load.
-    lag = {name: its["load50"]["propagation_ms"]["p99"] for name, its in systems("lag") if name != "etcd"}
+
+    def lag(rate: int) -> tuple[str, ...]:
+        figures = {name: its[f"rate{rate}"]["propagation_ms"]["p99"] for name, its in systems("lag")}
+        return _row(f"until a follower shows a write, p99 at {rate:,} writes a second", figures, "{:,.0f} ms")
+
     failover = {name: its["median_ms"] for name, its in systems("failover")}
     jobs = {name: its["done_per_s"] for name, its in systems("jobs")}
     turn = {name: its["turn"]["p50_ms"] for name, its in systems("agents")}
@@ -59,7 +62,7 @@ def _rows(results: dict[str, Any]) -> list[tuple[str, ...]]:
         _row("puts a second by the gRPC pipeline, 64 at a time", pipeline, RATE),
         _row("one put alone", requests("put", 1), "{:.2g} ms"),
         _row("one put alone, by a plain gRPC call", requests("put-unary", 1), "{:.2g} ms"),
-        _row("until a follower shows a write, p99 at half load", lag, "{:.1f} ms"),
+        *map(lag, (2_000, 8_000, 12_000)),
         _row("failover from a silent leader", failover, "{:,.0f} ms"),
         _row("jobs done a second", jobs, RATE, UNREPLICATED),
         _row("a LangGraph turn", turn, "{:.2f} ms", UNREPLICATED),
