@@ -47,9 +47,10 @@ def _rows(results: dict[str, Any]) -> list[tuple[str, ...]]:
     if pipeline:
         pipeline["etcd-batched"] = pipeline.pop("etcd")
 
-    def lag(rate: int) -> tuple[str, ...]:
-        figures = {name: its[f"rate{rate}"]["propagation_ms"]["p99"] for name, its in systems("lag")}
-        return _row(f"until a follower shows a write, p99 at {rate:,} writes a second", figures, "{:,.0f} ms")
+    def lag(rank: str, rate: int) -> tuple[str, ...]:
+        figures = {name: its[f"rate{rate}"]["propagation_ms"][rank] for name, its in systems("lag")}
+        title = f"until a follower shows a write, {rank} at {rate:,} writes a second"
+        return _row(title, figures, "{:,.0f} ms")
 
     failover = {name: its["median_ms"] for name, its in systems("failover")}
     jobs = {name: its["done_per_s"] for name, its in systems("jobs")}
@@ -62,7 +63,9 @@ def _rows(results: dict[str, Any]) -> list[tuple[str, ...]]:
         _row("puts a second by the gRPC pipeline, 64 at a time", pipeline, RATE),
         _row("one put alone", requests("put", 1), "{:.2g} ms"),
         _row("one put alone, by a plain gRPC call", requests("put-unary", 1), "{:.2g} ms"),
-        *map(lag, (2_000, 8_000, 12_000)),
+        lag("p50", 2_000),
+        lag("p99", 8_000),
+        lag("p99", 12_000),
         _row("failover from a silent leader", failover, "{:,.0f} ms"),
         _row("jobs done a second", jobs, RATE, UNREPLICATED),
         _row("a LangGraph turn", turn, "{:.2f} ms", UNREPLICATED),
