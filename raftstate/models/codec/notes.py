@@ -89,6 +89,14 @@ def after_change(saved: Any, new: Any) -> Noted:
     return Noted(new, Note("", parts, [key for key in note.detail if key in same]))
 
 
+def overlay(kept: Note, own: Note) -> Note:
+    """Return the notes from `after_change`, with those of the instances that the change has put in."""
+    if own.is_of_class or _ALL in own.parts:
+        return own
+    parts = {key: overlay(kept.parts.get(key, UNKNOWN), part) for key, part in own.parts.items()}
+    return Note(kept.name or own.name, kept.parts | parts, kept.detail) if parts else kept
+
+
 def note_of(value: Any, saved: Any) -> Note | None:
     """Return the note of a value whose plain form is `saved`. None: that form says it all."""
     kind = type(value)

@@ -314,6 +314,8 @@ def _advice(value: object) -> str:
         return "save a sorted list"
     if isinstance(value, bytearray | memoryview):
         return "save bytes"
+    if hasattr(value, "__next__") or hasattr(value, "__anext__"):
+        return "save a list of its items. To show a model's answer as it comes, use `job.stream`"
     for method in ("model_dump", "to_dict", "tolist"):  # classes of SDKs; numpy arrays and numbers
         if hasattr(value, method):
             return f"save its {method}()"

@@ -125,7 +125,9 @@ class _Annotated(Shape):
         try:
             return self._convert(plain)
         except Exception as error:  # a validator may raise anything
-            raise InvalidArgumentError(f"{what} can't be read as {self._name}: {_reason(error)}") from error
+            advice = ". If a class has changed, go back to its earlier form until its jobs have ended"
+            why = _reason(error) + (advice if split(plain)[1].name else "")
+            raise InvalidArgumentError(f"{what} can't be read as {self._name}: {why}") from error
 
     def is_unchecked(self, raw: bytes) -> bool:
         return self._has_validators and note_in(raw) is None

@@ -305,7 +305,8 @@ def _read_fields(kind: Any, parts: dict[str, Any], note: Note) -> tuple[dict[str
             elif name in hints and name not in custom and not is_sdk and type(plain) in (dict, list):
                 sketch_of(hints[name].native, part)  # for an `AmbiguousError`, where Pydantic would guess
         except (ValueError, TypeError) as error:
-            if was_stored and name not in custom and not is_sdk:
+            # Pydantic may convert plain data to a field's new type, but it would guess among classes.
+            if was_stored and name not in custom and not is_sdk and (own.is_of_class or own.parts):
                 errors[name] = error
     return stored, errors
 
@@ -350,12 +351,14 @@ def _sketch_one_of(union: _StandIn, saved: Any) -> object:
             errors.append(str(error))
         except AmbiguousError as error:  # the note may still point to another member
             fits.append((member, error))
-    if not fits:
-        raise msgspec.ValidationError("; or: ".join(errors))
+    if not fits:  # `sketch_of` would join the paths of several errors into one
+        raise msgspec.ValidationError("; or: ".join(errors).replace(" - at", " at", -1 if errors[1:] else 0))
     first = fits[0][1]
     if (is_scalar and not note.name) or all(sketch == first for _, sketch in fits[1:]):
         if type(first) is AmbiguousError:
             raise first
+        if note.is_of_class and not named and _is_guess(union, fits[0][0], plain, note.name):
+            raise AmbiguousError(f"it was a `{note.name}`. Keep a class of that name in the union")
         return first
     for _, sketch in fits if note.name else ():
         if _has_note(value := _build(sketch), plain, note):
@@ -365,6 +368,25 @@ def _sketch_one_of(union: _StandIn, saved: Any) -> object:
         f"the data fit {names}, and nothing says which they were. Read them with an annotation that only one"
         " of these fits, or give them anew as an instance of their class"
     )
+
+
+def _is_guess(union: _StandIn, member: Hint, plain: Any, name: str) -> bool:
+    """Return whether a member is one of several classes, and nothing proves that it was the class `name`."""
+    kinds = [(it, getattr(it.hint, "__origin__", it.hint)) for _, it in union.members]
+    classes = [(it, kind) for it, kind in kinds if isinstance(kind, enum.EnumType) or _has_fields(kind)]
+    own = next((kind for it, kind in classes if it is member), None)
+    if own is None or len(classes) < 2 or name in map(bare_name, own.__subclasses__()):
+        return False
+    for key in hints_of(own).keys() & plain.keys() if type(plain) is dict and _has_fields(own) else ():
+        hints = [hints_of(kind).get(key, _ANY).hint for _, kind in classes if _has_fields(kind)]
+        tags = [it for it in hints if get_origin(it) is Literal]
+        if len(tags) > 1 and tags.count(hints_of(own)[key].hint) == 1:
+            return False
+    return getattr(getattr(own, "__struct_config__", None), "tag", None) is None
+
+
+def _has_fields(kind: Any) -> bool:
+    return fields.is_record_class(kind) or models.is_model_class(kind) or is_named_tuple(kind)
 
 
 def _sketch_zoned(_: _StandIn, saved: Any) -> object:
@@ -390,8 +412,7 @@ def native_type(hint: Any) -> Any:
         values = {type(each if origin else each.value) for each in _choices(hint)}
         is_supported = values <= {int, str, type(None)} if origin else values in ({int}, {str})
         return hint if is_supported else _stand_in(hint, _sketch_choice)
-    has_fields = fields.is_record_class(kind) or models.is_model_class(kind)
-    if has_fields or is_typed_dict(kind) or is_named_tuple(kind):
+    if _has_fields(kind) or is_typed_dict(kind):
         return _stand_in(hint, lambda _, saved: _sketch_class(hint, saved))
     if getattr(hint, "__module__", "") == "pydantic.types" and bare_name(hint).endswith(("Date", "Datetime")):
         return (DATES if bare_name(hint).endswith("Date") else DATETIMES)[0]  # as `FutureDate`: only a rule

@@ -12,7 +12,7 @@ from typing import Any
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.codec import codec
 from raftstate.models.codec.migrations import Migrations
-from raftstate.models.codec.notes import after_change
+from raftstate.models.codec.notes import Noted, after_change, overlay, split
 from raftstate.models.workflow.rows import Loaded
 
 
@@ -49,5 +49,8 @@ def state_in(
     state = codec.decode(loaded.state)
     for migrate in migrations[schema:]:
         state = migrate(state)
-    new = codec.decode(codec.encode(state), keys=keys)
-    return new if type is Any else codec.convert(after_change(codec.decode_noted(loaded.state), new), type)
+    if type is Any:
+        return codec.decode(codec.encode(state), keys=keys)
+    new, own = split(codec.decode_noted(codec.add_notes(state, codec.encode(state)), keys))
+    kept = after_change(codec.decode_noted(loaded.state), new).note
+    return codec.convert(Noted(new, overlay(kept, own)), type)
