@@ -49,8 +49,6 @@ def state_in(
     state = codec.decode(loaded.state)
     for migrate in migrations[schema:]:
         state = migrate(state)
-    if type is Any:
-        return codec.decode(codec.encode(state), keys=keys)
     new, own = split(codec.decode_noted(codec.add_notes(state, codec.encode(state)), keys))
-    kept = after_change(codec.decode_noted(loaded.state), new).note
-    return codec.convert(Noted(new, overlay(kept, own)), type)
+    kept = own if type is Any else after_change(codec.decode_noted(loaded.state), new).note
+    return new if type is Any else codec.convert(Noted(new, overlay(kept, own)), type)
