@@ -47,11 +47,7 @@ def _rows(results: dict[str, Any]) -> list[tuple[str, ...]]:
     if pipeline:
         pipeline["etcd-batched"] = pipeline.pop("etcd")
 
-    def lag(rank: str, rate: int) -> tuple[str, ...]:
-        figures = {name: its[f"rate{rate}"]["propagation_ms"][rank] for name, its in systems("lag")}
-        title = f"until a follower shows a write, {rank} at {rate:,} writes a second"
-        return _row(title, figures, "{:,.0f} ms")
-
+    lag = {name: its["rate8000"]["propagation_ms"]["p99"] for name, its in systems("lag")}
     failover = {name: its["median_ms"] for name, its in systems("failover")}
     jobs = {name: its["done_per_s"] for name, its in systems("jobs")}
     turn = {name: its["turn"]["p50_ms"] for name, its in systems("agents")}
@@ -63,9 +59,7 @@ def _rows(results: dict[str, Any]) -> list[tuple[str, ...]]:
         _row("puts a second by the gRPC pipeline, 64 at a time", pipeline, RATE),
         _row("one put alone", requests("put", 1), "{:.2g} ms"),
         _row("one put alone, by a plain gRPC call", requests("put-unary", 1), "{:.2g} ms"),
-        lag("p50", 2_000),
-        lag("p99", 8_000),
-        lag("p99", 12_000),
+        _row("until a follower shows a write, p99 at 8,000 writes a second", lag, "{:.1f} ms"),
         _row("failover from a silent leader", failover, "{:,.0f} ms"),
         _row("jobs done a second", jobs, RATE, UNREPLICATED),
         _row("a LangGraph turn", turn, "{:.2f} ms", UNREPLICATED),
