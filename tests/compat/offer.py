@@ -194,7 +194,7 @@ def _loggers_here() -> list[str]:
             continue
         source = inspect.getsource(module) if "ogger(" in Path(module.__file__).read_text() else ""
         for node in ast.walk(ast.parse(source)):
-            if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("getLogger", "get_logger")):
+            if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("getLogger", "_logger")):
                 with suppress(NameError):  # the name is an argument of the function around it
                     eval(ast.unparse(node), {"logging": logging, "get_logger": get_logger, **vars(module)})
     made = logging.root.manager.loggerDict.items()
