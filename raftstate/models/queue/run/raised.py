@@ -24,6 +24,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cached_property, partial
+from inspect import CO_COROUTINE
 from itertools import count
 from threading import Thread
 from types import TracebackType
@@ -106,6 +107,8 @@ class RaisedErrors:
         self._clock = count(1)
         self._calls: list[Made] = []
         self.raised: list[Raised] = []
+        self._in_running_tasks: dict[Raised, tuple[Task, object]] = {}
+        """Errors in other tasks than the main one, each with its task and that task's outermost frame."""
         self._in_ended_tasks: list[Raised] = []
         self._first_seen: dict[Any, int] = {}
         """For each task, the time of the first error at which it existed."""
@@ -121,6 +124,9 @@ class RaisedErrors:
             call.awaited = _awaited_above(call)
             if call.caller not in self._first_seen:
                 self._last_seen |= {task: call.made_at for task in self._first_seen if not task.done()}
+            for each, (task, _) in [*self._in_running_tasks.items()]:
+                if task.done():  # its callbacks run only in the next turn of the loop
+                    self._note_ended_task(each, task)
             for each in self._in_ended_tasks:
                 if each.trace is not each.error.__traceback__:
                     each.out_at = min(each.out_at, call.made_at)
@@ -141,13 +147,17 @@ class RaisedErrors:
             for task in raised.call.lineage:
                 if task is not self._main:
                     task.add_done_callback(partial(self._note_ended_task, raised))
+                    if task is raised.call.caller:
+                        self._in_running_tasks[raised] = task, getattr(task.get_coro(), "cr_frame", None)
 
     def _note_ended_task(self, raised: Raised, task: Task) -> None:
-        if task is raised.call.caller:
-            raised.trace = raised.error.__traceback__
+        if task is not raised.call.caller:
+            if _leads_to(_error_of(task), raised.error):
+                raised.out_at = min(raised.out_at, next(self._clock))
+        elif raised in self._in_running_tasks:
+            _, frame = self._in_running_tasks.pop(raised)
+            raised.trace = _trace_within(frame, raised.error.__traceback__)
             self._in_ended_tasks.append(raised)
-        elif _leads_to(_error_of(task), raised.error):
-            raised.out_at = min(raised.out_at, next(self._clock))
 
     def release(self) -> None:
         """Forget the tasks of other jobs. Each may hold a run, which would hold still older ones."""
@@ -218,6 +228,18 @@ class RaisedErrors:
         return any(
             it.made_at > raised.at or (raised.at < it.left_at < math.inf and not it.is_cut) for it in waits
         )
+
+
+def _trace_within(frame: object, trace: TracebackType | None) -> TracebackType | None:
+    """Return an ended task's part of a traceback. `frame`: the task's outermost coroutine.
+
+    Another task may have caught the error already, and then its coroutine stands first. A plain function
+    there is the task's own wrapper.
+    """
+    own = trace if trace is not None and trace.tb_frame.f_code.co_flags & CO_COROUTINE else None
+    while own is not None and own.tb_frame is not frame:
+        own = own.tb_next
+    return own or trace
 
 
 def _cancels_of(tasks: Iterable[Task]) -> dict[Caller, int]:

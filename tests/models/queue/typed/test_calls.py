@@ -324,16 +324,17 @@ async def in_time(job, flaky):
     await asyncio.wait_for(directly(job, flaky), 600)
 
 
-@pytest.mark.parametrize("ship", [in_gather, in_a_group, in_time, two_tasks_down])
+@pytest.mark.parametrize("ship", [directly, in_gather, in_a_group, in_time, two_tasks_down])
 @pytest.mark.parametrize("has_looked", [False, True])
-async def test_the_tasks_of_a_sibling_have_handled_what_it_has(store, ship, has_looked):
+@pytest.mark.parametrize("pause_s", [0, 0.01])
+async def test_the_tasks_of_a_sibling_have_handled_what_it_has(store, ship, has_looked, pause_s):
     flaky = Flaky("charge")
 
     @raftstate.job(retries=1)
     async def order(job: AsyncJobContext) -> None:
         async def sibling() -> None:
             while not charge.done():  # noqa: ASYNC110 - it must not wait for the task itself
-                await asyncio.sleep(0.01)
+                await asyncio.sleep(pause_s)  # 0: it looks before the task's callbacks run
             with suppress(ConnectionError):
                 if has_looked:
                     await charge
