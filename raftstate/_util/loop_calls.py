@@ -20,7 +20,7 @@ from functools import partial
 from threading import Lock
 from typing import Any, Generic, TypeVar
 
-from raftstate.errors import FailedPreconditionError, RaftstateError
+from raftstate.errors import FailedPreconditionError, IndefiniteError, RaftstateError
 
 T = TypeVar("T")
 
@@ -29,6 +29,13 @@ _WAIT_S = 0.1 if sys.platform == "win32" else -1
 
 _FOR_UWSGI = "For uWSGI, set `lazy-apps = true` or `py-call-uwsgi-fork-hooks = true`"
 _UNANNOUNCED_FORK = f"this process was forked with the store open, without Python's handlers. {_FOR_UWSGI}"
+
+
+def cut_off_error() -> IndefiniteError:
+    """Return the error of a call whose loop has ended before it."""
+    return IndefiniteError(
+        "the call was cut off when the loop that it ran on ended; whether it was done is unknown"
+    )
 
 
 class Outcome(Generic[T]):
@@ -121,6 +128,18 @@ class Call(Outcome[T]):
         except asyncio.CancelledError:
             self.cancel()
             raise
+
+    async def unless_cut_off(self, error: Callable[[], Exception]) -> T:
+        """Wait on an event loop. Raise the error if the call's own loop has cancelled it, as it does when it
+        ends. A task that nobody has cancelled must not get a `CancelledError`.
+        """
+        try:
+            return await self
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise
+            raise error() from None
 
     @types.coroutine
     def shielded(self) -> Generator[Any, None, T]:

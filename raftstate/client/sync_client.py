@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from raftstate._util.exit_cleanup import at_end
-from raftstate._util.loop_calls import Call
+from raftstate._util.loop_calls import Call, cut_off_error
 from raftstate._util.sync_wrapper import blocking, opening
 from raftstate._util.threads import on_own_thread
 from raftstate.client.api.models.models import SyncModelCalls
@@ -34,7 +34,7 @@ from raftstate.client.together import AsyncTogether, Together, joinable
 from raftstate.client.txn import Txn
 from raftstate.client.watch.mirror import Mirror
 from raftstate.client.watch.sync import Watch
-from raftstate.errors import ClosedError, FailedPreconditionError, IndefiniteError, InvalidArgumentError
+from raftstate.errors import ClosedError, FailedPreconditionError, InvalidArgumentError
 from raftstate.protocol import limits
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT, BytesLike, Key
 from raftstate.protocol.types import PutResult
@@ -211,9 +211,7 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
                 meanwhile()
             return call.result()
         except asyncio.CancelledError as error:
-            raise IndefiniteError(
-                "the call was cut off when the loop that it ran on ended; whether it was done is unknown"
-            ) from error
+            raise cut_off_error() from error
         except BaseException:
             call.cancel()
             raise

@@ -7,7 +7,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 import raftstate
-from raftstate._util.loop_calls import Call
+from raftstate._util.loop_calls import Call, cut_off_error
 from raftstate.client.runtime.pickling import HoldsClient
 from raftstate.errors import InvalidArgumentError
 from raftstate.integrations._shared.retry import RetryingStore
@@ -63,4 +63,4 @@ class WithClient(HoldsClient):
         """Run a coroutine that uses the store on the client's own event loop."""
         call = Call(work)
         self.client._begin(call)
-        return await call
+        return await call.unless_cut_off(cut_off_error)

@@ -474,7 +474,7 @@ class Follower(UntilClosed[AsyncFollower[U]]):
 
         try:
             await asyncio.to_thread(lambda: self._run(begin()))
-            return await call
+            return await call.unless_cut_off(partial(ClosedError, "the client was closed"))
         finally:
             call.cancel()
 

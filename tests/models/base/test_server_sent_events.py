@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Iterable
 
 import anyio.to_thread
@@ -46,6 +47,23 @@ async def test_a_reader_that_has_left_stops_waiting_and_the_others_learn_of_the_
     sync_store.close()
     with pytest.raises(raftstate.ClosedError):
         await staying
+
+
+async def test_a_reader_in_the_middle_of_a_read_learns_of_the_close(sync_store):
+    follower, reads = sync_store.conversation("chat").follow(), threading.Event()
+
+    async def slow_read(position, revision):
+        reads.set()
+        await asyncio.Event().wait()
+
+    follower._async._read_news = slow_read
+    events = aiter(follower.sse(3_600))
+    await anext(events)
+    waiting = asyncio.ensure_future(anext(events))
+    await asyncio.to_thread(reads.wait)
+    sync_store.close()
+    with pytest.raises(raftstate.ClosedError):
+        await waiting
 
 
 @pytest.mark.parametrize("wrong", [0, -1, None])
