@@ -23,6 +23,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -78,6 +79,7 @@ _FREE_PORTS = range(10_000, 32_000)
 """Below the ephemeral ports of Linux and macOS. While a node is down, any outgoing connection could take an
 ephemeral port, even a peer's attempt to reach that node (a TCP self-connect).
 """
+_recent_ports: deque[int] = deque(maxlen=200)
 _PORT_WAIT_S = 5.0
 """If a parent is killed, its nodes end within the lifeline's grace period (`lifeline.GRACE_S`)."""
 _LOG_TAIL_LINES = 15
@@ -574,13 +576,17 @@ class LocalCluster:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports that are free at the moment."""
+    """Return ports that are free at the moment, and that no recent call has returned.
+
+    A caller may keep a port for later, as for a node that is stopped or not added yet.
+    """
     found: list[int] = []
     for port in random.Random().sample(_FREE_PORTS, len(_FREE_PORTS)):
         if len(found) == count:
             break
-        if is_free(HOST, port):
+        if port not in _recent_ports and is_free(HOST, port):
             found.append(port)
+    _recent_ports.extend(found)
     return found
 
 

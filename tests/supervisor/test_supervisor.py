@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -375,3 +376,10 @@ def test_a_directory_with_an_incomplete_cluster_is_refused(tmp_path: Path) -> No
     (tmp_path / "c" / "n1" / "node.toml").unlink()
     with pytest.raises(FailedPreconditionError, match=r"holds n3 but no n1/node\.toml"):
         cluster(tmp_path)
+
+
+def test_a_port_that_is_kept_for_later_is_not_given_out_again(monkeypatch):
+    monkeypatch.setattr(supervisor, "_FREE_PORTS", supervisor.free_ports(8))
+    monkeypatch.setattr(supervisor, "_recent_ports", deque())
+    ports = supervisor.free_ports(4) + supervisor.free_ports(4)
+    assert len(set(ports)) == len(ports)
