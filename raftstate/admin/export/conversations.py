@@ -32,7 +32,7 @@ from raftstate.models.conversation.details import TITLE_CHARACTERS_MAX
 from raftstate.models.conversation.index import ConversationIndex, IndexRow, Label, Titled, owned_conversation
 from raftstate.models.conversation.keys import component, pending_key, pending_span
 from raftstate.models.conversation.lists import conversations
-from raftstate.models.conversation.messages import Version, versions_of
+from raftstate.models.conversation.messages import Native, Version, versions_of
 from raftstate.models.conversation.notes import Begun, Notes, Summary
 from raftstate.models.conversation.questions import Pending
 from raftstate.protocol.operations import Put
@@ -61,7 +61,10 @@ class SummaryFields(Fields, frozen=True, kw_only=True):
 
 
 class MessageLine(Part, frozen=True, kw_only=True, tag="message"):
-    """A message. `unfinished`: the text of an answer to it that was not finished."""
+    """A message.
+
+    `unfinished`: the text of an answer to it that was not finished. `native`: the turn of `run_agent`.
+    """
 
     id: Name | None = None
     at: Moment | None = None
@@ -73,6 +76,7 @@ class MessageLine(Part, frozen=True, kw_only=True, tag="message"):
     edits: tuple[EditFields, ...] = ()
     unfinished: str | None = None
     summary: SummaryFields | None = None
+    native: Native | None = None
 
     def encoded(self) -> bytes:
         """Return the message as its log stores it."""
@@ -80,9 +84,10 @@ class MessageLine(Part, frozen=True, kw_only=True, tag="message"):
         written = [(self.at or at_ms(records.now_ms()), self.by)]
         written += [(each.edited_at, each.by) for each in self.edits]
         versions = [
-            Version(at, content.raw, schema, by, () if number else self.answers)
-            for number, ((content, schema), (at, by)) in enumerate(zip(contents, written, strict=True))
+            Version(at, content.raw, schema, by)
+            for (content, schema), (at, by) in zip(contents, written, strict=True)
         ]
+        versions[0] = msgspec.structs.replace(versions[0], answers=self.answers, native=self.native)
         return _encode(versions)
 
     def size_bytes(self, encoded: bytes) -> int:
@@ -203,7 +208,7 @@ async def _messages(
         extra_fields[decode_row(row.value, Pending, "a pending message").id] = {"pending": True}
     unfinished = await notes.unfinished(None, None) if extra_fields else {}
     for question in extra_fields.keys() & unfinished.keys():
-        extra_fields[question]["unfinished"] = await notes.text(question, 0, 0, None)
+        extra_fields[question]["unfinished"] = await notes.text(question, 0, None, None)
     position = head.length
     while position and (summary := await notes.summary(position, None)) is not None:
         extra_fields[summary.upto] = {"summary": SummaryFields(text=summary.text, at=summary.created_at)}
@@ -224,6 +229,7 @@ async def _messages(
                 schema=versions[-1].schema,
                 answers=versions[0].answers,
                 edits=tuple(edits),
+                native=versions[0].native,
                 **extra_fields.get(entry.id, {}),
                 **extra_fields.get(entry.position, {}),
             )

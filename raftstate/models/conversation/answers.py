@@ -43,7 +43,7 @@ CLAIM_S = 10.0
 """How long a question stays claimed after its writer has died."""
 PAUSE_S = 0.25
 """The time between two commits of an answer that grows."""
-_PART_CHARACTERS_MAX = 250_000
+PART_CHARACTERS_MAX = 250_000
 """A part must fit into a transaction of an etcd."""
 
 log = hiding_logger("raftstate.models.answers")
@@ -233,7 +233,7 @@ class AsyncAnswer:
     async def _flush(self, *, is_last: bool = False) -> None:
         """Store the buffered text as the next part. `is_last`: also give up the claim."""
         waiting, question = "".join(self._waiting), self._question
-        self._waiting = [waiting[:_PART_CHARACTERS_MAX], waiting[_PART_CHARACTERS_MAX:]]
+        self._waiting = [waiting[:PART_CHARACTERS_MAX], waiting[PART_CHARACTERS_MAX:]]
         text = self._waiting[0]
 
         async def prepare() -> Change:

@@ -34,7 +34,14 @@ from raftstate.models.conversation.context import Context
 from raftstate.models.conversation.follow import follow
 from raftstate.models.conversation.index import ConversationIndex, Label
 from raftstate.models.conversation.keys import component
-from raftstate.models.conversation.messages import Message, Version, check_schema, message_of, versions_of
+from raftstate.models.conversation.messages import (
+    Message,
+    Native,
+    Version,
+    check_schema,
+    message_of,
+    versions_of,
+)
 from raftstate.models.conversation.notes import Summary
 from raftstate.models.conversation.questions import ConversationQuestions
 from raftstate.models.conversation.tokens import estimate_tokens
@@ -103,13 +110,14 @@ class AsyncConversation(ConversationQuestions):
         answers: list[str] | None,
         by: str | None,
         attempt: int = 0,
+        native: Native | None = None,
         timeout: float | None,
     ) -> Message:
         """See `append`. `attempt`: that of the `AsyncAnswer` which has claimed the question."""
         questions = tuple(dict.fromkeys(answers or ()))
         for question in questions:
             component(question, "message", "id")
-        version = replace(self._version(content, by), answers=questions)
+        version = replace(self._version(content, by), answers=questions, native=native)
         if self._index.seen is not None and self._index.seen.is_due:
             await self._index.clear(timeout)
 

@@ -127,7 +127,8 @@ class _Poll:
         for question in [each for each in seen if each not in unfinished]:
             del seen[question]
             self._emit("dropped", partial(Part, question, ""))
-        for question, (attempt, claim) in unfinished.items():
+        for question, answer in unfinished.items():
+            attempt = answer.attempt
             is_new = question not in seen or seen[question][0] != attempt
             _, offset, was_cut_off = (0, 0, False) if is_new else seen[question]
             if was_cut_off:
@@ -137,7 +138,7 @@ class _Poll:
             if text or is_new:
                 seen[question] = attempt, end, False
                 self._emit("part", partial(Part, question, text, offset))
-            if claim is None:
+            if answer.is_cut_off:
                 seen[question] = attempt, end, True
                 self._emit("cut off", partial(Part, question, "", end, True))
         return any(each.claim is not None for each in unfinished.values())

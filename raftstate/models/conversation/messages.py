@@ -48,11 +48,27 @@ class Message(AppendResult, frozen=True):
     answers: tuple[str, ...] = ()
 
 
+class Native(msgspec.Struct, frozen=True):
+    """An agent's turn in its framework's own format, stored with the answer.
+
+    It has instructions and the results of tools, so `Message` leaves it out, and no browser gets it.
+
+    Attributes:
+        framework: the framework's name.
+        question: the id of the message that has begun the turn.
+        messages: all messages of the turn, also that one, as JSON.
+    """
+
+    framework: str
+    question: str
+    messages: str
+
+
 class Version(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     """One version of a message's content. Older releases read the first two fields.
 
     `at`: a datetime, see `checkpoints.CheckpointRecord`. `schema`: how many migrations the content has been
-    through. `by`, `answers`: see `Message`.
+    through. `by`, `answers`: see `Message`. `native`: only the first version has it.
     """
 
     at: Any
@@ -60,6 +76,7 @@ class Version(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     schema: int = 0
     by: str | None = None
     answers: tuple[str, ...] = ()
+    native: Native | None = None
 
 
 def message_of(entry: LogEntry, migrations: Migrations | None = None) -> Message:

@@ -60,10 +60,14 @@ class Summary(msgspec.Struct, frozen=True):
 
 
 class Begun(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The value of an answer's row. `attempt`: a random number of its writer."""
+    """The value of an answer's row.
+
+    `attempt`: a random number of its writer. `is_draft`: it needs no claim; see `drafts`.
+    """
 
     question: str
     attempt: int
+    is_draft: bool = False
 
 
 class _Summary(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -74,10 +78,16 @@ class _Summary(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 
 class Unfinished(NamedTuple):
-    """An answer that was begun. `claim`: the row of its writer; None: it was cut off."""
+    """An answer that was begun. `claim`: the row of its writer, if that is alive. `is_draft`: see `Begun`."""
 
     attempt: int
     claim: Row | None
+    is_draft: bool
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether its writer has died or given up."""
+        return self.claim is None and not self.is_draft
 
 
 class Notes:
@@ -101,11 +111,11 @@ class Notes:
             if unpack(key)[3] == "answer"
         ]
         return {
-            each.question: Unfinished(each.attempt, rows.get(self.key("claim", each.question)))
+            each.question: Unfinished(each.attempt, rows.get(self.key("claim", each.question)), each.is_draft)
             for each in begun
         }
 
-    async def text(self, question: str, offset: int, revision: int, timeout: float | None) -> str:
+    async def text(self, question: str, offset: int, revision: int | None, timeout: float | None) -> str:
         """Return the text of an unfinished answer from an offset on."""
         span = self.key("text", question, offset + 1), self.key("text", question) + b"\xff"
         parts = []

@@ -88,7 +88,7 @@ class ConversationQuestions(ConversationDetails):
             notes = self._notes(head)
             with suppress(OutOfRangeError):  # compacted meanwhile
                 return [
-                    Part(question, await notes.text(question, 0, revision, timeout), 0, each.claim is None)
+                    Part(question, await notes.text(question, 0, revision, timeout), 0, each.is_cut_off)
                     for question, each in (await self._unfinished(head, revision, timeout)).items()
                 ]
         return []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from raftstate.errors import ConflictError, InvalidArgumentError
@@ -17,12 +18,18 @@ _EVENT_CHARACTERS_MAX = 250_000
 
 
 class Tokens:
-    """The text of one attempt of a step. Call `begin`, and then `finish` or `abandon`."""
+    """The text of one attempt of a step. Call `begin`, and then `finish` or `abandon`.
+
+    `on_stored`: gets each piece of text after the stream.
+    """
 
     _flushing: asyncio.Task[None]
     _attempt: int
 
-    def __init__(self, writer: StreamWriter, step: str) -> None:
+    def __init__(
+        self, writer: StreamWriter, step: str, on_stored: Callable[[str], Awaitable[None]] | None = None
+    ) -> None:
+        self._on_stored = on_stored
         self._writer = writer
         self._step = step
         self._streamed = Streamed()
@@ -81,9 +88,11 @@ class Tokens:
             self._has_more.clear()
             text, self._stored = "".join(self._parts[self._stored :]), len(self._parts)
             for at in range(0, len(text), _EVENT_CHARACTERS_MAX):
-                data = codec.encode(text[at : at + _EVENT_CHARACTERS_MAX], "a token")
+                piece = text[at : at + _EVENT_CHARACTERS_MAX]
                 self._require_latest()
-                await self._writer.write("token", data, self._step)
+                await self._writer.write("token", codec.encode(piece, "a token"), self._step)
+                if self._on_stored is not None:
+                    await self._on_stored(piece)
             with suppress(TimeoutError):
                 async with asyncio.timeout(PAUSE_S):
                     await self._has_ended.wait()

@@ -1,0 +1,131 @@
+"""Keeps an agent's history in a conversation.
+
+A *turn* is two messages that a browser can show: the user's question and the agent's answer. The answer also
+holds the whole turn in the framework's format; see `Native`. The job stores only where the turn begins, and
+each replay reads the history from the conversation.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any, NamedTuple
+
+import msgspec
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models import AsyncConversation
+from raftstate.models.base.outages import OutageProofStore
+from raftstate.models.base.ownership import unowned
+from raftstate.models.base.steps.running import idempotency_key, log
+from raftstate.models.conversation.conversation import PAGE
+from raftstate.models.conversation.formats import field_of, role_of
+from raftstate.models.conversation.messages import Message, Native, message_of, versions_of
+from raftstate.models.queue.typed.context import AsyncJobContext
+
+
+class PlainMessage(NamedTuple):
+    """A message that the framework has not written. `role`: "user", "assistant" or "system"."""
+
+    role: str
+    text: str
+
+
+class Start(msgspec.Struct, frozen=True):
+    """Where a turn begins.
+
+    Attributes:
+        question: the id of its question.
+        length: how many messages the conversation had.
+        pending: the other questions that had no answer. Each gets its own turn.
+    """
+
+    question: str
+    length: int
+    pending: list[str]
+
+
+class Chat:
+    """A conversation of a job's owner. Its requests wait out an outage, as the job's calls do."""
+
+    def __init__(self, job: AsyncJobContext, conversation: AsyncConversation, framework: str) -> None:
+        if not isinstance(conversation, AsyncConversation):
+            expected = "chat must be a conversation, as `job.store.conversation(name)` returns it"
+            raise job._misuse(f"{expected}; got {conversation!r:.80}", "chat")
+        store = OutageProofStore(unowned(conversation._store), job._job._run._leave_if_stopped)
+        self.conversation = AsyncConversation(
+            store, conversation.name, job.owner or conversation._owner, **conversation._options
+        )
+        self._job = job
+        self._framework = framework
+
+    async def begin(self, text: str, message_id: str | None) -> Start:
+        """Find the question, or append it. This is the function of a step."""
+        chat, job = self.conversation, self._job
+        try:
+            await chat._head(None)
+        except InvalidArgumentError as error:
+            if error.field != "owner" or job.owner is None:
+                raise
+            raise InvalidArgumentError(
+                f"{chat._what} must belong to the job's owner {job.owner!r:.80}, or `forget` would miss it."
+                " Give both the same `owner=`",
+                field="chat",
+            ) from error
+        # A job's id is unique only in its queue, so it names the question only while that is pending.
+        is_asked = job.id in await chat._pending_ids(None, None) and not await chat._index.has_expired(None)
+        id = message_id or (job.id if is_asked else idempotency_key())
+        await chat.append({"role": "user", "content": text}, id=id, pending=True)
+        head, revision = await chat._log.head_now()
+        return Start(id, head.length if head else 0, sorted(await chat._pending_ids(revision, None) - {id}))
+
+    async def history(self, start: Start) -> list[str | PlainMessage]:
+        """Return what came before a turn: the framework's JSON for each of its turns, and other messages.
+
+        A turn in which somebody has edited a message is plain, so that the model sees the edit.
+        """
+        chat, position = self.conversation, 0
+        found: dict[str, str | PlainMessage] = {}
+        edited: set[str] = set()
+        has_question = False
+        while position < start.length and (page := await chat._log.page(after=position, limit=PAGE)):
+            position = page[-1].position
+            for entry in (each for each in page if each.position <= start.length):
+                message, native = message_of(entry, chat._migrations), versions_of(entry)[0].native
+                has_question |= message.id == start.question
+                if any(not (each.by or "").startswith("migration ") for each in message.edits):
+                    edited.add(message.id)
+                if start.question in (message.id, native and native.question) or message.id in start.pending:
+                    continue
+                is_ours = native is not None and native.framework == self._framework
+                if native and is_ours and edited.isdisjoint((message.id, native.question)):
+                    found.pop(native.question, None)
+                    found[native.question] = native.messages
+                elif (plain := _plain(message)) is not None:
+                    found[message.id] = plain
+        return list(found.values()) if has_question else []  # without it, the conversation was deleted
+
+    async def finish(self, start: Start, content: Any, messages: str) -> None:
+        """Append the answer. This is the function of a step."""
+        chat, question = self.conversation, start.question
+        if await chat._index.has_expired(None) or await chat._log.find(question) is None:
+            log.warning("%s was deleted, so the answer of %s is not added", chat._what, self._job._job._what)
+            return
+        await chat._append(
+            {"role": "assistant", "content": content},
+            idempotency_key(),
+            answers=[question] if question in await chat._pending_ids(None, None) else None,
+            by=None,
+            native=Native(self._framework, question, messages),
+            timeout=None,
+        )
+
+
+def _plain(message: Message) -> PlainMessage | None:
+    """Return a message's role and text; None: it has none, as a note or the result of a tool."""
+    role, content = role_of(message.content), field_of(message.content, "content")
+    if isinstance(message.content, str):
+        role, content = "user", message.content
+    if role not in ("user", "assistant", "system", "developer") or not content:
+        return None
+    text = content if isinstance(content, str) else json.dumps(content, default=str, ensure_ascii=False)
+    return PlainMessage("system" if role == "developer" else role, text)

@@ -1,0 +1,155 @@
+"""Runs an agent of Pydantic AI in a job. `steps` makes its requests and tool calls steps."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar, overload
+
+from pydantic_ai import AgentRunResult, DeferredToolResults, ToolDenied
+from pydantic_ai.agent import AbstractAgent
+from pydantic_ai.capabilities import HandleDeferredToolCalls
+from pydantic_ai.durable_exec import replay_scope
+from pydantic_ai.messages import (
+    ModelMessagesTypeAdapter,
+    ModelRequest,
+    ModelResponse,
+    SystemPromptPart,
+    TextContent,
+    TextPart,
+    UserContent,
+    UserPromptPart,
+)
+from pydantic_ai.output import OutputSpec
+from pydantic_core import to_jsonable_python
+
+from raftstate.integrations._shared.agents.chat import PlainMessage
+from raftstate.integrations._shared.agents.run import MODEL_RETRIES, TIMED_OUT, AgentRun
+from raftstate.integrations.pydantic_ai.steps import Steps, call_of
+from raftstate.models import AsyncConversation
+from raftstate.models.queue.run.calls import Time
+from raftstate.models.queue.typed.context import AsyncJobContext
+
+Deps = TypeVar("Deps")
+Out = TypeVar("Out")
+Prompt = str | Sequence[UserContent] | None
+
+
+@overload
+async def run_agent(
+    job: AsyncJobContext,
+    agent: AbstractAgent[Deps, Out],
+    prompt: Prompt,
+    *,
+    output_type: None = None,
+    deps: Deps = ...,
+    chat: AsyncConversation | None = None,
+    message_id: str | None = None,
+    name: str = "",
+    stream: bool = True,
+    approval_timeout: Time | None = None,
+    model_retries: int = MODEL_RETRIES,
+    **options: Any,
+) -> AgentRunResult[Out]: ...
+@overload
+async def run_agent(
+    job: AsyncJobContext,
+    agent: AbstractAgent[Deps, Any],
+    prompt: Prompt,
+    *,
+    output_type: OutputSpec[Out],
+    deps: Deps = ...,
+    chat: AsyncConversation | None = None,
+    message_id: str | None = None,
+    name: str = "",
+    stream: bool = True,
+    approval_timeout: Time | None = None,
+    model_retries: int = MODEL_RETRIES,
+    **options: Any,
+) -> AgentRunResult[Out]: ...
+async def run_agent(
+    job: AsyncJobContext,
+    agent: AbstractAgent[Any, Any],
+    prompt: Prompt,
+    *,
+    chat: AsyncConversation | None = None,
+    message_id: str | None = None,
+    name: str = "",
+    stream: bool = True,
+    approval_timeout: Time | None = None,
+    model_retries: int = MODEL_RETRIES,
+    **options: Any,
+) -> AgentRunResult[Any]:
+    """Run an agent in a job, and return the result of `agent.run`.
+
+    Each request to the model and each tool call is a step, and each approval is a question of the job. The
+    model's text goes to the job's stream. See "Agents in jobs" in the manual.
+
+    Args:
+        job: the job's context. Its `with_options` apply to the tools, and its `timeout` also to the model.
+        agent: any agent. It needs no name and no capability of ours.
+        prompt: the user's message.
+        chat: the conversation that has the history. It gets the prompt, the growing text, and the answer.
+        message_id: the id of the user's message in the chat. If there is none with this id, it is appended.
+            None: the job's id, if such a message is pending.
+        name: the run's name. A job that runs several agents gives each run its own.
+        stream: ask the model for a stream. With False, its text comes all at once.
+        approval_timeout: how long to wait for an approval, as for `sleep`. Then the call is denied. None: for
+            ever.
+        model_retries: how often to ask the model again after a passing error.
+        options: further arguments of `agent.run`, such as `deps` and `output_type`.
+    """
+    run = AgentRun(
+        job,
+        "pydantic-ai",
+        name=name,
+        chat=chat,
+        approval_timeout=approval_timeout,
+        model_retries=model_retries,
+    )
+    if chat is not None and (prompt is None or options.keys() & {"message_history", "conversation"}):
+        raise job._misuse("with a chat, give a prompt and no other history", "chat")
+    capabilities = [
+        *(options.pop("capabilities", None) or ()),
+        Steps(run, stream),
+        HandleDeferredToolCalls(partial(_approve, run)),
+    ]
+    async with run:
+        if history := await run.history(_text_of(prompt), message_id):
+            options["message_history"] = [message for each in history for message in _messages(each)]
+        with replay_scope():
+            result = await agent.run(prompt, capabilities=capabilities, **options)
+        if chat is not None:
+            output = to_jsonable_python(result.output, fallback=str, bytes_mode="base64")
+            await run.finish(output, result.new_messages_json().decode())
+    return result
+
+
+async def _approve(run: AgentRun, ctx: Any, requests: Any) -> Any:
+    """Ask about the calls that the agent's own handlers have left open."""
+    calls = [
+        # The person must see what the tool will get, also if a validator has changed it.
+        replace(each, args=requests.validated_args.get(each.tool_call_id, each.args))
+        for each in requests.approvals
+    ]
+    answers = await run.approve([call_of(each) for each in calls])
+    approvals = {
+        call.tool_call_id: ToolDenied(TIMED_OUT) if answer is None else answer
+        for call, answer in zip(calls, answers, strict=True)
+    }
+    return DeferredToolResults(approvals=approvals) if approvals else None
+
+
+def _text_of(prompt: Prompt) -> str:
+    parts = [prompt] if isinstance(prompt, str) else prompt or ()
+    texts = (each.content if isinstance(each, TextContent) else each for each in parts)
+    return "\n".join(each for each in texts if isinstance(each, str))
+
+
+def _messages(item: str | PlainMessage) -> Any:
+    if isinstance(item, str):
+        return ModelMessagesTypeAdapter.validate_json(item)
+    if item.role == "assistant":
+        return [ModelResponse([TextPart(item.text)])]
+    return [ModelRequest([(UserPromptPart if item.role == "user" else SystemPromptPart)(item.text)])]
