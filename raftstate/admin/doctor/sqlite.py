@@ -9,6 +9,7 @@ from contextlib import closing
 
 from raftstate.admin.doctor.finding import Finding, failed, ok, warning
 from raftstate.engines.sql.changes import POSITION_BITS
+from raftstate.engines.sqlite import litestream
 from raftstate.engines.sqlite.connection import RESTORE, Connection
 from raftstate.engines.sqlite.snapshot import Snapshot
 from raftstate.errors import DataLossError, RaftstateError
@@ -65,6 +66,12 @@ def _judge(state: Snapshot, path: str) -> Iterator[Finding]:
     if os.path.exists(wal) and os.path.getsize(wal) > WAL_BYTES_MAX:
         found = f"it has {os.path.getsize(wal) / 1e6:,.0f} MB"
         yield warning("WAL", found, "end the program that keeps a transaction open in this file")
+    if litestream.is_present(state.db):
+        yield warning(
+            "Litestream", litestream.KEEPS_ERASED, f"after an erase or a forget, {litestream.EXPIRE}"
+        )
+        if litestream.has_wal_reset_bug():
+            yield failed("writes", *litestream.refusal(path).split("; ", 1))
     if state.erased > state.cleaned:
         advice = f"finish it (raftstate erase --progress {state.erased} --wait)"
         yield warning("erase", "the files may still hold erased values", advice)

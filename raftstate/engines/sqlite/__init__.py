@@ -5,10 +5,14 @@ The client library is unchanged. This package answers its messages within the sa
     schema      the tables, and their version
     place       refuses network file systems
     connection  opens the file; errors; forks
+    pins        keeps the file in use although this process reads it
+    overwrites  notices a file that was overwritten in place
+    litestream  refuses writes that are unsafe beside it
     lock        the writers' lock
     snapshot    reads keys, ranges and changes, and verifies their checksums
     commands    the state machine
     upkeep      ends leases, deletes old history, and cleans the file after an erase
+    rewrite     keeps leases alive while an erase rewrites the file
     writer      the thread that commits for all clients of a process
     database    one client's reads and writes
     writes      the stream of writes

@@ -16,12 +16,13 @@ from pathlib import Path
 from weakref import WeakSet
 
 from raftstate._util.shortages import FULL, SHORTAGES
-from raftstate.engines.sqlite import schema
+from raftstate.engines.sqlite import pins, schema
 from raftstate.engines.sqlite.place import check_place
 from raftstate.errors import (
     ConfigError,
     DataLossError,
     FailedPreconditionError,
+    IndefiniteError,
     NoLeaderError,
     PermissionDeniedError,
     RaftstateError,
@@ -41,7 +42,10 @@ _WRITER_PRAGMAS = (
     "secure_delete = on",
     f"journal_size_limit = {WAL_BYTES_MAX}",
 )
+_ALONE = "locking_mode = exclusive"
+"""For reads on a full disk. SQLite keeps the WAL's index in memory then, and locks all others out."""
 _BUSY = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL)
+_NO_ROOM = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_IOERR_SHMOPEN)
 _TRANSIENT = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN)
 """A lack of descriptors or of memory has these codes, too."""
 
@@ -63,6 +67,8 @@ class Connection:
         self._writes = writes
         self._db: sqlite3.Connection | None = None
         self._inodes: list[tuple[str, int]] = []
+        self.pin: pins.Pin | None = None
+        self._stays_open = True
         with _forking:
             # All connections of a process to one file share the WAL's index, even if the WAL is gone.
             for other in _connections:
@@ -77,10 +83,13 @@ class Connection:
             if self.is_replaced():
                 raise WrongClusterError(
                     f"{self.path} or its -wal file was deleted or replaced while in use; close all clients"
-                    " of this process, and connect again. A program that uses the store must not open or"
-                    " copy these files, because that drops SQLite's locks"
+                    " of this process, and connect again. Outside Linux, a program that uses the store must"
+                    " not open or copy these files, because that drops SQLite's locks"
                 )
-            return self._db or self._open()
+            db = self._db or self._open()
+            if self.pin and self.pin.overwrites.is_overwritten():
+                raise WrongClusterError(overwritten(self.path))
+            return db
         except BaseException as error:
             self.__exit__(None, error, None)
             raise
@@ -89,6 +98,11 @@ class Connection:
         try:
             if self._db is not None and self._db.in_transaction:
                 self._db.execute("rollback")
+            # A commit may have made a checkpoint, which needs a new stamp.
+            if self._writes and not error and self.pin and self.pin.overwrites.is_overwritten(shares=True):
+                raise IndefiniteError(overwritten(self.path))
+            if not self._stays_open:
+                self.close()
         finally:
             self.mutex.release()
         if isinstance(error, sqlite3.Error | OSError) and not isinstance(error, RaftstateError):
@@ -129,6 +143,9 @@ class Connection:
         """Close the file until the next use."""
         with self.mutex:
             db, self._db, self._inodes = self._db, None, []
+            pin, self.pin = self.pin, None
+            if pin is not None:
+                pin.release()
             if db is not None:
                 db.close()
 
@@ -136,18 +153,30 @@ class Connection:
         if os.path.exists(self.path) and not _may_write(self.path):
             # SQLite would open it for reading, and leave a -shm file that the owner can't write.
             raise PermissionError("it is read-only for this user")
+        try:
+            return self._connect(_PRAGMAS + _WRITER_PRAGMAS if self._writes else _PRAGMAS)
+        except sqlite3.OperationalError as error:
+            if self._writes or error.sqlite_errorcode not in _NO_ROOM:
+                raise
+        return self._connect((_ALONE, *_PRAGMAS))
+
+    def _connect(self, pragmas: tuple[str, ...]) -> sqlite3.Connection:
         uri = f"{Path(self.path).as_uri()}?mode=rw"
         db = sqlite3.connect(
             uri, timeout=self._busy_s, isolation_level=None, check_same_thread=False, uri=True
         )
         try:
             db.text_factory = bytes  # one flipped bit turns a blob into text
-            for pragma in _PRAGMAS + (_WRITER_PRAGMAS if self._writes else ()):
+            for pragma in pragmas:
                 db.execute(f"pragma {pragma}").fetchall()
             db.execute("pragma schema_version").fetchall()  # a read opens the WAL
+            # A restored copy may have no WAL until its first write. Only a new connection would pin it then.
+            has_wal = db.execute("pragma journal_mode").fetchall() == [(b"wal",)]
+            self._stays_open = has_wal and _ALONE not in pragmas
             if sys.platform != "win32":  # there, nobody can delete an open file
                 names = filter(os.path.exists, (self.path, f"{self.path}-wal"))
                 self._inodes = [(name, os.stat(name).st_ino) for name in names]
+            self.pin = pins.pin(self.path) if self._stays_open else None
         except UnicodeDecodeError as error:  # SQLite's message quotes the damaged bytes
             db.close()
             raise DataLossError(f"the schema of {self.path} is damaged; {RESTORE}") from error
@@ -156,6 +185,14 @@ class Connection:
             raise
         self._db = db
         return db
+
+
+def overwritten(path: str) -> str:
+    """Return the message for a file that was overwritten in place."""
+    return (
+        f"{path} was overwritten while in use, so it doesn't fit its -wal file; stop all its programs, delete"
+        " the -wal and -shm files, and put the copy in place again"
+    )
 
 
 def _are_replaced(inodes: list[tuple[str, int]]) -> bool:
@@ -202,7 +239,8 @@ _held = ExitStack()
 
 def _before_fork() -> None:
     _held.enter_context(_forking)
-    for connection in list(_connections):
+    # A writer may take long, and reads must go on meanwhile.
+    for connection in sorted(_connections, key=lambda each: not each._writes):
         _held.enter_context(connection.mutex)
         connection.close()
 

@@ -12,8 +12,9 @@ from typing import TypeVar
 
 from raftstate.client.connection.engine import SQLITE
 from raftstate.client.connection.errors import RpcFailure, StatusCode, as_error
-from raftstate.engines.sqlite import upkeep
+from raftstate.engines.sqlite import rewrite, upkeep
 from raftstate.engines.sqlite.connection import Connection
+from raftstate.engines.sqlite.pins import Pin
 from raftstate.engines.sqlite.snapshot import RefusedError, Snapshot
 from raftstate.engines.sqlite.writer import Job, share_writer
 from raftstate.errors import ClosedError, FailedPreconditionError, NoLeaderError, WrongClusterError
@@ -33,6 +34,25 @@ class File:
     path: str
     store_id: int = 0
     may_make_store: bool = True
+
+
+class _LostLockError(Exception):
+    """A read must be repeated, whatever its result or error was."""
+
+
+@dataclass(slots=True)
+class _ReadLock:
+    """Notices that another thread has dropped SQLite's locks during a read; see `pins`."""
+
+    pin: Pin | None
+
+    def __enter__(self) -> None:
+        if self.pin:
+            self.pin.watch_locks()
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if self.pin and isinstance(error, Exception | None) and self.pin.has_lost_locks():
+            raise _LostLockError
 
 
 class Database:
@@ -59,12 +79,19 @@ class Database:
                 if not self.file.store_id and not self.reading.has_store():
                     await self._make_store(timeout_s)
                     continue
-                with self.reading as db:
-                    db.execute("begin")
-                    state = Snapshot(db)
-                    self.check(state)
-                    if not (ends_leases and upkeep.are_leases_due(state)):
-                        return work(state)
+                try:
+                    with self.reading as db, _ReadLock(self.reading.pin):
+                        db.execute("begin")
+                        state = Snapshot(db)
+                        self.check(state)
+                        is_due = ends_leases and upkeep.are_leases_due(state)
+                        if not is_due or rewrite.is_running(self.file.path):
+                            return work(state)
+                except _LostLockError:
+                    if loop.time() > deadline:
+                        raise NoLeaderError("this program keeps opening the store's files") from None
+                    await asyncio.sleep(0)
+                    continue
                 outcome = self.begin_upkeep()
                 deadline = min(deadline, self._upkeep_late_at)  # once it is late, no further read waits
                 await asyncio.wait([outcome], timeout=deadline - loop.time())

@@ -17,13 +17,13 @@ from raftstate._util.permissions import data_opener, is_root, opener
 _RETRY_S = 0.0005
 
 
-def open_file(path: str) -> FileIO:
-    """Open the lock of a database. If root makes it, it belongs to the database's owner. Raises `OSError`."""
+def open_file(path: str, suffix: str = "-lock") -> FileIO:
+    """Open a lock of a database. If root makes it, it belongs to the database's owner. Raises `OSError`."""
     if sys.platform != "win32" and is_root() and os.path.exists(path):
         # In a container, root may lack the right to give files away.
-        with suppress(FileExistsError, PermissionError), FileIO(f"{path}-lock", "x", opener=opener) as new:
+        with suppress(FileExistsError, PermissionError), FileIO(path + suffix, "x", opener=opener) as new:
             os.fchown(new.fileno(), os.stat(path).st_uid, os.stat(path).st_gid)
-    return FileIO(f"{path}-lock", "a", opener=data_opener)
+    return FileIO(path + suffix, "a", opener=data_opener)
 
 
 if sys.platform == "win32":
@@ -52,3 +52,12 @@ else:
     def release(descriptor: int) -> None:
         """Release the lock."""
         fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+    def is_held(descriptor: int) -> bool:
+        """Return whether somebody else holds the lock."""
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+        release(descriptor)
+        return False

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import sqlite3
 
+from raftstate.engines.sqlite import litestream
 from raftstate.errors import FailedPreconditionError
 
 VERSION = 1
 PAGE_BYTES = 4_096
 _APPLICATION_ID = int.from_bytes(b"rfst")
-_NAMES = "'meta', 'log', 'replaced', 'keys', 'leases'"
+_NAMES = {b"meta", b"log", b"replaced", b"keys", b"leases"}
 
 
 def _checksum(columns: str) -> str:
@@ -86,12 +87,14 @@ _TABLES = (
 
 def has_store(db: sqlite3.Connection, path: str) -> bool:
     """Return whether a file has a store, or is empty. Raises `FailedPreconditionError` if it is neither."""
-    [(owner, table)] = db.execute(
-        "select application_id, (select min(tbl_name) from sqlite_master where tbl_name not glob 'sqlite_*'"
-        f" and (application_id <> {_APPLICATION_ID} or tbl_name not in ({_NAMES})))"
-        " from pragma_application_id"
-    )
-    if owner == _APPLICATION_ID:
+    rows = db.execute(
+        "select application_id, cast(tbl_name as blob) from pragma_application_id left join sqlite_master"
+        f" on tbl_name not glob 'sqlite_*' and tbl_name not in ({litestream.TABLES})"
+    ).fetchall()
+    owner, tables = rows[0][0], {name for _, name in rows if name is not None}
+    is_ours = owner == _APPLICATION_ID or (owner == 0 and tables >= _NAMES)  # a copy by `.dump` has no id
+    table = min(tables - _NAMES if is_ours else tables, default=None)
+    if is_ours:
         for (version,) in db.execute("select version from meta").fetchall():
             check_version(version)
     if table is not None:
@@ -100,7 +103,7 @@ def has_store(db: sqlite3.Connection, path: str) -> bool:
             " time, so their transactions would block the store; give the store a file of its own",
             field="url",
         )
-    return bool(owner == _APPLICATION_ID)
+    return bool(is_ours)
 
 
 def check_version(version: int) -> None:

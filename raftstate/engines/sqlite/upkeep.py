@@ -9,10 +9,12 @@ import os
 import sqlite3
 import sys
 import time
+from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
 
 from raftstate.engines.sql.changes import POSITION_BITS
+from raftstate.engines.sqlite import rewrite
 from raftstate.engines.sqlite.commands import Machine, clock_ms
 from raftstate.engines.sqlite.connection import WAL_BYTES_MAX
 from raftstate.engines.sqlite.schema import IS_WHOLE_LEASE
@@ -129,15 +131,17 @@ def clean(db: sqlite3.Connection, path: str) -> bool:
     [(is_erasing, rewrite_at, swept)] = db.execute("select erased > cleaned, rewrite_at, swept from meta")
     if not is_erasing and os.path.getsize(f"{path}-wal") <= WAL_BYTES_MAX:
         return True
-    try:
-        if 0 <= rewrite_at <= swept:
-            db.execute("pragma temp_store = file")  # the copy may not fit into memory
-            db.execute("vacuum")
-            db.execute("update meta set rewrite_at = -1")
-    finally:  # a VACUUM that fails may have filled the disk with its WAL
-        db.execute("pragma temp_store = memory")
-        checkpoint = "pragma wal_checkpoint(truncate)"  # a reader stops it without an error
-        is_blocked = all(db.execute(checkpoint).fetchall()[0][0] for _ in range(_TRUNCATE_ATTEMPTS))
+    with ExitStack() as rewriting:  # the checkpoint takes long, too
+        try:
+            if 0 <= rewrite_at <= swept:
+                rewriting.enter_context(rewrite.accepting_renewals(db, path))
+                db.execute("pragma temp_store = file")  # the copy may not fit into memory
+                db.execute("vacuum")
+                db.execute("update meta set rewrite_at = -1")
+        finally:  # a VACUUM that fails may have filled the disk with its WAL
+            db.execute("pragma temp_store = memory")
+            checkpoint = "pragma wal_checkpoint(truncate)"  # a reader stops it without an error
+            is_blocked = all(db.execute(checkpoint).fetchall()[0][0] for _ in range(_TRUNCATE_ATTEMPTS))
     if not is_blocked:
         db.execute("update meta set cleaned = erased where rewrite_at < 0 and cleaned < erased")
     return not is_blocked

@@ -22,10 +22,17 @@ from raftstate._util.logs import get_logger
 from raftstate._util.permissions import data_opener
 from raftstate._util.threads import OwnThread
 from raftstate.client.runtime import fork
-from raftstate.engines.sqlite import lock, schema, upkeep
+from raftstate.engines.sqlite import litestream, lock, schema, upkeep
 from raftstate.engines.sqlite.commands import Machine, clock_ms
-from raftstate.engines.sqlite.connection import Connection, error_of
-from raftstate.errors import IndefiniteError, NoLeaderError, RaftstateError
+from raftstate.engines.sqlite.connection import Connection, error_of, overwritten
+from raftstate.errors import (
+    FailedPreconditionError,
+    IndefiniteError,
+    NoLeaderError,
+    RaftstateError,
+    WrongClusterError,
+)
+from raftstate.protocol.limits import REVISION_MAX
 
 STALL_MS = 500
 """If no write was possible for this long, leases get some grace."""
@@ -36,6 +43,7 @@ _BUSY_S = 0.05
 _RETRY_PAUSES = 10
 """After a failure, upkeep pauses this many times longer. An attempt holds up the writes of all processes."""
 _CLOSE_S = 10.0
+_LOCK_HELD = "an earlier write still holds the file's lock; look for a stopped process or a slow disk"
 
 log = get_logger("raftstate.client")
 
@@ -62,11 +70,12 @@ class Job:
         """Claim the job, to run it or to withdraw it. Only the first caller gets True."""
         return self._taken.acquire(blocking=False)
 
-    def withdraw(self) -> None:
-        """Fail with `NoLeaderError`, unless the work has begun. Call it on the job's loop."""
-        if self.take():
-            why = "an earlier write still holds the file's lock; look for a stopped process or a slow disk"
+    def withdraw(self, why: str = _LOCK_HELD) -> bool:
+        """Fail with `NoLeaderError`; False: the work has begun. Call it on the job's loop."""
+        is_taken = self.take()
+        if is_taken:
             self._set_outcome(NoLeaderError(why))
+        return is_taken
 
     def finish(self, outcome: object) -> None:
         """Pass on the outcome, from any thread."""
@@ -97,6 +106,9 @@ class Writer:
         self._has_upkeep = False
         """Whether upkeep must go on even if nobody writes."""
         self._erased = self._changes = 0
+        self._committed = 0, 0
+        """The store's id and its revision after this thread's last commit."""
+        self._has_wal_reset_bug = litestream.has_wal_reset_bug()
         OwnThread("raftstate-sqlite", self._serve).start()
 
     async def release(self) -> None:
@@ -181,9 +193,15 @@ class Writer:
                 os.close(data_opener(self._path, os.O_CREAT | os.O_EXCL | os.O_WRONLY))
         with self.connection as db:
             db.execute("begin immediate")
+            if self._has_wal_reset_bug and litestream.is_present(db):  # it may start at any time
+                raise FailedPreconditionError(litestream.refusal(self._path))
             if makes_store and not schema.has_store(db, self._path):
                 schema.create(db, secrets.randbits(63) | 1)
             machine = Machine(db)
+            store, revision = self._committed
+            if machine.store == store and machine.revision < revision:  # SQLite itself may have restored it
+                self._committed = store, REVISION_MAX
+                raise WrongClusterError(overwritten(self._path))
             if makes_store and not machine.revision:
                 machine.add_empty_revision()
             upkeep.end_leases(machine, was_stalled)
@@ -196,7 +214,7 @@ class Writer:
                     raise
                 # After a failed sync, the WAL may hold the whole commit, and a recovery would find it.
                 raise IndefiniteError(f"a commit to {self._path} failed: {error}; check its disk") from error
-        self._first_try_ms = None
+        self._first_try_ms, self._committed = None, (machine.store, machine.revision)
         return machine, outcomes
 
     def _announce(self, machine: Machine, taken: list[Job], outcomes: list[object]) -> None:
@@ -218,6 +236,8 @@ class Writer:
                 # It deletes more than this process adds, in parts that don't hold the lock for long.
                 has_more = upkeep.sweep(machine, upkeep.SWEEP_ROWS + self._changes)
                 db.execute("commit")
+                if self.connection.pin and self.connection.pin.overwrites.is_blind:
+                    db.execute("pragma wal_checkpoint(passive)").fetchall()
                 if time.monotonic() >= self._clean_at and not upkeep.clean(db, self._path):
                     self._clean_at = time.monotonic() + _RETRY_PAUSES * UPKEEP_S
                 self._has_upkeep = has_more or machine.erased > machine.cleaned

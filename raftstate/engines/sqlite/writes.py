@@ -8,12 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 
-from raftstate.client.connection.errors import not_applied
+from raftstate._util.logs import get_logger
+from raftstate.client.connection.errors import RpcFailure, not_applied
+from raftstate.engines.sql.changes import signed
 from raftstate.engines.sql.refusals import refusal
+from raftstate.engines.sqlite import litestream, rewrite
 from raftstate.engines.sqlite.commands import Machine
 from raftstate.engines.sqlite.database import Database
+from raftstate.engines.sqlite.snapshot import Snapshot
 from raftstate.engines.sqlite.writer import Job
 from raftstate.errors import (
     DataLossError,
@@ -36,6 +41,10 @@ _CODES = {
     WrongClusterError: common_pb2.ERROR_CODE_WRONG_CLUSTER,
     PermissionDeniedError: common_pb2.ERROR_CODE_PERMISSION_DENIED,
 }
+_LOOK_S = 0.1
+"""How often a write that waits looks for a rewrite. Renewals may be queued behind it."""
+
+log = get_logger("raftstate.client")
 
 
 class WriteStream:
@@ -49,6 +58,9 @@ class WriteStream:
         self._sessions = sessions
         self._loop = asyncio.get_running_loop()
         self._batches: asyncio.Queue[tuple[CommandBatch, float]] = asyncio.Queue()
+        self._timer: asyncio.TimerHandle
+        self._has_met_rewrite = False
+        """Then the client sends its writes again on a new stream. Later ones must not pass them here."""
 
     async def write(self, message: CommandBatch) -> None:
         """Queue a batch. `read` runs it."""
@@ -68,15 +80,18 @@ class WriteStream:
         commands, answers = _split(batches, await _earlier_answers(batches, jobs) if jobs else {})
         job = Job(partial(self._run, commands))
         self._sessions[nonce] = jobs | {command.serial: job for command in commands}
-        timer = self._loop.call_at(deadline, job.withdraw)
-        self._database.writer.submit(job)
+        self._look_later(job, deadline)
+        if self._has_met_rewrite:
+            job.withdraw(rewrite.CAUSE)
+        else:
+            self._database.writer.submit(job)
         try:
             outcome = await job.wait()
         except asyncio.CancelledError:
             job.withdraw()
             raise
         finally:
-            timer.cancel()
+            self._timer.cancel()
         if isinstance(outcome, BatchReply):
             outcome.answers.extend(answers)
             return outcome
@@ -84,19 +99,52 @@ class WriteStream:
             raise outcome
         code = _CODES.get(type(outcome), common_pb2.ERROR_CODE_FAILED_PRECONDITION)
         error = not_applied(code, outcome.message)
-        return BatchReply(answers=answers + [Answer(serial=each.serial, error=error) for each in commands])
+        renewed = await self._renew_during_rewrite(commands) if self._has_met_rewrite else {}
+        answers += [renewed.get(each.serial) or Answer(serial=each.serial, error=error) for each in commands]
+        return BatchReply(answers=answers)
 
     def cancel(self) -> None:
         """End the stream. A commit that is under way goes on."""
+
+    def _look_later(self, job: Job, deadline: float) -> None:
+        self._timer = self._loop.call_at(
+            min(deadline, self._loop.time() + _LOOK_S), self._look, job, deadline
+        )
+
+    def _look(self, job: Job, deadline: float) -> None:
+        if rewrite.is_running(self._database.file.path):
+            self._has_met_rewrite |= job.withdraw(rewrite.CAUSE)
+        elif self._timer.when() >= deadline:
+            job.withdraw()
+        else:
+            self._look_later(job, deadline)
+
+    async def _renew_during_rewrite(self, commands: Sequence[Command]) -> dict[int, Answer]:
+        """Hand renewals to the rewriter. Return the answers to those that it will make, by serial."""
+        ids = {each.serial: each.lease_renew.id for each in commands if each.HasField("lease_renew")}
+
+        def answer(state: Snapshot) -> dict[int, Answer]:
+            return {
+                serial: Answer(serial=serial, revision=state.revision, lease={"id": id, "ttl_ms": ttl_ms})
+                for serial, id in ids.items()
+                for _, ttl_ms, _ in state.leases("id = ?", signed(id))
+            }
+
+        if ids and rewrite.is_running(self._database.file.path, list(map(signed, ids.values()))):
+            with suppress(RpcFailure, RaftstateError):  # they are sent again, and then get their own error
+                return await self._database.read(answer, TIMEOUT_S_DEFAULT, ends_leases=False)
+        return {}
 
     def _run(self, commands: Sequence[Command], machine: Machine) -> BatchReply | WrongClusterError:
         try:
             self._database.check(machine)
         except WrongClusterError as error:
             return error  # other clients share this commit
-        reply = BatchReply()
+        reply, erased = BatchReply(), machine.erased
         for command in commands:
             machine.run(command, reply.answers.add())
+        if machine.erased > erased and litestream.is_present(machine.db):
+            log.warning(f"{litestream.KEEPS_ERASED}; {litestream.EXPIRE}")
         reply.header.CopyFrom(machine.header())
         return reply
 

@@ -23,7 +23,7 @@ import raftstate
 from raftstate._util.mounts import Mount
 from raftstate.admin.doctor.sqlite import diagnose
 from raftstate.client.connection.url import parse_url
-from raftstate.engines.sqlite import place
+from raftstate.engines.sqlite import pins, place
 from raftstate.engines.sqlite.commands import Machine
 from raftstate.engines.sqlite.connection import Connection
 from raftstate.engines.sqlite.writes import WriteStream
@@ -360,7 +360,8 @@ def test_a_deleted_lock_file_is_made_again(url, path):
 
 
 @pytest.mark.gate
-def test_a_program_that_has_dropped_its_locks_writes_into_no_deleted_wal(url, path):
+def test_without_pins_a_program_that_has_dropped_its_locks_writes_into_no_deleted_wal(url, path, monkeypatch):
+    monkeypatch.setattr(pins, "pin", lambda path: None)
     with raftstate.connect(url, timeout=60) as store:
         store.put("a", b"")
         path.read_bytes()
@@ -417,11 +418,21 @@ def test_a_full_disk_refuses_writes_until_there_is_room(tmp_path):
 
 @pytest.mark.gate
 @pytest.mark.root
-def test_a_program_that_starts_on_a_full_disk_is_told_so(tmp_path):
+@pytest.mark.parametrize("end", ["store.close()", "os._exit(0)"])  # the second one leaves a WAL
+def test_a_program_that_starts_on_a_full_disk_reads_and_writes_once_there_is_room(tmp_path, end):
     with small_disk(tmp_path, 32 << 20) as disk:
-        put_elsewhere(f"sqlite:///{disk.path}/state.db", "a")
+        url = f"sqlite:///{disk.path}/state.db"
+        program = f"import os, raftstate; store = raftstate.connect({url!r}, timeout=60)"
+        subprocess.run([sys.executable, "-c", f"{program}; store.put('a', b'1'); {end}"], check=True)
+        (disk.path / "state.db-shm").unlink(missing_ok=True)
         disk.fill()
-        refuses(f"sqlite:///{disk.path}/state.db", raftstate.ResourceExhaustedError, "is full")
+        with raftstate.connect(url, timeout=60) as store:
+            assert store.get("a").value == b"1"
+            with pytest.raises(raftstate.ResourceExhaustedError, match="is full"):
+                store.put("a", b"2")
+            assert store.get("a").value == b"1"
+            disk.free()
+            assert (store.put("a", b"2").revision, store.get("a").value) == (3, b"2")
 
 
 @pytest.mark.gate

@@ -1,0 +1,116 @@
+"""Notices that a file in use was overwritten in place, as by `cp`. SQLite would mix it with the old WAL.
+
+While a file is in use, only a checkpoint changes it, and each checkpoint changes the *phase* in the WAL's
+index. So a file that has changed within one phase was overwritten. A *stamp* says what the file was like in a
+phase. Writers keep the newest in the `-lock` file, because other processes may have slept through the last
+checkpoint. The offsets are from SQLite's pages "Database File Format" and "WAL-mode File Format".
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import threading
+from contextlib import suppress
+from typing import NamedTuple
+
+from xxhash import xxh3_64, xxh3_64_digest
+
+from raftstate.engines.sqlite.schema import PAGE_BYTES
+
+_INDEX = struct.Struct("=16xI12xQ56xI28xI")
+"""The number of frames, the WAL's salt, and how many frames checkpoints have copied and begun to copy."""
+_STAMP = struct.Struct("=QqqQ")
+_OVERWRITTEN = -1
+_ROOT_PAGES, _DEPTH_MAX = 10, 8
+_INTERIOR_PAGES = b"\x02", b"\x05"
+
+
+class _Stamp(NamedTuple):
+    """`salt` and `copied` are the phase. `salt` is 0 until the first write; that phase comes again."""
+
+    salt: int
+    copied: int
+    mtime_ns: int
+    digest: int
+
+    def contradicts(self, other: _Stamp | None) -> bool:
+        """Both must differ: `touch` changes only the time, and a failing disk only the content."""
+        if other is None or other[:2] != self[:2]:
+            return False
+        return other.mtime_ns != self.mtime_ns and other.digest != self.digest
+
+
+class OverwriteCheck:
+    """Watches one file for a process. `database`, `index`: descriptors of the file and of its `-shm` file."""
+
+    def __init__(self, path: str, database: int, index: int) -> None:
+        self.database, self.index = database, index
+        self.is_blind = False
+        """Whether a checkpoint is unfinished, as SQLite assumes after a crash. Then the file may change."""
+        self._lock_path = f"{path}-lock"
+        self._mutex = threading.Lock()
+        self._seen: object = None
+        self._stamp: _Stamp | None = None
+        self._shared: _Stamp | None = None
+        self._is_overwritten = False
+
+    def is_overwritten(self, *, shares: bool = False) -> bool:
+        """Look at the file. `shares`: the caller holds the writers' lock, so it also saves the stamp."""
+        # Errors are left to SQLite. This also runs after a commit, which a full disk must not fail.
+        with self._mutex, suppress(OSError):
+            phase, found = self._phase(), os.fstat(self.database)
+            seen = phase, found.st_mtime_ns, found.st_size
+            if seen != self._seen and not self._is_overwritten:
+                self._compare(phase, found.st_mtime_ns)
+                self._seen = seen
+            if shares and self._stamp is not self._shared and self._stamp and not self._is_overwritten:
+                self._share(self._stamp)
+        return self._is_overwritten
+
+    def _phase(self) -> tuple[int, int | None]:
+        """Return the salt and the copied frames. None: a checkpoint or a restart of the WAL is under way."""
+        index = os.pread(self.index, _INDEX.size, 0).ljust(_INDEX.size, b"\0")
+        frames, salt, copied, begun = _INDEX.unpack(index)
+        return salt, copied if begun == copied <= frames else None
+
+    def _compare(self, phase: tuple[int, int | None], mtime_ns: int) -> None:
+        (salt, copied), shared = phase, self._read_shared()
+        self.is_blind = copied is None
+        self._is_overwritten = shared is not None and shared[:2] == (salt, _OVERWRITTEN)
+        if copied is None or self._is_overwritten:
+            return
+        stamp = _Stamp(salt, copied, mtime_ns, self._digest())
+        if self._phase() != phase:
+            return
+        self._is_overwritten = stamp.contradicts(self._stamp) or stamp.contradicts(shared)
+        self._stamp = stamp
+        if self._is_overwritten:  # programs that start later must not use this WAL, either
+            self._share(stamp._replace(copied=_OVERWRITTEN))
+
+    def _digest(self) -> int:
+        """Hash the size and each table's path to its last page. Every commit of a change reaches one."""
+        digest = xxh3_64(b"%d" % os.fstat(self.database).st_size)
+        for root in range(1, _ROOT_PAGES + 1):
+            number = root
+            for _ in range(_DEPTH_MAX):
+                page = os.pread(self.database, PAGE_BYTES, max(0, number - 1) * PAGE_BYTES)
+                digest.update(page)
+                if not page.startswith(_INTERIOR_PAGES):
+                    break
+                number = int.from_bytes(page[8:12])
+        return digest.intdigest()
+
+    def _read_shared(self) -> _Stamp | None:
+        """Return None also for a stamp that is half written, or whose phase may have come again."""
+        with suppress(FileNotFoundError), open(self._lock_path, "rb") as file:
+            packed, checksum = file.read(_STAMP.size), file.read()
+            if xxh3_64_digest(packed) == checksum and _STAMP.unpack(packed)[0]:
+                return _Stamp(*_STAMP.unpack(packed))
+        return None
+
+    def _share(self, stamp: _Stamp) -> None:
+        packed = _STAMP.pack(*stamp)
+        with open(self._lock_path, "r+b") as file:
+            file.write(packed + xxh3_64_digest(packed))
+        self._shared = stamp

@@ -1,0 +1,105 @@
+"""Keeps a file in use on Linux, although this process reads or packs it.
+
+Closing any descriptor of a file drops all of the process's POSIX locks on it, and so those of SQLite. Another
+process would then take itself for the only user, and delete the WAL or truncate its index. A *pin* is a lock
+of an open file description, which stays.
+
+Pins use SQLite's own descriptors, because closing one of ours would drop locks, too. SQLite keeps them open
+while any connection of this process uses the WAL. Each function here needs such a connection.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import struct
+import sys
+import threading
+from contextlib import suppress
+from secrets import randbits
+from weakref import WeakKeyDictionary
+
+from raftstate.engines.sqlite.overwrites import OverwriteCheck
+
+if sys.platform != "win32":
+    import fcntl
+
+_F_OFD_GETLK, _F_OFD_SETLK = 36, 37
+"""From Linux's fcntl.h. Some builds of Python lack these names."""
+_FLOCK = struct.Struct("hhqqi0q")
+_SHARED_RANGE, _INDEX_IN_USE = (0x4000_0002, 510), (128, 1)
+"""The start and length of the bytes that each of SQLite's users locks, in the database and in `-shm`."""
+
+
+class Pin:
+    """One connection's share of the process's pins. `overwrites`: all connections to a file have the same."""
+
+    def __init__(self, overwrites: OverwriteCheck) -> None:
+        self.overwrites = overwrites
+        self._probe = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, (1 << 32) + randbits(60), 1, 0)
+        """A byte that nobody else locks. Its POSIX lock is dropped together with SQLite's."""
+
+    def watch_locks(self) -> None:
+        """Begin the time for which `has_lost_locks` answers."""
+        fcntl.fcntl(self.overwrites.index, fcntl.F_SETLK, self._probe)
+
+    def has_lost_locks(self) -> bool:
+        """Return whether SQLite's locks were dropped. Then a checkpoint may have changed a read's pages."""
+        found = fcntl.fcntl(self.overwrites.index, _F_OFD_GETLK, self._probe)
+        return bool(_FLOCK.unpack(found)[0] == fcntl.F_UNLCK)
+
+    def release(self) -> None:
+        """Call this before the connection closes. The last one unpins the database, so that SQLite can move
+        the WAL into it. An overwritten file must not get that WAL.
+        """
+        _, _, start, length, _ = _FLOCK.unpack(self._probe)
+        _lock(self.overwrites.index, fcntl.F_SETLK, fcntl.F_UNLCK, start, length)
+        with _mutex:
+            del _pins[self]
+            is_last = all(other.overwrites is not self.overwrites for other in _pins)
+            if is_last and not self.overwrites.is_overwritten():
+                _lock(self.overwrites.database, _F_OFD_SETLK, fcntl.F_UNLCK, *_SHARED_RANGE)
+
+
+_pins: WeakKeyDictionary[Pin, tuple[int, int]] = WeakKeyDictionary()
+"""The values are the device and inode of the database."""
+_mutex = threading.Lock()
+
+
+def pin(path: str) -> Pin | None:
+    """Pin a file that a connection has just opened. None: this system has no such locks, or no /proc."""
+    if sys.platform != "linux" or not os.path.isdir("/proc/self/fd"):
+        return None
+    found = os.stat(path)
+    inode = found.st_dev, found.st_ino
+    with _mutex:
+        overwrites = next((other.overwrites for other, used in _pins.items() if used == inode), None)
+        if overwrites is None:
+            database, index = _sqlites_descriptor(path), _sqlites_descriptor(f"{path}-shm")
+            if database is None or index is None:  # it was replaced just now
+                return None
+            try:
+                _lock(index, _F_OFD_SETLK, fcntl.F_RDLCK, *_INDEX_IN_USE)
+                _lock(database, _F_OFD_SETLK, fcntl.F_RDLCK, *_SHARED_RANGE)
+            except OSError as error:
+                if error.errno == errno.EINVAL:  # some sandboxes lack them
+                    return None
+                raise
+            overwrites = OverwriteCheck(path, database, index)
+        made = Pin(overwrites)
+        _pins[made] = inode
+        return made
+
+
+def _lock(descriptor: int, command: int, kind: int, start: int, length: int) -> None:
+    fcntl.fcntl(descriptor, command, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0))
+
+
+def _sqlites_descriptor(name: str) -> int | None:
+    """Only SQLite opens the file for both reading and writing."""
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        with suppress(OSError):  # it was closed meanwhile
+            is_both = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDWR
+            if is_both and os.path.samestat(os.fstat(descriptor), os.stat(name)):
+                return descriptor
+    return None
