@@ -66,7 +66,7 @@ def _judge(state: Snapshot, path: str) -> Iterator[Finding]:
     if os.path.exists(wal) and os.path.getsize(wal) > WAL_BYTES_MAX:
         found = f"it has {os.path.getsize(wal) / 1e6:,.0f} MB"
         yield warning("WAL", found, "end the program that keeps a transaction open in this file")
-    if litestream.is_present(state.db):
+    if state.has_litestream:
         yield warning(
             "Litestream", litestream.KEEPS_ERASED, f"after an erase or a forget, {litestream.EXPIRE}"
         )

@@ -5,15 +5,11 @@ from __future__ import annotations
 import sqlite3
 
 TABLES = "'_litestream_seq', '_litestream_lock'"
+"""They stay when it ends, and its copies have them."""
 KEEPS_ERASED = "Litestream's copies of this file keep erased values and forgotten keys"
 EXPIRE = "delete those copies, or let them expire. An erase stays pending until Litestream is stopped"
 _FIXED_SINCE = (3, 51, 3)
 _BACKPORTS = (3, 44, 6), (3, 50, 7)
-
-
-def is_present(db: sqlite3.Connection) -> bool:
-    """Return whether a file has Litestream's tables. They stay when it ends, and its copies have them."""
-    return bool(db.execute(f"select 1 from sqlite_master where name in ({TABLES})").fetchall())
 
 
 def has_wal_reset_bug() -> bool:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64, xxh3_64_digest
 
+from raftstate._util.logs import get_logger
 from raftstate.engines.sqlite.schema import PAGE_BYTES
 
 _INDEX = struct.Struct("=16xI12xQ56xI28xI")
@@ -24,6 +25,8 @@ _STAMP = struct.Struct("=QqqQ")
 _OVERWRITTEN = -1
 _ROOT_PAGES, _DEPTH_MAX = 10, 8
 _INTERIOR_PAGES = b"\x02", b"\x05"
+
+log = get_logger("raftstate.client")
 
 
 class _Stamp(NamedTuple):
@@ -50,23 +53,25 @@ class OverwriteCheck:
         """Whether a checkpoint is unfinished, as SQLite assumes after a crash. Then the file may change."""
         self._lock_path = f"{path}-lock"
         self._mutex = threading.Lock()
-        self._seen: object = None
+        self._seen_file: object = None
+        self._seen_phase: object = None
         self._stamp: _Stamp | None = None
         self._shared: _Stamp | None = None
         self._is_overwritten = False
 
     def is_overwritten(self, *, shares: bool = False) -> bool:
         """Look at the file. `shares`: the caller holds the writers' lock, so it also saves the stamp."""
-        # Errors are left to SQLite. This also runs after a commit, which a full disk must not fail.
-        with self._mutex, suppress(OSError):
-            phase, found = self._phase(), os.fstat(self.database)
-            seen = phase, found.st_mtime_ns, found.st_size
-            if seen != self._seen and not self._is_overwritten:
-                self._compare(phase, found.st_mtime_ns)
-                self._seen = seen
-            if shares and self._stamp is not self._shared and self._stamp and not self._is_overwritten:
-                self._share(self._stamp)
-        return self._is_overwritten
+        with self._mutex:
+            try:
+                found = os.fstat(self.database)
+                is_changed = (found.st_mtime_ns, found.st_size) != self._seen_file
+                if not self._is_overwritten and (is_changed or (shares and self._phase() != self._seen_phase)):
+                    self._compare(found)
+                if shares and self._stamp is not self._shared and self._stamp and not self._is_overwritten:
+                    self._share(self._stamp)
+            except OSError as error:  # this also runs after a commit, which a full disk must not fail
+                log.debug("the file's stamp is not up to date", reason=str(error))
+            return self._is_overwritten
 
     def _phase(self) -> tuple[int, int | None]:
         """Return the salt and the copied frames. None: a checkpoint or a restart of the WAL is under way."""
@@ -74,19 +79,19 @@ class OverwriteCheck:
         frames, salt, copied, begun = _INDEX.unpack(index)
         return salt, copied if begun == copied <= frames else None
 
-    def _compare(self, phase: tuple[int, int | None], mtime_ns: int) -> None:
-        (salt, copied), shared = phase, self._read_shared()
+    def _compare(self, found: os.stat_result) -> None:
+        (salt, copied), shared = self._phase(), self._read_shared()
         self.is_blind = copied is None
         self._is_overwritten = shared is not None and shared[:2] == (salt, _OVERWRITTEN)
-        if copied is None or self._is_overwritten:
-            return
-        stamp = _Stamp(salt, copied, mtime_ns, self._digest())
-        if self._phase() != phase:
-            return
-        self._is_overwritten = stamp.contradicts(self._stamp) or stamp.contradicts(shared)
-        self._stamp = stamp
-        if self._is_overwritten:  # programs that start later must not use this WAL, either
-            self._share(stamp._replace(copied=_OVERWRITTEN))
+        if copied is not None and not self._is_overwritten:
+            stamp = _Stamp(salt, copied, found.st_mtime_ns, self._digest())
+            if self._phase() != (salt, copied):
+                return
+            self._is_overwritten = stamp.contradicts(self._stamp) or stamp.contradicts(shared)
+            self._stamp = stamp
+            if self._is_overwritten:  # programs that start later must not use this WAL, either
+                self._share(stamp._replace(copied=_OVERWRITTEN))
+        self._seen_file, self._seen_phase = (found.st_mtime_ns, found.st_size), (salt, copied)
 
     def _digest(self) -> int:
         """Hash the size and each table's path to its last page. Every commit of a change reaches one."""

@@ -16,7 +16,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftstate.engines.sql.changes import POSITION_BITS, end_of, header_of, unsigned
 from raftstate.engines.sql.refusals import refusal
-from raftstate.engines.sqlite import schema
+from raftstate.engines.sqlite import litestream, schema
 from raftstate.engines.sqlite.connection import RESTORE
 from raftstate.errors import DataLossError
 from raftstate.pb.v1 import common_pb2, kv_pb2, txn_pb2
@@ -25,7 +25,8 @@ from raftstate.server.machine.limits import PAIR_OVERHEAD_BYTES_MAX, SORT_KEYS_M
 _HEAD = (
     f"select version, store, coalesce((select max(id) from log), 0) >> {POSITION_BITS}, compacted, swept,"
     f" erased, cleaned, boot, (select min(due_ms) from leases where {schema.IS_WHOLE_LEASE}),"
-    " max(0, ifnull((select cast(key_count as integer) from log order by id desc limit 1), 0))"
+    " max(0, ifnull((select cast(key_count as integer) from log order by id desc limit 1), 0)),"
+    f" exists (select 1 from sqlite_master where name in ({litestream.TABLES}))"
     f" from meta where sum = {schema.META_SUM} or version <> {schema.VERSION}"
 )
 _VALUE = "", ", log.value_sum, log.value"
@@ -114,7 +115,8 @@ Rows = closing[Generator[Row, None, None]]
 
 class Snapshot:
     """The state in the caller's transaction. The attributes are those of the table `meta`, the newest
-    revision, the time at which the next lease ends, and the number of keys. Raises `DataLossError`.
+    revision, the time at which the next lease ends, the number of keys, and whether the file has Litestream's
+    tables. Raises `DataLossError`.
     """
 
     store: int
@@ -126,6 +128,7 @@ class Snapshot:
     boot: int
     due_ms: int | None
     key_count: int
+    has_litestream: bool
 
     def __init__(self, db: sqlite3.Connection) -> None:
         self.db = db
@@ -133,7 +136,7 @@ class Snapshot:
         if not head:
             raise DataLossError(f"the table meta is damaged; {RESTORE}")
         version, self.store, self.revision, self.compacted, self.swept = head[:5]
-        self.erased, self.cleaned, self.boot, self.due_ms, self.key_count = head[5:]
+        self.erased, self.cleaned, self.boot, self.due_ms, self.key_count, self.has_litestream = head[5:]
         schema.check_version(version)
 
     def header(self) -> common_pb2.ResponseHeader:

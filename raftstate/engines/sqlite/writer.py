@@ -108,7 +108,6 @@ class Writer:
         self._erased = self._changes = 0
         self._committed = 0, 0
         """The store's id and its revision after this thread's last commit."""
-        self._has_wal_reset_bug = litestream.has_wal_reset_bug()
         OwnThread("raftstate-sqlite", self._serve).start()
 
     async def release(self) -> None:
@@ -193,11 +192,11 @@ class Writer:
                 os.close(data_opener(self._path, os.O_CREAT | os.O_EXCL | os.O_WRONLY))
         with self.connection as db:
             db.execute("begin immediate")
-            if self._has_wal_reset_bug and litestream.is_present(db):  # it may start at any time
-                raise FailedPreconditionError(litestream.refusal(self._path))
             if makes_store and not schema.has_store(db, self._path):
                 schema.create(db, secrets.randbits(63) | 1)
             machine = Machine(db)
+            if machine.has_litestream and litestream.has_wal_reset_bug():
+                raise FailedPreconditionError(litestream.refusal(self._path))
             store, revision = self._committed
             if machine.store == store and machine.revision < revision:  # SQLite itself may have restored it
                 self._committed = store, REVISION_MAX
@@ -237,7 +236,7 @@ class Writer:
                 has_more = upkeep.sweep(machine, upkeep.SWEEP_ROWS + self._changes)
                 db.execute("commit")
                 if self.connection.pin and self.connection.pin.overwrites.is_blind:
-                    db.execute("pragma wal_checkpoint(passive)").fetchall()
+                    db.execute("pragma wal_checkpoint(passive)").fetchall()  # a whole one ends that
                 if time.monotonic() >= self._clean_at and not upkeep.clean(db, self._path):
                     self._clean_at = time.monotonic() + _RETRY_PAUSES * UPKEEP_S
                 self._has_upkeep = has_more or machine.erased > machine.cleaned

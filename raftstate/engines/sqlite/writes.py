@@ -143,7 +143,7 @@ class WriteStream:
         reply, erased = BatchReply(), machine.erased
         for command in commands:
             machine.run(command, reply.answers.add())
-        if machine.erased > erased and litestream.is_present(machine.db):
+        if machine.erased > erased and machine.has_litestream:
             log.warning(f"{litestream.KEEPS_ERASED}; {litestream.EXPIRE}")
         reply.header.CopyFrom(machine.header())
         return reply
