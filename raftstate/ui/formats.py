@@ -28,6 +28,9 @@ _COMPARED_LINES_MAX = 1_500
 """Comparing takes time with the square of the lines."""
 _CONTEXT_LINES = 4
 _DUMP_BYTES_MAX = 4_096
+_ARGUMENT_CHARACTERS_MAX, _ARGUMENTS_MAX = 10_000, 100
+_REORDERING = re.compile("[\u202a-\u202e\u2066-\u2069]")
+"""With these characters, a model could make an argument read as another one."""
 _COMMAND = re.compile(r"\((raftstate [^()]+)\)")
 
 
@@ -197,6 +200,35 @@ def asked(question: object) -> Asked:
     return Asked(question, None) if isinstance(question, str) else Asked("", question)
 
 
+def is_about_tool(question: object) -> bool:
+    """Return whether a question asks for the approval of a tool's call."""
+    return isinstance(question, dict) and question.keys() == {"question", "tool", "arguments"}
+
+
+def tool_arguments(arguments: object) -> list[tuple[str, str]]:
+    """Return the names and texts of a tool's arguments, given as JSON or plain data.
+
+    Anything but an object with a few fields is one text without a name.
+    """
+    text = arguments if isinstance(arguments, str) else _json_with_nan(arguments).decode()
+    try:  # numbers stay as the model has written them
+        fields = msgspec.json.decode(text or "{}", type=dict[str, msgspec.Raw])
+        pairs = [(name, _json_in_words(bytes(raw))) for name, raw in fields.items()]
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        pairs = [("", text)]
+    pairs = pairs if len(pairs) <= _ARGUMENTS_MAX else [("", text)]
+    return [(_revealed(name), _revealed(value)) for name, value in pairs]
+
+
+def _json_in_words(raw: bytes) -> str:
+    is_text = raw.startswith(b'"') and raw != b'""'
+    return msgspec.json.decode(raw, type=str) if is_text else msgspec.json.format(raw, indent=0).decode()
+
+
+def _revealed(text: str) -> str:
+    return _REORDERING.sub(lambda found: ascii(found[0])[1:-1], cut(text, _ARGUMENT_CHARACTERS_MAX))
+
+
 def waiting_for(wait: Wait) -> str:
     """Return what a job does in a wait, such as "waits for its children"."""
     if wait.kind != "message":
@@ -242,6 +274,6 @@ def chart(samples: Sequence[Sample], field: str) -> Chart:
 
 
 FILTERS = (
-    *(number, counted, size, duration, utc, cut, brief, pretty, reformatted, dump),
+    *(number, counted, size, duration, utc, cut, brief, pretty, reformatted, dump, is_about_tool, tool_arguments),
     *(in_zone, is_future, asked, waiting_for, in_words, subgraph, with_commands, said, side_by_side, chart),
 )

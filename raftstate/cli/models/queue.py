@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable
 from typing import Annotated, Any, Literal
 
@@ -9,6 +10,7 @@ import msgspec
 import typer
 
 from raftstate.admin import answers
+from raftstate.admin.agent_steps import AgentSteps
 from raftstate.cli._shared.common import (
     cell,
     format_time,
@@ -38,6 +40,7 @@ _IdArgument = Annotated[str, typer.Argument(help="The job's id.", show_default=F
 _Status = Literal["scheduled", "waiting", "delayed", "running", "done", "dead", "cancelled"]
 _COUNTS = ("waiting", "delayed", "running", "done", "dead", "cancelled", "schedules", "workers")
 _FIELDS = ("id", "status", "data", "tries", "priority", "group", "owner", "key", "cron", "error")
+_ARGUMENTS_SHOWN_MAX = 200
 _LINKS = ("waiting_for", "parent")
 _TIMES = ("created_at", "due_at", "started_at", "ended_at")
 
@@ -83,7 +86,7 @@ def show(
     with options.reader() as client:
         queue = client.queue(name)
         if id is not None:
-            _show_job(options, _require_job(queue, id))
+            _show_job(options, name, _require_job(queue, id))
             return
         jobs = list(
             queue.jobs(
@@ -106,7 +109,7 @@ def show(
         typer.echo(f"raftstate: there are more than these {limit:,}; {more}", err=True)
 
 
-def _show_job(options: ClusterOptions, job: Job) -> None:
+def _show_job(options: ClusterOptions, queue: str, job: Job) -> None:
     result = job.result(timeout=options.timeout) if job.status == "done" else None
     fields, lines = _fields(job) | plain({"result": result, "progress": job.last_progress()}), job.logs()
     attempts = job.attempts()
@@ -122,6 +125,9 @@ def _show_job(options: ClusterOptions, job: Job) -> None:
             )
     for wait in job.waiting_for:
         print_text(f"{'waits for':<11} {printable(_describe_wait(wait).encode())}")
+        if wait.topic is not None and wait.schema == {"type": "boolean"}:
+            command = shlex.join(("raftstate", "queue", "send", queue, job.id, wait.topic))
+            print_text(f"{'to answer':<11} {printable(command.encode())} true  # or false")
     for hint in hints:
         print_text(f"{'hint':<11} {printable(str(hint).encode())}")
     for each in attempts:
@@ -144,24 +150,32 @@ def _describe_wait(wait: Wait) -> str:
 def timeline(options: ClusterOptions, name: QueueArgument, id: _IdArgument) -> None:
     """Show the tries, steps, failed attempts, waits and children of a job. With --json, one per line."""
     table, after = new_table("began (UTC)", "what", "name", "status", ""), None
+    steps = AgentSteps()
     with options.reader() as client:
         job = _require_job(client.queue(name), id)
         while page := job.timeline(after=after):
             after = page[-1].id
             for each in page:
+                call, text, turn = steps.read(each.kind, each.name, each.status, each.result)
                 if options.json:
-                    print_json(plain(each))
+                    print_json(plain(each) | {"call": plain(call), "text": text})
                     continue
-                more = each.error or ("" if each.result is None else json_text(each.result))
+                if text is None:
+                    text = "" if each.result is None else json_text(each.result)
                 what = each.kind if each.number is None else f"{each.kind} {each.number}"
                 what += " (dropped)" * each.is_dropped
-                table.add_row(
-                    format_time(each.started_at), what, cell(each.name), each.status, short_cell(more)
-                )
-                if each.arguments is not None:
+                more = short_cell(each.error or text)
+                table.add_row(format_time(each.started_at), what, cell(each.name), each.status, more)
+                if turn is not None:
+                    table.add_row("", "", "", "tokens", f"{turn.input_tokens:,} in, {turn.output_tokens:,} out")
+                if call is not None:
+                    table.add_row("", "", "", "called with", short_cell(call.arguments, _ARGUMENTS_SHOWN_MAX))
+                elif each.arguments is not None:
                     table.add_row("", "", "", "called with", cell(each.arguments))
                 for step in each.running:
                     table.add_row(format_time(step.since), "step", cell(step.name), "running", "")
+                    if (call := steps.call_of(step.name)) is not None:
+                        table.add_row("", "", "", "called with", short_cell(call.arguments, _ARGUMENTS_SHOWN_MAX))
     if table.rows:
         print_table(table)
 

@@ -15,7 +15,7 @@ from raftstate.models.queue import inbox
 from raftstate.models.queue.stored.adding import encode_data
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_record import WaitRecord
-from raftstate.ui import schema_forms
+from raftstate.ui import formats, schema_forms
 from raftstate.ui.arguments import Input
 from raftstate.ui.logins import Visitor
 from raftstate.ui.views.jobs import OnJob, open_job
@@ -43,9 +43,11 @@ class _OnWait(OnJob, frozen=True):
         return self._open_wait(await open_job(visitor, self.queue, self.id)).to_public()
 
     def _will_get(self, wait: Wait, what: str) -> str:
-        asked = wait.question
+        asked, call = wait.question, ""
+        if formats.is_about_tool(asked):
+            asked, call = asked["question"], f"\nArguments: {formats.brief(asked['arguments'], 300)}"
         question = f"“{asked:.300}”" if isinstance(asked, str) else f"its wait “{self.wait}”"
-        return f"Job “{self.id}” will get {what} as the answer to {question}, and will go on."
+        return f"Job “{self.id}” will get {what} as the answer to {question}, and will go on.{call}"
 
     async def _answer(self, visitor: Visitor, data: object) -> None:
         rows, encoded = JobRows(visitor.store, self.queue), encode_data(data)

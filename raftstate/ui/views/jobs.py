@@ -20,6 +20,7 @@ from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import picture
 from raftstate.ui.views.actions import Action
+from raftstate.ui.views.dialogue import Dialogue, dialogue_in
 from raftstate.ui.views.lists import Name
 from raftstate.ui.views.notes import Subject, notes_about, span_about
 from raftstate.ui.views.picture import ROWS, Picture, Rows
@@ -34,6 +35,7 @@ class Job(msgspec.Struct, frozen=True):
 
     `lines_left_out`: how many older lines of the log are not in the timeline. `zone`: that of `cron`.
     `picture`: null if it has not begun. `hints`: why it does not move, and its unread messages.
+    `dialogue`: that of the agents that it has run; null if the picture has no answer of a model.
     """
 
     queue: str
@@ -58,6 +60,7 @@ class Job(msgspec.Struct, frozen=True):
     attempts: list[Attempt]
     picture: Picture | None
     hints: list[Hint]
+    dialogue: Dialogue | None
 
 
 class Added(msgspec.Struct, frozen=True):
@@ -106,6 +109,7 @@ async def job(visitor: Visitor, *, queue: Name, id: Name, rows: Rows = ROWS) -> 
         attempts=list(record.history),
         picture=drawn,
         hints=hints,
+        dialogue=drawn and dialogue_in(drawn, notes),
     )
 
 

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
+from raftstate.admin.agent_steps import AgentSteps
 from raftstate.errors import DataLossError
 from raftstate.models import FailedAttempt, JobEvent, JobLink, Run, Wait
 from raftstate.models.base.filters import time_of
@@ -21,6 +22,7 @@ from raftstate.models.base.store import Row
 from raftstate.models.queue.diagnosis.overview import Items, overview
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
+from raftstate.models.queue.timeline.dialogue import ToolCall
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.steps import Step, result_in, whole_step
 from raftstate.ui.logins import Visitor
@@ -62,7 +64,8 @@ class Track(msgspec.Struct, frozen=True):
 
     `result`: that of a step or a child, or the message that a wait has taken. `is_large`: the result is left
     out; /api/workflow/step has it. `is_dropped`: a retry from a step has dropped it. `items`: the children of
-    a large `map`, which share this track.
+    a large `map`, which share this track. `call`: the model's call of a tool that it runs or asks about.
+    `text`: the result of an agent's step, for people.
     """
 
     kind: Literal["tries", "runs", "step", "wait", "child", "map", "cancel", "message", "retry", "changed"]
@@ -74,6 +77,8 @@ class Track(msgspec.Struct, frozen=True):
     child: JobLink | None = None
     is_dropped: bool = False
     items: Items | None = None
+    call: ToolCall | None = None
+    text: str | None = None
 
 
 class Picture(msgspec.Struct, frozen=True):
@@ -132,6 +137,10 @@ async def of_job(visitor: Visitor, queue: str, job: JobRecord, rows: int) -> Pic
         for each in events
         for item in each.running
     ]
+    steps = AgentSteps()
+    for at, track in enumerate(calls):
+        call, text, _ = steps.read(track.kind, track.name, track.bars[0].status, track.result)
+        calls[at] = replace(track, call=call, text=text)
     tries = [replace(_bar(each), worker=each.name) for each in events if each.kind == "try"]
     error = job.failure.text if job.failure is not None and job.status in ("dead", "waiting") else None
     return _picture(Track("tries", "", tries), calls, left_out, None if job.waits else error)
