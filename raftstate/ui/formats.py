@@ -28,9 +28,8 @@ _COMPARED_LINES_MAX = 1_500
 """Comparing takes time with the square of the lines."""
 _CONTEXT_LINES = 4
 _DUMP_BYTES_MAX = 4_096
-_ARGUMENT_CHARACTERS_MAX, _ARGUMENTS_MAX = 10_000, 100
-_REORDERING = re.compile("[\u202a-\u202e\u2066-\u2069]")
-"""With these characters, a model could make an argument read as another one."""
+_REVEALED = {code: f"\\u{code:04x}" for code in (*range(0x202A, 0x202F), *range(0x2066, 0x206A))}
+"""These characters reorder text. With them, a model could make an argument read as another one."""
 _COMMAND = re.compile(r"\((raftstate [^()]+)\)")
 
 
@@ -208,25 +207,17 @@ def is_about_tool(question: object) -> bool:
 def tool_arguments(arguments: object) -> list[tuple[str, str]]:
     """Return the names and texts of a tool's arguments, given as JSON or plain data.
 
-    Anything but an object with a few fields is one text without a name.
+    Anything but a JSON object, and one that is too long, is one text without a name.
     """
-    text = arguments if isinstance(arguments, str) else _json_with_nan(arguments).decode()
-    try:  # numbers stay as the model has written them
-        fields = msgspec.json.decode(text or "{}", type=dict[str, msgspec.Raw])
-        pairs = [(name, _json_in_words(bytes(raw))) for name, raw in fields.items()]
+    text = cut(arguments if isinstance(arguments, str) else _json_with_nan(arguments).decode())
+    try:
+        fields = msgspec.json.decode(text or "{}", type=dict[str, Any]).items()
+        pairs = [
+            (key, it if it and isinstance(it, str) else brief(it, _CHARACTERS_MAX)) for key, it in fields
+        ]
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         pairs = [("", text)]
-    pairs = pairs if len(pairs) <= _ARGUMENTS_MAX else [("", text)]
-    return [(_revealed(name), _revealed(value)) for name, value in pairs]
-
-
-def _json_in_words(raw: bytes) -> str:
-    is_text = raw.startswith(b'"') and raw != b'""'
-    return msgspec.json.decode(raw, type=str) if is_text else msgspec.json.format(raw, indent=0).decode()
-
-
-def _revealed(text: str) -> str:
-    return _REORDERING.sub(lambda found: ascii(found[0])[1:-1], cut(text, _ARGUMENT_CHARACTERS_MAX))
+    return [(name.translate(_REVEALED), value.translate(_REVEALED)) for name, value in pairs]
 
 
 def waiting_for(wait: Wait) -> str:
@@ -274,6 +265,19 @@ def chart(samples: Sequence[Sample], field: str) -> Chart:
 
 
 FILTERS = (
-    *(number, counted, size, duration, utc, cut, brief, pretty, reformatted, dump, is_about_tool, tool_arguments),
+    *(
+        number,
+        counted,
+        size,
+        duration,
+        utc,
+        cut,
+        brief,
+        pretty,
+        reformatted,
+        dump,
+        is_about_tool,
+        tool_arguments,
+    ),
     *(in_zone, is_future, asked, waiting_for, in_words, subgraph, with_commands, said, side_by_side, chart),
 )

@@ -18,8 +18,10 @@ from pathlib import Path
 import raftstate
 from raftstate.cli.app import app
 from raftstate.supervisor import LocalCluster
+from raftstate.testing import JobDriver
 from tests.ui import orders, shop
 from tests.ui.browser import Browser, chromium
+from tests.ui.desk import desk
 from tests.ui.serving import close, serving
 
 DOCS = Path(__file__).resolve().parents[2] / "docs" / "operations"
@@ -53,6 +55,17 @@ def keep_busy(store: raftstate.Client, seconds: float) -> None:
         time.sleep(0.1)
 
 
+def ask_for_credit(store: raftstate.Client) -> None:
+    """Run an agent until it waits for an approval."""
+    order = '{"order": 1187, "item": "desk lamp", "cents": 3600}'
+    reply = desk(
+        ("I'm sorry. Let me look at your order.", ("find_order", '{"customer": "ada"}', order)),
+        ("", ("issue_credit", '{"order": 1187, "cents": 3600}', "ask")),
+    )
+    store.queue(reply).add("My lamp arrived broken.", id="m1", owner="ada")
+    JobDriver().run(store, reply, skip=0)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--all", type=Path, metavar="FOLDER")
@@ -78,6 +91,9 @@ def main() -> None:
                 take(browser, server.url, DOCS / "ui-home.png", width=1_000, dark=False)
                 failed = server.url + shop.pages(server)["failed job"]
                 take(browser, failed, DOCS / "ui-run.png", width=1_000, dark=True, height_max=922)
+                ask_for_credit(store)
+                asking = f"{server.url}/job?queue=desk&id=m1"
+                take(browser, asking, DOCS / "ui-dialogue.png", width=1_000, dark=False, height_max=1_040)
                 return
             folder.mkdir(parents=True, exist_ok=True)
             for name, path in shop.pages(server).items():

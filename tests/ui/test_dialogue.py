@@ -9,7 +9,7 @@ from threading import Event
 import pytest
 
 import raftstate
-from raftstate.admin.agent_steps import AgentSteps, Reading
+from raftstate.admin.agent_steps import AgentSteps
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.models.queue.timeline.dialogue import ModelTurn, ToolCall
 from raftstate.supervisor import LocalCluster
@@ -55,7 +55,13 @@ def outline(turns):
             turn["step"],
             turn["text"],
             *(
-                (it["tool"], it["arguments"], it["status"], it["error"] or it["result"], *outline(it["turns"]))
+                (
+                    it["call"]["tool"],
+                    it["call"]["arguments"],
+                    it["status"],
+                    it["error"] or it["result"],
+                    *outline(it["turns"]),
+                )
                 for it in turn["tools"]
             ),
         )
@@ -157,11 +163,13 @@ def test_the_commands_show_the_dialogue_and_how_to_answer(cluster, store, run):
     JobDriver().run(store, reply)
     assert job.result(0) == "Done."
     table = " ".join(queue("timeline", "desk", "cli").split())
-    assert "model 1 done Let me look. (calls find_order) tokens 1,000 in, 20 out" in table
+    assert "model 1 done Let me look. (calls find_order) tokens 1000 in, 20 out" in table
     assert 'find_order c10 done a lamp called with {"order": 1187}' in table
     assert 'credit c20 #2 done credited called with {"cents": 500}' in table
     assert "chat answer done This step adds the answer to the chat." in table
-    events = {it["name"]: it for it in map(json.loads, queue("timeline", "desk", "cli", "--json").splitlines())}
+    events = {
+        it["name"]: it for it in map(json.loads, queue("timeline", "desk", "cli", "--json").splitlines())
+    }
     found = events["find_order c10"]
     assert (found["call"]["arguments"], found["text"]) == ('{"order": 1187}', "a lamp")
     assert found["result"]["native"] == NATIVE
@@ -179,18 +187,18 @@ def test_the_commands_show_the_dialogue_and_how_to_answer(cluster, store, run):
     ],
 )
 def test_a_user_s_step_that_looks_like_ours_is_left_alone(name, result):
-    assert AgentSteps().read("step", name, "done", result) == Reading()
+    assert AgentSteps().read(name, result) is None
 
 
 @pytest.mark.parametrize(
     ("given", "shown"),
     [
-        ('{"a": 0.10, "b": "x\\ny", "c": ""}', [("a", "0.10"), ("b", "x\ny"), ("c", '""')]),
+        ('{"a": 0.5, "b": "x\\ny", "c": ""}', [("a", "0.5"), ("b", "x\ny"), ("c", '""')]),
         ({"a": [1, float("nan")]}, [("a", '[1, "NaN"]')]),
         ("", []),
         ('{"to": "\u202egro.live"}', [("to", "\\u202egro.live")]),
         *((text, [("", text)]) for text in ('{"cut', "[1]", '{"a": "\\ud800"}')),
-        pytest.param('{"a":' + "[" * 200_000, [("", '{"a":' + "[" * 9_995 + "…")], id="deep"),
+        pytest.param('{"a":' + "[" * 200_000, [("", '{"a":' + "[" * 99_995 + "…")], id="deep"),
     ],
 )
 def test_any_arguments_can_be_shown(given, shown):

@@ -10,7 +10,7 @@ import msgspec
 import typer
 
 from raftstate.admin import answers
-from raftstate.admin.agent_steps import AgentSteps
+from raftstate.admin.agent_steps import AgentSteps, agent_result
 from raftstate.cli._shared.common import (
     cell,
     format_time,
@@ -32,6 +32,7 @@ from raftstate.cli.models.queue_work import work
 from raftstate.errors import NotFoundError
 from raftstate.models import Job, Queue, QueueLimits, Wait
 from raftstate.models.queue.diagnosis.hints import hints_for_job
+from raftstate.models.queue.timeline.dialogue import ModelTurn
 
 app = group("queue", "Look at jobs, answer, retry or cancel them, set limits, and run workers.")
 
@@ -40,7 +41,6 @@ _IdArgument = Annotated[str, typer.Argument(help="The job's id.", show_default=F
 _Status = Literal["scheduled", "waiting", "delayed", "running", "done", "dead", "cancelled"]
 _COUNTS = ("waiting", "delayed", "running", "done", "dead", "cancelled", "schedules", "workers")
 _FIELDS = ("id", "status", "data", "tries", "priority", "group", "owner", "key", "cron", "error")
-_ARGUMENTS_SHOWN_MAX = 200
 _LINKS = ("waiting_for", "parent")
 _TIMES = ("created_at", "due_at", "started_at", "ended_at")
 
@@ -149,14 +149,14 @@ def _describe_wait(wait: Wait) -> str:
 @app.command()
 def timeline(options: ClusterOptions, name: QueueArgument, id: _IdArgument) -> None:
     """Show the tries, steps, failed attempts, waits and children of a job. With --json, one per line."""
-    table, after = new_table("began (UTC)", "what", "name", "status", ""), None
-    steps = AgentSteps()
+    table, after, steps = new_table("began (UTC)", "what", "name", "status", ""), None, AgentSteps()
     with options.reader() as client:
         job = _require_job(client.queue(name), id)
         while page := job.timeline(after=after):
             after = page[-1].id
             for each in page:
-                call, text, turn = steps.read(each.kind, each.name, each.status, each.result)
+                text = steps.read(each.name, each.result) if each.kind == "step" else None
+                call = steps.call_of(each.kind, each.name)
                 if options.json:
                     print_json(plain(each) | {"call": plain(call), "text": text})
                     continue
@@ -166,16 +166,16 @@ def timeline(options: ClusterOptions, name: QueueArgument, id: _IdArgument) -> N
                 what += " (dropped)" * each.is_dropped
                 more = short_cell(each.error or text)
                 table.add_row(format_time(each.started_at), what, cell(each.name), each.status, more)
-                if turn is not None:
-                    table.add_row("", "", "", "tokens", f"{turn.input_tokens:,} in, {turn.output_tokens:,} out")
+                if isinstance(turn := agent_result(each.result), ModelTurn):
+                    table.add_row("", "", "", "tokens", f"{turn.input_tokens} in, {turn.output_tokens} out")
                 if call is not None:
-                    table.add_row("", "", "", "called with", short_cell(call.arguments, _ARGUMENTS_SHOWN_MAX))
+                    table.add_row("", "", "", "called with", short_cell(call.arguments, 200))
                 elif each.arguments is not None:
                     table.add_row("", "", "", "called with", cell(each.arguments))
                 for step in each.running:
                     table.add_row(format_time(step.since), "step", cell(step.name), "running", "")
-                    if (call := steps.call_of(step.name)) is not None:
-                        table.add_row("", "", "", "called with", short_cell(call.arguments, _ARGUMENTS_SHOWN_MAX))
+                    if (call := steps.call_of("step", step.name)) is not None:
+                        table.add_row("", "", "", "called with", short_cell(call.arguments, 200))
     if table.rows:
         print_table(table)
 

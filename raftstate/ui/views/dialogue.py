@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from datetime import datetime
-from typing import Any
+import re
 
 import msgspec
 
-from raftstate.admin.agent_steps import AgentSteps
+from raftstate.admin.agent_steps import agent_result
+from raftstate.models import Wait
+from raftstate.models.queue.timeline.dialogue import ModelTurn, ToolCall
 from raftstate.ui.views.notes import Note
-from raftstate.ui.views.picture import Picture, Track
+from raftstate.ui.views.picture import Picture
 
 
 class Approval(msgspec.Struct, frozen=True):
@@ -20,23 +21,18 @@ class Approval(msgspec.Struct, frozen=True):
     """
 
     status: str
-    question: Any
-    asked_at: datetime
-    ended_at: datetime | None
+    wait: Wait
     note: Note | None
 
 
 class ToolUse(msgspec.Struct):
     """A model's call of a tool, and what came of it.
 
-    `arguments`: as the model has sent them. `status`: that of its step or, if that came later, its approval;
-    null: it has neither. `result`: the beginning of what the model got. `turns`: of agents that it has run.
+    `status`: that of its step or, if that came later, its approval; null: it has neither. `result`: the
+    beginning of what the model got. `turns`: those of the agents that the tool has run.
     """
 
-    tool: str
-    id: str
-    arguments: str
-    step: str
+    call: ToolCall
     status: str | None = None
     result: str | None = None
     error: str | None = None
@@ -48,7 +44,6 @@ class Turn(msgspec.Struct, frozen=True):
     """An answer of a model."""
 
     step: str
-    at: datetime | None
     model: str
     text: str
     input_tokens: int
@@ -72,41 +67,30 @@ class Dialogue(msgspec.Struct):
 
 def dialogue_in(picture: Picture, notes: list[Note]) -> Dialogue | None:
     """Return the dialogue; None: the picture has no answer of a model."""
-    dialogue, steps, uses = Dialogue(bool(picture.left_out)), AgentSteps(), dict[str, ToolUse]()
+    dialogue, uses = Dialogue(bool(picture.left_out)), dict[str, ToolUse]()
     for track in picture.tracks:
-        last = track.bars[-1]
-        call, _, turn = steps.read(track.kind, track.name, last.status, track.result)
-        if turn is not None:
+        name, last = track.name, track.bars[-1]
+        if track.kind == "step" and isinstance(turn := agent_result(track.result), ModelTurn):
             dialogue.input_tokens += turn.input_tokens
             dialogue.output_tokens += turn.output_tokens
             dialogue.dropped_turns += track.is_dropped
-        if turn is not None and not track.is_dropped:
-            tools = [ToolUse(each.tool, each.id, each.arguments, each.step) for each in turn.calls]
-            tokens = turn.input_tokens, turn.output_tokens
-            outer = _outer_use(track.name, steps, uses) or dialogue
-            outer.turns.append(Turn(track.name, last.ended_at, turn.model, turn.text, *tokens, tools))
-            uses |= {each.step: each for each in tools}
-        elif call is not None and call.step in uses and not track.is_dropped:
-            use = uses[call.step]
+            if not track.is_dropped:
+                # The name of a turn within a tool begins with that tool's step.
+                prefixes = [name[: end.start()] for end in re.finditer(r"( #\d+)?: ", name)]
+                turns = next((uses[it].turns for it in reversed(prefixes) if it in uses), dialogue.turns)
+                tools = [ToolUse(call) for call in turn.calls]
+                turns.append(Turn(name, turn.model, turn.text, turn.input_tokens, turn.output_tokens, tools))
+                uses |= {each.call.step: each for each in tools}
+        elif track.call is not None and not track.is_dropped and (use := uses.get(track.call.step)):
             use.status, use.result, use.error = last.status, track.text, last.error
             if track.wait is not None:
-                use.approvals.append(_approval(track, track.wait.question, notes))
-                use.status = use.approvals[-1].status
+                if last.status == "done":
+                    use.status = "approved" if track.result is True else "denied"
+                use.approvals.append(Approval(use.status, track.wait, _note_of_answer(track.wait, notes)))
     return dialogue if dialogue.turns or dialogue.dropped_turns else None
 
 
-def _outer_use(name: str, steps: AgentSteps, uses: dict[str, ToolUse]) -> ToolUse | None:
-    """Return the innermost tool in which a turn was made. Its step is a prefix of the turn's name."""
-    while name := name.rpartition(": ")[0]:
-        if (call := steps.call_of(name)) is not None:
-            return uses.get(call.step)
-    return None
-
-
-def _approval(track: Track, question: Any, notes: list[Note]) -> Approval:
-    bar, what = track.bars[-1], f"answered “{track.name}” with "
-    status = ("approved" if track.result is True else "denied") if bar.status == "done" else bar.status
+def _note_of_answer(wait: Wait, notes: list[Note]) -> Note | None:
     # An older note is about a wait that a retry has dropped.
-    fitting = (it for it in notes if it.what.startswith(what) and it.at >= bar.started_at)
-    note = next((each for each in fitting if each.outcome == "done"), None)
-    return Approval(status, question, bar.started_at, bar.ended_at, note)
+    done = (each for each in notes if each.outcome == "done" and each.at >= wait.since)
+    return next((each for each in done if each.what.startswith(f"answered “{wait.name}” with ")), None)

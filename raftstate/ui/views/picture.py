@@ -139,8 +139,8 @@ async def of_job(visitor: Visitor, queue: str, job: JobRecord, rows: int) -> Pic
     ]
     steps = AgentSteps()
     for at, track in enumerate(calls):
-        call, text, _ = steps.read(track.kind, track.name, track.bars[0].status, track.result)
-        calls[at] = replace(track, call=call, text=text)
+        text = steps.read(track.name, track.result) if track.kind == "step" else None
+        calls[at] = replace(track, call=steps.call_of(track.kind, track.name), text=text)
     tries = [replace(_bar(each), worker=each.name) for each in events if each.kind == "try"]
     error = job.failure.text if job.failure is not None and job.status in ("dead", "waiting") else None
     return _picture(Track("tries", "", tries), calls, left_out, None if job.waits else error)
