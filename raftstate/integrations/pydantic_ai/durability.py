@@ -17,9 +17,11 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import copy
+from dataclasses import replace
 from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
 
+from pydantic_ai.capabilities import HandleDeferredToolCalls
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
     BaseDurabilityCapability,
@@ -37,7 +39,8 @@ from xxhash import xxh3_64, xxh3_64_hexdigest
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.retry import RetryingStore
-from raftstate.integrations.pydantic_ai.events import JobWaiter, Waiter, wait_name
+from raftstate.integrations.pydantic_ai.events import JobWaiter, Waiter, deferred_calls, wait_name
+from raftstate.integrations.pydantic_ai.renamed import StoredNames
 from raftstate.models import AsyncJob, AsyncWorkflowRun
 from raftstate.models.base.steps.runner import StepRunner, last_step
 from raftstate.models.base.steps.running import FINISH_S, open_steps
@@ -47,6 +50,7 @@ from raftstate.models.workflow.run import with_store
 
 _counts: WeakKeyDictionary[object, Counter[str]] = WeakKeyDictionary()
 """For each claim, how often agents have used each name. Repeated names get a number."""
+_stored_names: WeakKeyDictionary[object, StoredNames] = WeakKeyDictionary()
 
 
 class _Journal:
@@ -72,6 +76,7 @@ class _Journal:
         self._compare_prompts = compare_prompts
         self.depth = len(open_steps.get())
         self._counts = _counts.setdefault(self.claim, Counter())
+        self._stored_names = _stored_names.setdefault(self.claim, StoredNames())
         self._scopes: dict[str, str] = {}
         """The text in the names of a run's steps, by the run's id; see `scope`."""
         self._failed: dict[str, str] = {}
@@ -123,8 +128,9 @@ class _Journal:
         purpose = f"request of {cache_key[-1].run_id}" if isinstance(id, ModelRequestId) else name
         if purpose in self._failed:
             name = self._failed.pop(purpose)
-        elif (number := self._count(name)) > 1:
-            name = f"{name} #{number}"
+        else:
+            number = self._count(name)
+            name = await self._stored_names.find(self.job_or_run, f"{name} #{number}" if number > 1 else name)
         run = copy(self.run)
         prompt = None
         # A run whose id the user has chosen is not compared.
@@ -153,6 +159,8 @@ class _Journal:
                     " changed the words of the prompt, durable(run, compare_prompts=False) uses the stored"
                     " answer"
                 )
+            if isinstance(id, ModelRequestId) and not id.streaming:
+                return result.get("response", result)  # a stream's result may have more than the response
             return result
         except BaseException:
             self._failed[purpose] = name
@@ -242,7 +250,10 @@ def durable(
     """Within this block, store the results of agents that have `RaftDurability` as steps of a workflow.
 
     Instead of a claimed workflow, a job's function can give its job or context. Then `durable_sleep` and
-    waits for external events free the worker, as `AsyncJob.sleep` does.
+    waits for external events free the worker, as `AsyncJob.sleep` does. A wait for approvals is a question of
+    the job, so True or False can answer it, besides the token. In a new job, prefer `run_agent`.
+
+    A deploy may turn streaming on or off, and move tools between toolsets. It must keep the agent's name.
 
     The code in the block runs again after a crash, and must do the same each time. This includes output
     functions, validators and hooks of agents. The code may also use other steps of the workflow.
@@ -317,6 +328,27 @@ class RaftDurability(BaseDurabilityCapability[Any]):
         nondeterminism_error_types=(FailedPreconditionError,),  # another prompt, or a strict claim
         unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),
     )
+
+    _waiting_handlers: tuple[Any, ...] = ()
+    """The agent's handlers of deferred calls that take a token, and so wait for an answer."""
+
+    def for_agent(self, agent: Any) -> Any:
+        """Return the copy that belongs to an agent."""
+        found: list[Any] = []
+        agent.root_capability.apply(found.append)
+        own = copy(self)
+        own._waiting_handlers = tuple(
+            each for each in found if isinstance(each, HandleDeferredToolCalls) and each.get_ordering()
+        )
+        return super(RaftDurability, own).for_agent(agent)
+
+    def get_ordering(self) -> Any:
+        """Come before the handlers that wait, in order to see their calls."""
+        return replace(super().get_ordering(), wraps=self._waiting_handlers)
+
+    async def handle_deferred_tool_calls(self, ctx: Any, *, requests: Any) -> None:
+        """Note the calls for which the next handler waits. In a job, they become a question."""
+        deferred_calls.set({each.name: requests for each in self._waiting_handlers})
 
     @property
     def in_durable_context(self) -> bool:

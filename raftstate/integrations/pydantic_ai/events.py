@@ -16,6 +16,7 @@ import json
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from hashlib import blake2b
@@ -27,6 +28,7 @@ from pydantic_core import to_jsonable_python
 
 import raftstate
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.integrations._shared.agents.run import shown
 from raftstate.integrations._shared.clients import for_asyncio
 from raftstate.models import AsyncJob, AsyncQueue, AsyncWorkflowRun
 from raftstate.models.base.records import now_ms
@@ -36,6 +38,9 @@ from raftstate.models.codec import codec
 from raftstate.models.workflow.expiry import owned_workflow
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.steps import decode_step, encode_step, step_key
+
+deferred_calls: ContextVar[dict[str, Any] | None] = ContextVar("raftstate_deferred_calls", default=None)
+"""The `DeferredToolRequests` that the current task handles, by the name of the wait for their answer."""
 
 
 async def resolve_external_event(store: raftstate.AsyncClient, token: str, payload: object) -> None:
@@ -165,13 +170,31 @@ class JobWaiter(ExternalEventWaiter):
         started, answer = await _ask(self._journal, [job.queue, job.id], wait, ask, until)
         if answer is not None:
             return answer
-        outcome = await job.receive(
+        requests = (deferred_calls.get() or {}).pop(name, None)
+        message = await job._receive(
             wait_name(_answer_step(wait)),
-            topic=_topic(started["secret"]),
-            timeout=None if started["until"] is None else datetime.fromtimestamp(started["until"], UTC),
-            default=_timeout_outcome(timeout),
+            _topic(started["secret"]),
+            None if started["until"] is None else datetime.fromtimestamp(started["until"], UTC),
+            *_question(requests),
         )
+        outcome = codec.decode(message) if isinstance(message, bytes) else _timeout_outcome(timeout)
+        if isinstance(outcome, bool) and requests is not None:
+            return {"approvals": {call.tool_call_id: outcome for call in requests.approvals}}
         return _payload(outcome)
+
+
+def _question(requests: Any) -> tuple[object, str]:
+    """Return the question for some deferred calls, and the schema of its answer."""
+    if requests is None or not requests.approvals:
+        return None, ""
+    calls = [
+        {"tool": call.tool_name, "arguments": requests.validated_args.get(call.tool_call_id, call.args)}
+        for call in requests.approvals
+    ]
+    tools = ", ".join(dict.fromkeys(call["tool"] for call in calls))
+    question = {"question": f"Allow {tools:.300}?", "calls": shown(json.dumps(calls))}
+    # Yes or no can't give the results of external calls.
+    return question, '{"type":"object","required":["payload"]}' if requests.calls else '{"type":"boolean"}'
 
 
 class Waiter(ExternalEventWaiter):

@@ -37,8 +37,13 @@ class Draft:
         """Let the draft say this text. If it does already, followers notice nothing."""
         chat, question = self._chat, self._question
         head = await chat._head(None)
-        begun = (await chat._unfinished(head, None, None)).get(question)
-        if head and begun and begun.is_draft and await chat._notes(head).text(question, 0, None, None) == text:
+        begun = None if head is None else (await chat._unfinished(head, None, None)).get(question)
+        if (
+            head
+            and begun
+            and begun.is_draft
+            and await chat._notes(head).text(question, 0, None, None) == text
+        ):
             self._attempt, self._offset = begun.attempt, len(text)
             return
         self._attempt, self._offset = secrets.randbits(32) + 1, 0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections import Counter
 from datetime import timedelta
 from decimal import Decimal
@@ -20,7 +19,6 @@ from pydantic_ai import Agent, ApprovalRequired, BinaryContent, ModelRetry, RunC
 from pydantic_ai.capabilities import Capability, HandleDeferredToolCalls
 from pydantic_ai.exceptions import ModelHTTPError
 from pydantic_ai.messages import (
-    ModelMessagesTypeAdapter,
     ModelResponse,
     TextPart,
     ToolCallPart,
@@ -29,6 +27,8 @@ from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from pydantic_ai.toolsets import FunctionToolset
 
 from raftstate.integrations.pydantic_ai import run_agent
+from tests.integrations.dialogues.__main__ import play
+from tests.integrations.dialogues.with_pydantic_ai import plain
 
 
 class Script:
@@ -67,15 +67,6 @@ class Script:
                 yield part[3:]
             else:
                 yield {index: DeltaToolCall(part[0], part[1], tool_call_id=part[2])}
-
-
-def plain(messages):
-    """Return messages as JSON data, without what differs between any two runs."""
-    differing = {"timestamp", "request_timestamp", "duration", "run_id", "conversation_id", "usage"}
-    return json.loads(
-        ModelMessagesTypeAdapter.dump_json(messages),
-        object_hook=lambda fields: {name: it for name, it in fields.items() if name not in differing},
-    )
 
 
 def job_of(agent, *, retries=0, chat=False, **options):
@@ -455,3 +446,9 @@ async def test_the_chat_is_the_owner_s_and_an_export_has_its_history(async_store
     assert "must belong to the job's owner 'bob'" in stranger.error
     await async_store.forget("ada", **({} if async_store.encryption else {"plain": True}))
     assert await chat.length() == 0
+
+
+@pytest.mark.gate
+async def test_random_dialogues_with_kills_and_deploys(async_store):
+    figures, problems = await play(async_store, "pydantic_ai", range(4), 0)
+    assert (problems, figures["kills"] > 0) == ([], True)

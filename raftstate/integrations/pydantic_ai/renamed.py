@@ -1,0 +1,69 @@
+"""Finds the steps of `durable` after a deploy has changed their names.
+
+Those names are Pydantic AI's. They say whether a request was streamed, and which toolset has a tool. Released
+workers look for them, so they must stay. A step that is not stored under its name takes the next unused one
+that differs only in these parts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import defaultdict
+
+from raftstate.models import AsyncJob, AsyncWorkflowRun
+from raftstate.models.queue.timeline.history import History
+
+_REQUEST = re.compile(r"(.*?__model\.request)(?:_stream)?(.*)", re.DOTALL)
+_TOOL = re.compile(
+    r"(.*?)__(?:function_toolset|dynamic_toolset|mcp_server)__.*?\.call_tool(?::(\S*))?( .*)", re.DOTALL
+)
+_NUMBER = re.compile(r" #\d+$")
+
+
+class StoredNames:
+    """The requests and tool calls that earlier runs of a job or a workflow have made."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._unused: dict[str, list[str]] | None = None
+        """Their names in order, by what a deploy doesn't change."""
+
+    async def find(self, run: AsyncWorkflowRun | AsyncJob, name: str) -> str:
+        """Return the name under which a step is stored, or else this one."""
+        lasting, tool = _parts(name)
+        if lasting is None:
+            return name
+        async with self._lock:
+            if self._unused is None:
+                stored, self._unused = await _read_names(run), defaultdict(list)
+                for each in stored:
+                    self._unused[_parts(each)[0] or ""].append(each)
+        unused = self._unused[lasting]
+        renamed = (
+            each
+            for each in unused
+            if _NUMBER.sub("", each) != _NUMBER.sub("", name)
+            and (not tool or _parts(each)[1] in (None, tool))
+        )
+        found = name if name in unused else next(renamed, name)
+        if found in unused:
+            unused.remove(found)
+        return found
+
+
+def _parts(name: str) -> tuple[str | None, str | None]:
+    """Return the lasting part of a name, and its tool. The names of MCP's calls have no tool."""
+    name = _NUMBER.sub("", name)
+    if call := _TOOL.fullmatch(name):
+        return f"{call[1]} tool{call[3]}", call[2]
+    request = _REQUEST.fullmatch(name)
+    return None if request is None else request[1] + request[2], None
+
+
+async def _read_names(run: AsyncWorkflowRun | AsyncJob) -> list[str]:
+    if isinstance(run, AsyncWorkflowRun):
+        return [step.name for step in await run.steps()]
+    with run._run.calling():
+        history = await History.read(run._run.rows, run._run.record, 0, None)
+    return [call.name for call in history.in_order()]
