@@ -30,6 +30,7 @@ _CONTEXT_LINES = 4
 _DUMP_BYTES_MAX = 4_096
 _REVEALED = {code: f"\\u{code:04x}" for code in (*range(0x202A, 0x202F), *range(0x2066, 0x206A))}
 """These characters reorder text. With them, a model could make an argument read as another one."""
+_CALL_FIELDS = {"tool", "arguments"}
 _COMMAND = re.compile(r"\((raftstate [^()]+)\)")
 
 
@@ -199,9 +200,12 @@ def asked(question: object) -> Asked:
     return Asked(question, None) if isinstance(question, str) else Asked("", question)
 
 
-def is_about_tool(question: object) -> bool:
-    """Return whether a question asks for the approval of a tool's call."""
-    return isinstance(question, dict) and question.keys() == {"question", "tool", "arguments"}
+def calls_in(question: object) -> list[dict[str, Any]]:
+    """Return the calls of tools that a question asks about; none if it has anything else to show."""
+    rest = asked(question).rest
+    calls = rest["calls"] if isinstance(rest, dict) and rest.keys() == {"calls"} else [rest]
+    fits = isinstance(calls, list) and all(isinstance(it, dict) and {*it} == _CALL_FIELDS for it in calls)
+    return calls if fits else []
 
 
 def tool_arguments(arguments: object) -> list[tuple[str, str]]:
@@ -276,7 +280,7 @@ FILTERS = (
         pretty,
         reformatted,
         dump,
-        is_about_tool,
+        calls_in,
         tool_arguments,
     ),
     *(in_zone, is_future, asked, waiting_for, in_words, subgraph, with_commands, said, side_by_side, chart),

@@ -93,7 +93,7 @@ def main() -> None:
                 take(browser, failed, DOCS / "ui-run.png", width=1_000, dark=True, height_max=922)
                 ask_for_credit(store)
                 asking = f"{server.url}/job?queue=desk&id=m1"
-                take(browser, asking, DOCS / "ui-dialogue.png", width=1_000, dark=False, height_max=1_040)
+                take(browser, asking, DOCS / "ui-dialogue.png", width=1_000, dark=False, height_max=1_000)
                 return
             folder.mkdir(parents=True, exist_ok=True)
             for name, path in shop.pages(server).items():

@@ -104,7 +104,10 @@ def test_an_approval_says_how_it_has_ended_and_who_has_answered(store, server):
     assert approvals(server, "yes") == [("waiting", None, "waiting", None)]
     answer = {"queue": "desk", "id": "yes", "wait": "approve credit c10", "yes": True}
     will = server.get("job/answer", **answer)["will"]
-    assert will.endswith('the answer to “Allow credit?”, and will go on.\nArguments: {"cents": 500}')
+    assert will.splitlines() == [
+        "Job “yes” will get yes as the answer to “Allow credit?”, and will go on.",
+        '{"tool": "credit", "arguments": {"cents": 500}}',
+    ]
     assert server.post("job/answer", **answer, why="it is fair").status == 200
     jobs["no"].send("approve credit c10", False)
     jobs["late"].wake()
@@ -123,6 +126,21 @@ def test_an_approval_says_how_it_has_ended_and_who_has_answered(store, server):
     jobs["yes"].send("approve credit c10", False)
     assert approvals(server, "yes") == [("denied", None, "denied", None)]
     assert "3,000 in, 60 out, with 2 dropped turns" in server.ask("/job", queue="desk", id="yes").text
+
+
+def test_a_question_shows_several_calls_and_hides_no_other_field(store, server):
+    def card(id, **fields):
+        @raftstate.job(name="desk")
+        async def ask(job: raftstate.AsyncJobContext, text: str) -> None:
+            await job.receive(raftstate.Topic("ok", bool), question={"question": "Allow?", **fields})
+
+        start(store, ask, id)
+        page = server.ask("/job", queue="desk", id=id).text
+        return page.count('class="called"'), "<dt>risk</dt>" in page
+
+    call = {"tool": "mail", "arguments": '{"to": "ada"}'}
+    assert card("two", calls=[call, call]) == (2, False)
+    assert card("more", **call, risk="high") == (0, True)
 
 
 def test_the_sum_of_tokens_says_that_earlier_turns_are_left_out(store, server):

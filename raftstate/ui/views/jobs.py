@@ -109,7 +109,7 @@ async def job(visitor: Visitor, *, queue: Name, id: Name, rows: Rows = ROWS) -> 
         attempts=list(record.history),
         picture=drawn,
         hints=hints,
-        dialogue=drawn and dialogue_in(drawn, notes),
+        dialogue=None if drawn is None else dialogue_in(drawn, notes),
     )
 
 
