@@ -117,7 +117,7 @@ async def of_job(visitor: Visitor, queue: str, job: JobRecord, rows: int) -> Pic
     """Return the picture of a job; None: it has not begun."""
     events, maps, left_out = await overview(JobRows(visitor.store, queue), job, rows)
     children = await asyncio.gather(*(_child_bar(visitor, each) for each in events if each.kind == "child"))
-    bars = iter(children)
+    bars, steps = iter(children), AgentSteps()
     calls = _without_joins(
         Track(
             "map" if each.id in maps else ("step" if each.kind == "attempt" else each.kind),
@@ -137,7 +137,6 @@ async def of_job(visitor: Visitor, queue: str, job: JobRecord, rows: int) -> Pic
         for each in events
         for item in each.running
     ]
-    steps = AgentSteps()
     for at, track in enumerate(calls):
         text = steps.read(track.name, track.result) if track.kind == "step" else None
         calls[at] = replace(track, call=steps.call_of(track.kind, track.name), text=text)
