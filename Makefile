@@ -128,6 +128,10 @@ replays: $(VENV)/.all  ## Replay 3,000 random concurrent jobs on SQLite, and 200
 	@$(PY) -m tests.system.replays --programs 200 --store cluster --first-seed 3000
 	@$(PY) -m tests.system.replays --programs 200 --store postgres --first-seed 3200
 
+.PHONY: dialogues
+dialogues: $(VENV)/.all  ## Play 100 random dialogues on Pydantic AI and the OpenAI Agents SDK, with kills and deploys (five minutes).
+	@$(PY) -m tests.integrations.dialogues
+
 .PHONY: values
 values: $(VENV)/.all  ## Pass the classes of five SDKs through steps and replays, and read values after 2,000 changes of classes.
 	@$(PY) -m tests.system.values

@@ -83,7 +83,7 @@ def test_a_browser_ends_with_the_whole_answer_once(tmp_path: Path, frameworks: N
         def draft() -> str:
             return browser.driver.execute_script("return document.getElementById('draft').textContent")
 
-        work = "raftstate", "queue", "work", framework, "billing"
+        work = "raftstate", "queue", "work", framework
         start("uvicorn", "web:app", "--port", str(port), "--log-level", "warning")
         worker = start(*work)
         browser = stack.enter_context(chromium(tmp_path))
