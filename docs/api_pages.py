@@ -51,7 +51,7 @@ SHARES_CALLS_WITH = {"Together": "Client", "WorkflowRun": "Workflow"}
 USUAL_TIMEOUT = "seconds for each request to the store; None: the client's."
 """What `timeout` means in a call of the client or a model whose docstring doesn't explain it."""
 INTEGRATIONS = {
-    "langgraph": ("RaftSaver", "AsyncRaftSaver", "RaftStore", "RaftCache", "copy_threads"),
+    "langgraph": ("run_graph", "RaftSaver", "AsyncRaftSaver", "RaftStore", "RaftCache", "copy_threads"),
     "openai_agents": ("RaftSession",),
     "pydantic_ai": (
         "RaftDurability",
