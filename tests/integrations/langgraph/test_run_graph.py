@@ -452,7 +452,6 @@ async def test_a_breakpoint_that_shows_only_at_run_time_is_never_passed(async_st
         ((chain(echo), Command(resume=1)), "no Command"),
         ((chain(echo), {}, {"configurable": {"checkpoint_id": "1"}}), "no checkpoint_id"),
         ((chain(echo, interrupt_after=["echo"]), {}), "call interrupt() in a node"),
-        ((around(chain(echo, checkpointer=False)), {}), "remove checkpointer=False"),
         ((around(chain(echo, interrupt_before=["echo"])), {}), "call interrupt() in a node"),
         ((chain(echo), {"said": ["hi"]}), "a name of its own"),
     ],

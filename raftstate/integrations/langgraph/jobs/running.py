@@ -91,8 +91,6 @@ async def run_graph(
     for each in (graph, *dict(graph.get_subgraphs(recurse=True)).values()):
         if getattr(each, "interrupt_before_nodes", ()) or getattr(each, "interrupt_after_nodes", ()):
             raise job._misuse(_BREAKPOINTS, "graph")
-        if each is not graph and getattr(each, "checkpointer", None) is False:  # "sync" makes LangGraph fail
-            raise job._misuse("run_graph needs checkpoints of subgraphs; remove checkpointer=False", "graph")
 
     async def ask(step: str, asked: Question) -> None:
         # The id differs from run to run, so a late answer can't reach a question after `again` or a retry.
@@ -178,11 +176,10 @@ class Turn:
         """Choose the thread and the mark in a step, and return where the thread stood then."""
 
         async def choose() -> tuple[str, str, str | None]:
-            thread = (
-                f"job {idempotency_key()}" if (given := self._names.get("thread_id")) is None else str(given)
-            )
+            mark, given = idempotency_key(), self._names.get("thread_id")
+            thread = f"job {mark}" if given is None else str(given)
             head = await self._saver.aget_tuple(self._config(thread_id=thread))
-            return thread, idempotency_key(), head and head.checkpoint["id"]
+            return thread, mark, head and head.checkpoint["id"]
 
         self._names["thread_id"], self._mark, head = await self._job.step(f"{self._name} begin", choose)
         self._graph = self._graph.with_config(metadata={_MARK: self._mark})
