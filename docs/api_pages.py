@@ -365,7 +365,7 @@ def _definitions(*files: Path) -> dict[str, Any]:
 
 def _integration(module: str, names: tuple[str, ...]) -> Iterator[Entry]:
     path = PACKAGE / "integrations" / module
-    defined = _definitions(*(sorted(path.glob("*.py")) or [path.with_suffix(".py")]))
+    defined = _definitions(*(sorted(path.rglob("*.py")) or [path.with_suffix(".py")]))
     yield Entry(2, f"raftstate.integrations.{module}", "", "")
     for name in names:
         node = defined[name]
