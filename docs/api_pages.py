@@ -51,7 +51,7 @@ SHARES_CALLS_WITH = {"Together": "Client", "WorkflowRun": "Workflow"}
 USUAL_TIMEOUT = "seconds for each request to the store; None: the client's."
 """What `timeout` means in a call of the client or a model whose docstring doesn't explain it."""
 INTEGRATIONS = {
-    "langgraph": ("RaftSaver", "AsyncRaftSaver", "RaftStore", "RaftCache", "copy_threads"),
+    "langgraph": ("run_graph", "RaftSaver", "AsyncRaftSaver", "RaftStore", "RaftCache", "copy_threads"),
     "openai_agents": ("RaftSession",),
     "pydantic_ai": (
         "RaftDurability",
@@ -365,7 +365,7 @@ def _definitions(*files: Path) -> dict[str, Any]:
 
 def _integration(module: str, names: tuple[str, ...]) -> Iterator[Entry]:
     path = PACKAGE / "integrations" / module
-    defined = _definitions(*(sorted(path.glob("*.py")) or [path.with_suffix(".py")]))
+    defined = _definitions(*(sorted(path.rglob("*.py")) or [path.with_suffix(".py")]))
     yield Entry(2, f"raftstate.integrations.{module}", "", "")
     for name in names:
         node = defined[name]
