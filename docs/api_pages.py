@@ -52,7 +52,7 @@ USUAL_TIMEOUT = "seconds for each request to the store; None: the client's."
 """What `timeout` means in a call of the client or a model whose docstring doesn't explain it."""
 INTEGRATIONS = {
     "langgraph": ("RaftSaver", "AsyncRaftSaver", "RaftStore", "RaftCache", "copy_threads"),
-    "openai_agents": ("RaftSession",),
+    "openai_agents": ("run_agent", "RaftSession"),
     "pydantic_ai": (
         "RaftDurability",
         "durable",

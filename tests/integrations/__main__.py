@@ -62,7 +62,7 @@ class Framework(NamedTuple):
 
 FRAMEWORKS = {
     "openai-agents": Framework(
-        "tests/integrations/test_openai_agents.py",
+        "tests/integrations/test_openai_agents*.py",
         source="openai-agents",
         suite=("tests/memory/test_session.py", "tests/memory/test_session_limit.py"),
         plugin="suite_openai_agents",

@@ -18,6 +18,7 @@ import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from hashlib import blake2b
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -98,6 +99,9 @@ class AgentRun:
             suspend_after=_SUSPEND_AFTER_S,
         )
         self._approval_timeout = approval_timeout
+        self._like_this = partial(
+            AgentRun, job, framework, approval_timeout=approval_timeout, model_retries=model_retries
+        )
         self._chat = None if chat is None else Chat(job, chat, framework)
         self._start: Start | None = None
         self._draft: Draft | None = None
@@ -122,6 +126,12 @@ class AgentRun:
                 await self._draft.cut_off()
             except RaftstateError as failed:
                 log.warning("the draft of %s is not marked as cut off: %s", self.job._job._what, failed)
+
+    def nested(self, call: ToolCall) -> AgentRun:
+        """Return the run of an agent that answers a call. Its tools are siblings of this run's tools."""
+        run = self._like_this(name=self.step_of(call))
+        run._open_tools = self._open_tools
+        return run
 
     # ---- the chat
 

@@ -19,16 +19,12 @@ from contextvars import ContextVar
 from itertools import dropwhile, islice, takewhile
 from typing import Any, NamedTuple
 
-try:
-    from agents.memory import (
-        SessionSettings,
-        await_session_mutation,
-        coerce_session_settings,
-        resolve_session_limit,
-    )
-except ModuleNotFoundError as error:
-    # The package is not called like its module, and another one is.
-    raise ModuleNotFoundError("the OpenAI Agents SDK is missing: pip install openai-agents") from error
+from agents.memory import (
+    SessionSettings,
+    await_session_mutation,
+    coerce_session_settings,
+    resolve_session_limit,
+)
 
 import raftstate
 from raftstate._util.logs import hiding_logger
@@ -55,7 +51,7 @@ _COMPACTION = PrivateNames(
 can't tell whether it will be compacted, so each one checks.
 """
 
-log = hiding_logger(__name__)
+log = hiding_logger("raftstate.integrations.openai_agents")
 
 _compacting: ContextVar[tuple[RaftSession, Row | None]] = ContextVar("raftstate_compacting")
 """The session that this task has last read for a compaction, and its newest row at that time."""

@@ -1,0 +1,139 @@
+"""Runs an agent of the OpenAI Agents SDK in a job. `steps` makes its requests and tool calls steps."""
+
+from __future__ import annotations
+
+import json
+from contextlib import AsyncExitStack
+from copy import copy
+from functools import partial
+from typing import Any, Generic
+
+from agents import Agent, ItemHelpers, RunConfig, Runner, RunResult, TResponseInputItem
+from pydantic import TypeAdapter
+from pydantic_core import to_jsonable_python
+from typing_extensions import TypeVar
+
+from raftstate.integrations._shared.agents.run import MODEL_RETRIES, TIMED_OUT, AgentRun, ask_all
+from raftstate.integrations.openai_agents.steps import Steps
+from raftstate.models import AsyncConversation
+from raftstate.models.queue.run.calls import Time
+from raftstate.models.queue.timeline.dialogue import ToolCall
+from raftstate.models.queue.typed.context import AsyncJobContext
+
+Context = TypeVar("Context")
+Out = TypeVar("Out", default=Any)
+
+
+class AgentResult(RunResult, Generic[Out]):
+    """The SDK's `RunResult`. Its output has a type, and it names the user's agents instead of our copies."""
+
+    final_output: Out
+    _users_agent: Agent[Any]
+
+    @property
+    def last_agent(self) -> Agent[Any]:
+        """The agent that has given the output."""
+        return self._users_agent
+
+
+async def run_agent(
+    job: AsyncJobContext,
+    agent: Agent[Context],
+    prompt: str | list[TResponseInputItem],
+    *,
+    context: Context | None = None,
+    output_type: type[Out] | None = None,
+    chat: AsyncConversation | None = None,
+    message_id: str | None = None,
+    name: str = "",
+    stream: bool = True,
+    approval_timeout: Time | None = None,
+    model_retries: int = MODEL_RETRIES,
+    **options: Any,
+) -> AgentResult[Out]:
+    """Run an agent in a job, and return the result of `Runner.run`.
+
+    Each request to the model, each tool call and each handoff is a step, and each approval is a question of
+    the job. The model's text goes to the job's stream. Guardrails and hooks run again in each replay. See
+    "Agents in jobs" in the manual.
+
+    Args:
+        job: the job's context. Its `with_options` apply to the tools, and its `timeout` also to the model.
+        agent: an agent with function tools, MCP servers or hosted tools. It needs nothing of ours.
+        prompt: the user's message, or input items.
+        context: for the tools. A replay doesn't repeat their changes to it.
+        output_type: the type that `final_output` must have. It doesn't change what the model is asked for.
+        chat: the conversation that has the history. It gets the prompt, the growing text, and the answer.
+        message_id: the id of the user's message in the chat. If there is none with this id, it is appended.
+            None: the job's id, if such a message is pending.
+        name: the run's name. A job that runs several agents gives each run its own.
+        stream: ask the model for a stream. With False, its text comes all at once.
+        approval_timeout: how long to wait for an approval, as for `sleep`. Then the call is denied. None: for
+            ever.
+        model_retries: how often to ask the model again after a passing error.
+        options: further arguments of `Runner.run`, such as `run_config` and `max_turns`. `session`,
+            `conversation_id` and a sandbox are refused, because a replay would repeat their effects.
+    """
+    run = AgentRun(
+        job,
+        "openai-agents",
+        name=name,
+        chat=chat,
+        approval_timeout=approval_timeout,
+        model_retries=model_retries,
+    )
+    given = options.pop("run_config", None) or {}
+    config = RunConfig(**given) if isinstance(given, dict) else given
+    for each in ("session", "conversation_id", "sandbox"):
+        if (options | vars(config)).get(each) is not None:
+            raise job._misuse(f"run_agent takes no {each}, because a replay would change it again", each)
+    if not isinstance(prompt, str | list):
+        raise job._misuse(f"prompt must be a str or a list of input items; got {prompt!r:.80}", "prompt")
+    if chat is not None and options.get("previous_response_id"):
+        raise job._misuse("with a chat, give no other history", "chat")
+    origins: dict[int, Any] = {}
+    steps = Steps(run, config, stream, origins)
+    resume = partial(Runner.run, await steps.copy_of(agent), run_config=steps.config, **options)
+    asked = ItemHelpers.input_to_new_input_list(prompt)
+    async with run, AsyncExitStack() as cleanup:
+        if isinstance(given, dict) and "model_provider" not in given:  # as the SDK closes one of its own
+            cleanup.push_async_callback(config.model_provider.aclose)
+        history = [
+            item
+            for each in await run.history(_text_of(asked), message_id)
+            for item in (json.loads(each) if isinstance(each, str) else [{"role": each.role, "content": each.text}])
+        ]
+        result = await resume(history + asked if history else prompt, context=context)
+        while result.interruptions:
+            result = await resume(await _decided(result, origins))
+        if output_type is not None:
+            result.final_output = TypeAdapter(output_type).validate_python(result.final_output)
+        if chat is not None:
+            turn = copy(result)
+            turn.input = asked  # a handoff's filter may have changed the input
+            output = to_jsonable_python(result.final_output, fallback=str, bytes_mode="base64")
+            await run.finish(output, json.dumps(to_jsonable_python(turn.to_input_list())))
+    for item in result.new_items:
+        for each in vars(item).keys() & {"agent", "source_agent", "target_agent"}:
+            setattr(item, each, origins[id(getattr(item, each))][0])
+    result._users_agent, result.__class__ = origins[id(result.last_agent)][0], AgentResult
+    return result  # type: ignore[no-any-return]
+
+
+async def _decided(result: Any, origins: dict[int, Any]) -> Any:
+    """Ask about the open approvals, each in the run of its agent. Return the state to go on with."""
+    state, items = result.to_state(), result.interruptions
+    calls = [(origins[id(it.agent)][1], ToolCall(it.name, it.call_id, it.arguments or "")) for it in items]
+    answers = await ask_all([partial(run.approve, [call]) for run, call in calls])
+    for item, [answer] in zip(items, answers, strict=True):
+        if answer:
+            state.approve(item)
+        else:
+            state.reject(item, rejection_message=TIMED_OUT if answer is None else None)
+    return state
+
+
+def _text_of(items: list[Any]) -> str:
+    contents = [each["content"] for each in items if each.get("role") == "user"]
+    parts = [part for each in contents for part in ([{"text": each}] if isinstance(each, str) else each)]
+    return "\n".join(each["text"] for each in parts if "text" in each)

@@ -1,0 +1,216 @@
+"""Copies agents for one run, so that their requests, tool calls and handoffs are steps.
+
+The SDK has no hook around these, so the copies get proxies. The user's agents stay as they are.
+"""
+
+from __future__ import annotations
+
+from copy import copy
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, NoReturn
+
+from agents import (
+    Agent,
+    ApplyPatchTool,
+    ComputerTool,
+    CustomTool,
+    FunctionTool,
+    LocalShellTool,
+    Model,
+    ModelResponse,
+    RunConfig,
+    RunContextWrapper,
+    RunState,
+    ToolOriginType,
+    Usage,
+    handoff,
+)
+from agents.tool import get_function_tool_origin
+from openai.types.responses import ResponseFunctionToolCall
+
+from raftstate.integrations._shared.agents.run import AgentRun
+from raftstate.integrations.openai_agents import models, tools
+from raftstate.models.queue.timeline.dialogue import ToolCall, ToolResult
+
+_NO_OUTPUT = ToolResult(text="", native="")
+"""The result of a handoff, and of the first step of an agent that is a tool."""
+_ENTER = {"type": "function_call", "name": "raftstate_enter", "call_id": "raftstate_enter", "arguments": "{}"}
+
+
+class _ConfigIsUsed(BaseException):
+    """Passes the tool's handler of errors."""
+
+
+class _Probe(RunConfig):
+    """Ends an agent's run before it begins."""
+
+    def __getattribute__(self, name: str) -> NoReturn:
+        raise _ConfigIsUsed
+
+
+class Steps:
+    """The copies for one run of the SDK. An agent that is a tool has a run of its own for each call.
+
+    Args:
+        run: makes the steps.
+        config: the user's `RunConfig`.
+        stream: whether to ask the models for streams.
+        origins: for the id of each copy, the user's agent and the run. Nested runs add theirs.
+    """
+
+    def __init__(self, run: AgentRun, config: Any, stream: bool, origins: dict[int, Any]) -> None:
+        self._run, self._given, self._stream, self._origins = run, config, stream, origins
+        self._copies: dict[int, Any] = {}
+        self._nested: dict[str, Steps] = {}
+        self._calls: tuple[ToolCall, ...] = ()
+        self.config = copy(config)
+        self.config.model = self._model(config.model)
+        self.config.model_provider = SimpleNamespace(
+            get_model=lambda name: self._model(config.model_provider.get_model(name))
+        )
+
+    def _refuse(self, what: str, advice: str) -> NoReturn:
+        raise self._run.job._misuse(f"run_agent can't make {what} durable; {advice}", "agent")
+
+    async def copy_of(self, agent: Any) -> Any:
+        """Return the copy of an agent. This also copies all agents that it can hand off to."""
+        if id(agent) not in self._copies:
+            own = self._copies[id(agent)] = copy(agent)
+            self._origins[id(own)] = agent, self._run
+
+            async def get_all_tools(ctx: Any) -> list[Any]:  # these include the tools of MCP servers
+                return [self._tool(each) for each in await type(agent).get_all_tools(own, ctx)]
+
+            own.model, own.get_all_tools = self._model(agent.model), get_all_tools
+            own.tools = [self._tool(each) for each in agent.tools]
+            own.handoffs = [await self._handoff(each) for each in agent.handoffs]
+        return self._copies[id(agent)]
+
+    # ---- models
+
+    def _model(self, model: Any) -> Any:
+        return models.ModelProxy(model, self._ask) if isinstance(model, Model) else model
+
+    async def _ask(self, model: Any, request: dict[str, Any]) -> Any:
+        turn = await self._run.model(partial(models.ask, model, request, self._stream))
+        self._calls = turn.calls
+        return models.response_of(turn)
+
+    # ---- tools
+
+    def _tool(self, tool: Any) -> Any:
+        is_local_shell = not isinstance(tool, FunctionTool) and getattr(tool, "executor", None)
+        if is_local_shell or isinstance(tool, ApplyPatchTool | ComputerTool | CustomTool | LocalShellTool):
+            self._refuse(f"the {type(tool).__name__} {tool.name!r}", "use a function tool")
+        if not isinstance(tool, FunctionTool) or type(tool.on_invoke_tool) is tools.InvokerProxy:
+            return tool
+        is_agent = getattr(get_function_tool_origin(tool), "type", None) == ToolOriginType.AGENT_AS_TOOL
+        own = copy(tool)
+        call = partial(self._call_agent if is_agent else self._call_function, tool)
+        # The timeout applies within the step, so that its outcome is stored.
+        own.on_invoke_tool, own.timeout_seconds = tools.InvokerProxy(tool.on_invoke_tool, call), None
+        return own
+
+    async def _call_function(self, tool: Any, ctx: Any, arguments: str) -> Any:
+        async def call() -> ToolResult:
+            return (await tools.call_and_keep(tool, ctx, arguments, self._given))[1]
+
+        return tools.output_of(tool, ctx, await self._run.tool(_call_of(ctx), call))
+
+    # ---- agents as tools
+
+    async def _call_agent(self, tool: Any, ctx: Any, arguments: str) -> Any:
+        """Run the agent outside a step, because the SDK must see its open approvals in each replay.
+
+        Only the `RunConfig` leads into that run, and `as_tool` may have one of its own. So a first step tries
+        which one is used. If it is not ours, then that step is the whole run.
+        """
+
+        async def probe() -> ToolResult:
+            try:
+                output, result = await tools.call_and_keep(tool, ctx, arguments, object.__new__(_Probe))
+            except _ConfigIsUsed:
+                return _NO_OUTPUT
+            if output is None:
+                self._refuse(f"an approval within {tool.name!r}", "call as_tool without run_config=")
+            return result
+
+        async def keep() -> ToolResult:
+            return tools.result_of(tool, ctx, output, [])
+
+        call = _call_of(ctx)
+        if (step := self._run.step_of(call)) not in self._nested:
+            if (result := await self._run.tool(call, probe)).native:
+                return tools.output_of(tool, ctx, result)
+            self._nested[step] = Steps(self._run.nested(call), self._given, self._stream, self._origins)
+            self._nested[step]._enter_by_handoff()
+        output = await tools.invoke(tool, ctx, arguments, run_config=self._nested[step].config)
+        is_interrupted = output is None
+        return None if is_interrupted else tools.output_of(tool, ctx, await self._run.tool(call, keep))
+
+    def _enter_by_handoff(self) -> None:
+        """Answer the run's first request with a handoff to the agent's copy, and leave that out of the input.
+
+        `as_tool` has no way to replace its agent. If the SDK ignored the handoff that we add to its list, the
+        call would fail before any effect.
+        """
+        config, usual = self.config, vars(self.config).copy()
+
+        async def hand_off(agent: Any, model: Any, request: dict[str, Any]) -> Any:
+            vars(config).update(usual)
+            entry = handoff(await self.copy_of(agent), input_filter=lambda data: data.clone(new_items=()))
+            entry.tool_name = _ENTER["name"]
+            request["handoffs"].append(entry)
+            return ModelResponse([ResponseFunctionToolCall.model_validate(_ENTER)], Usage(), None)
+
+        def see_agent(data: Any) -> Any:
+            config.model = models.ModelProxy(_Unused(), partial(hand_off, data.agent))
+            return data.model_data
+
+        config.call_model_input_filter = see_agent
+
+    # ---- handoffs
+
+    async def _handoff(self, given: Any) -> Any:
+        if isinstance(given, Agent):
+            given, target = handoff(given), given
+        elif (target := await _target_of(given)) is None:
+            self._refuse(f"the handoff {given.tool_name!r}", "make it with agents.handoff()")
+        own = handoff(own_target := await self.copy_of(target))
+
+        async def invoke(ctx: Any, arguments: str) -> Any:
+            async def call() -> ToolResult:
+                if await given.on_invoke_handoff(ctx, arguments) is not target:
+                    self._refuse(f"the handoff {given.tool_name!r}", "give it one agent with a unique name")
+                return _NO_OUTPUT
+
+            await self._run.tool(next(each for each in self._calls if each.tool == own.tool_name), call)
+            return own_target
+
+        vars(own).update((name, value) for name, value in vars(given).items() if not name.startswith("_"))
+        own.on_invoke_handoff = invoke
+        return own
+
+
+class _Unused(Model):
+    """Has the defaults of a model that gets no request."""
+
+    get_response = stream_response = None
+
+
+def _call_of(ctx: Any) -> ToolCall:
+    return ToolCall(ctx.tool_call.name, ctx.tool_call_id, "")
+
+
+async def _target_of(given: Any) -> Any:
+    """Return the agent of a handoff without running its callback; None: the handoff doesn't know it.
+
+    The SDK tells it only when it loads a `RunState`. So this loads one in which that agent has an approval.
+    """
+    caller = Agent(f"before {given.agent_name}", handoffs=[given])
+    state = RunState(RunContextWrapper({}), "", caller).to_json()
+    approval = {"agent": {"name": given.agent_name}, "raw_item": _ENTER}
+    state["current_step"] = {"type": "next_step_interruption", "data": {"interruptions": [approval]}}
+    found = (await RunState.from_json(caller, state)).get_interruptions()
+    return found[0].agent if found else None

@@ -1,0 +1,502 @@
+"""`run_agent`: an agent of the OpenAI Agents SDK in a job, with steps, tokens, approvals and a chat."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import Counter
+from datetime import timedelta
+from decimal import Decimal
+
+import pytest
+
+import raftstate
+from raftstate.testing import JobDriver
+
+agents = pytest.importorskip("agents", reason="pip install '.[openai-agents]'")
+
+import httpx2
+from agents import Agent, ModelSettings, RunConfig, RunContextWrapper, Runner, Usage, function_tool, handoff
+from agents.mcp import MCPServer
+from agents.testing import ModelStep, ScriptedModel, assistant_message, function_call
+from mcp import types as mcp_types
+from openai import AsyncOpenAI
+from openai.types.responses.response_output_item import McpApprovalRequest
+from pydantic import BaseModel
+
+from raftstate.integrations.openai_agents import run_agent
+
+agents.set_tracing_disabled(True)
+
+
+class Script(ScriptedModel):
+    """A model that gives these answers in turn. An answer is an error, or has texts and (tool, arguments, id)."""
+
+    def __init__(self, *turns):
+        super().__init__(
+            [it if isinstance(it, Exception | ModelStep) else [*map(item_of, it)] for it in turns],
+            default_usage=Usage(requests=1, input_tokens=7, output_tokens=3, total_tokens=10),
+        )
+
+    @property
+    def requests(self):
+        return [
+            (it.system_instructions, it.input, it.model_settings, [each.name for each in it.tools])
+            + tuple(each.tool_name for each in it.handoffs)
+            for it in self.calls
+        ]
+
+    @property
+    def told(self):
+        return [each["output"] for each in self.last_call.input if "output" in each]
+
+
+def item_of(part):
+    if isinstance(part, tuple):
+        return function_call(part[0], part[1], call_id=part[2])
+    return assistant_message(part) if isinstance(part, str) else part
+
+
+class Busy(Exception):
+    status_code, retry_after = 429, 3600
+
+
+class Receipt(BaseModel):
+    amount: Decimal
+
+
+class Shop(MCPServer):
+    """An MCP server with the tools of the desk."""
+
+    name = "shop"
+
+    def __init__(self, effects):
+        super().__init__(require_approval={"credit": "always"})
+        self.effects = effects
+
+    connect = cleanup = list_prompts = get_prompt = None
+
+    async def list_tools(self, run_context=None, agent=None):
+        return [mcp_types.Tool(name=each, input_schema={"type": "object"}) for each in ("mail", "credit")]
+
+    async def call_tool(self, tool_name, arguments, meta=None):
+        self.effects[tool_name] += 1
+        return mcp_types.CallToolResult(content=[mcp_types.TextContent(type="text", text="ok")])
+
+
+def job_of(agent, *, retries=0, chat=False, **options):
+    @raftstate.job(name="reply", retries=retries, wait=0)
+    async def reply(job: raftstate.AsyncJobContext, text: str) -> str:
+        given = {"chat": job.store.conversation("chat")} if chat else {}
+        reply.result = await run_agent(job, agent, text, **given, **options)
+        return str(reply.result.final_output)
+
+    return reply
+
+
+async def work(store, definition, job=None):
+    job = job or await store.queue(definition).add("go")
+    await JobDriver(replay=True).run_async(store, definition, skip=0)
+    await job.refresh()
+    return job
+
+
+def desk(effects, model, **options):
+    @function_tool
+    async def mail() -> str:
+        effects["mail"] += 1
+        return "sent"
+
+    @function_tool(needs_approval=True)
+    async def credit(cents: int) -> str:
+        effects["credit"] += 1
+        return f"credited {cents}"
+
+    return Agent("desk", model=model, tools=[mail, credit], **options)
+
+
+def desk_script(*more):
+    return Script(["Let me look.", ("mail", "{}", "c1")], [("credit", '{"cents": 5}', "c2")], *more, ["Done."])
+
+
+async def assert_same_as_alone(store, build, **options):
+    """Run what `build` returns alone and in a job, and approve all. Return the job's result and its agent."""
+    once, effects = Counter(), Counter()
+    agent, *scripts = build(once)
+    alone = await Runner.run(agent, "go")
+    while alone.interruptions:
+        state = alone.to_state()
+        for each in alone.interruptions:
+            state.approve(each)
+        alone = await Runner.run(agent, state)
+    agent, *ours = build(effects)
+    before = vars(agent).copy()
+    job = await work(store, reply := job_of(agent, **options))
+    while job.waiting_for:
+        for wait in job.waiting_for:
+            await job.send(wait.topic, True)
+        await work(store, reply, job)
+    await job.result(0)
+    result = reply.result
+    assert ([each.requests for each in ours], effects) == ([each.requests for each in scripts], once)
+    assert (result.final_output, result.to_input_list()) == (alone.final_output, alone.to_input_list())
+    assert result.context_wrapper.usage == alone.context_wrapper.usage
+    assert isinstance(result, agents.RunResult)
+    assert vars(agent) == before
+    return result, agent
+
+
+# ---- approvals
+
+
+@pytest.mark.parametrize("answer", [True, False])
+async def test_an_approval_is_a_question_and_nothing_runs_twice(async_store, answer):
+    effects, script = Counter(), desk_script()
+    job = await work(async_store, reply := job_of(desk(effects, script)))
+    [wait] = job.waiting_for
+    assert wait.question == {"question": "Allow credit?", "tool": "credit", "arguments": {"cents": 5}}
+    await job.send(wait.topic, answer)
+    await work(async_store, reply, job)
+    assert (await job.result(0), effects) == ("Done.", Counter(mail=1, credit=int(answer)))
+    assert script.told == ["sent", "credited 5" if answer else "Tool execution was not approved."]
+    tokens = [(each.source, each.data) async for each in job.events() if each.kind == "token"]
+    assert tokens == [("model 1", "Let me look."), ("model 3", "Done.")]
+
+
+async def test_an_approval_that_times_out_is_denied(async_store):
+    effects, script = Counter(), desk_script()
+    reply = job_of(desk(effects, script), approval_timeout=timedelta(days=3))
+    job = await async_store.queue(reply).add("go")
+    await JobDriver().run_async(async_store, reply)
+    assert (await job.result(0), effects["credit"]) == ("Done.", 0)
+    assert script.told[-1] == "Nobody has approved this call in time."
+
+
+@pytest.mark.parametrize(("arguments", "asks"), [('{"cents": 5}', False), ('{"cents": "500"}', True)])
+async def test_a_policy_does_not_judge_arguments_that_validation_changes(async_store, arguments, asks):
+    async def is_large(ctx, given, id):
+        return given["cents"] == 500
+
+    agent = desk(Counter(), Script([("credit", arguments, "1")], ["Done."]))
+    agent.tools[1].needs_approval = is_large
+    assert bool((await work(async_store, job_of(agent))).waiting_for) == asks
+
+
+async def test_a_hosted_mcp_server_s_approval_is_a_question(async_store):
+    request = McpApprovalRequest(id="r1", name="ship", arguments="{}", server_label="s", type="mcp_approval_request")
+    hosted = agents.HostedMCPTool({"type": "mcp", "server_label": "s", "require_approval": "always"})
+
+    def build(effects):
+        script = Script([request], ["Done."])
+        return Agent("a", model=script, tools=[hosted]), script
+
+    result, _ = await assert_same_as_alone(async_store, build)
+    assert [each["approve"] for each in result.to_input_list() if "approve" in each] == [True]
+
+
+# ---- tools
+
+
+async def test_the_tools_of_an_mcp_server_are_steps(async_store):
+    def build(effects):
+        script = desk_script()
+        return Agent("a", model=script, mcp_servers=[Shop(effects)]), script
+
+    await assert_same_as_alone(async_store, build)
+
+
+@pytest.mark.parametrize("streams", [True, False])
+async def test_a_deploy_that_changes_streaming_tools_and_instructions_repeats_nothing(async_store, streams):
+    effects, script = Counter(), desk_script()
+    versions = [desk(effects, script), Agent("b", model=script, instructions="Hi", mcp_servers=[Shop(effects)])]
+    job = await work(async_store, job_of(versions[streams], stream=streams))
+    await job.send(job.waiting_for[0].topic, True)
+    await work(async_store, job_of(versions[not streams], stream=not streams), job)
+    assert (job.status, effects, len(script.calls)) == ("done", Counter(mail=1, credit=1), 3)
+
+
+@pytest.mark.gate
+async def test_the_model_gets_objects_images_errors_and_timeouts_as_from_the_sdk_alone(async_store):
+    def build(effects):
+        helper = Script(["advice"])
+
+        def tool(name, output, **options):
+            async def call(ctx: RunContextWrapper):
+                effects[name] += 1
+                return await output(ctx) if callable(output) else output
+
+            return function_tool(call, name_override=name, **options)
+
+        tools = [
+            tool("object", {"receipt": Receipt(amount=Decimal("1.50")), "pair": (1, 2**70), "raw": b"\xff"}),
+            tool("none", None),
+            tool("image", [agents.ToolOutputImage(image_url="data:,"), agents.ToolOutputText(text="See")]),
+            tool("broken", lambda ctx: 1 / 0),
+            tool("late", lambda ctx: asyncio.Event().wait(), timeout=0.01),
+            tool("delegate", lambda ctx: delegate(ctx)),
+            tool("schema", Receipt(amount=Decimal(2)), output_type=Receipt),
+        ]
+
+        async def delegate(ctx):
+            config = ctx.run_config
+            return (await Runner.run(Agent("h", model=helper), "?", context=ctx, run_config=config)).final_output
+
+        script = Script([(each.name, "{}", each.name) for each in tools], ['{"amount": "19.90"}'])
+        return Agent("a", model=script, tools=tools, output_type=Receipt), script, helper
+
+    result, _ = await assert_same_as_alone(async_store, build, output_type=Receipt)
+    assert result.final_output == Receipt(amount=Decimal("19.90"))
+
+
+async def test_a_tool_s_object_can_be_the_final_output(async_store):
+    @function_tool
+    def pay() -> Receipt:
+        return Receipt(amount=Decimal("1.50"))
+
+    def build(effects):
+        script = Script([("pay", "{}", "1")])
+        options = {"output_type": Receipt, "tool_use_behavior": "stop_on_first_tool"}
+        return Agent("a", model=script, tools=[pay], **options), script
+
+    await assert_same_as_alone(async_store, build)
+
+
+async def test_an_output_of_another_type_fails_the_try(async_store):
+    job = await work(async_store, job_of(Agent("a", model=Script(["Hi"])), output_type=Receipt))
+    assert "validation error for Receipt" in job.error
+
+
+@pytest.mark.parametrize("nested", [False, True])
+async def test_a_failed_tool_lets_its_sibling_finish_and_runs_again_in_the_next_try(async_store, nested):
+    effects, begun, failed = Counter(), asyncio.Event(), asyncio.Event()
+
+    @function_tool
+    async def slow() -> str:
+        effects["begun"] += 1
+        begun.set()
+        await failed.wait()
+        await asyncio.sleep(0.1)  # a slow service
+        return "ok"
+
+    @function_tool(failure_error_function=None)
+    async def flaky() -> str:
+        effects["flaky"] += 1
+        await begun.wait()
+        if not failed.is_set():
+            failed.set()
+            raise OSError("busy")
+        return "ok"
+
+    if nested:
+        slow = Agent("b", model=Script([("slow", "{}", "3")], ["ok"]), tools=[slow]).as_tool("slow", "")
+    script = Script([("slow", '{"input": "?"}' if nested else "{}", "1"), ("flaky", "{}", "2")], ["Done."])
+    reply = job_of(Agent("a", model=script, tools=[slow, flaky]), retries=1)
+    job = await async_store.queue(reply).add("go")
+    await JobDriver().run_async(async_store, reply)
+    assert (await job.result(0), effects, script.told) == ("Done.", Counter(begun=1, flaky=2), ["ok", "ok"])
+
+
+# ---- several agents
+
+
+@pytest.mark.gate
+async def test_handoffs_in_a_cycle_run_their_callback_once(async_store):
+    def build(effects):
+        first = Script([("transfer_to_desk", '{"amount": 1}', "h1")], ["Bye."])
+        second = Script([("credit", '{"cents": 5}', "c")], [("transfer_to_triage", "{}", "h2")])
+        triage = Agent("triage", model=first)
+        billing = desk(effects, second, handoffs=[triage], model_settings=ModelSettings(tool_choice="required"))
+        noted = lambda ctx, receipt: effects.update([receipt.amount])  # noqa: E731
+        triage.handoffs.append(handoff(billing, on_handoff=noted, input_type=Receipt))
+        return triage, first, second
+
+    result, triage = await assert_same_as_alone(async_store, build)
+    assert result.last_agent is result.new_items[0].agent is triage
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("on_stream", [None, lambda event: None])
+async def test_an_agent_that_is_a_tool_has_steps_and_approvals(async_store, on_stream):
+    async def all_items(result):
+        return json.dumps(result.to_input_list(), sort_keys=True)
+
+    def build(effects):
+        inner, middle = desk_script(), Script([("inner", '{"input": "b"}', "m")], ["Middle."])
+        outer = Script([("middle", '{"input": "a"}', "o")], ["Outer."])
+        clerk = desk(effects, inner, model_settings=ModelSettings(tool_choice="required"))
+        tool = clerk.as_tool("inner", "", all_items, on_stream=on_stream)
+        tool = Agent("middle", model=middle, tools=[tool]).as_tool("middle", "", needs_approval=True)
+        return Agent("outer", model=outer, tools=[tool]), inner, middle, outer
+
+    await assert_same_as_alone(async_store, build)
+
+
+async def test_a_long_pause_within_an_agent_that_is_a_tool_frees_the_worker(async_store):
+    effects, inner = Counter(), Script([("mail", "{}", "1")], Busy(), ["Sent."])
+    outer = Script([("ask", '{"input": "?"}', "1")], ["Done."])
+    reply = job_of(Agent("a", model=outer, tools=[desk(effects, inner).as_tool("ask", "")]))
+    job = await work(async_store, reply)
+    assert [each.kind for each in job.waiting_for] == ["sleep"]
+    await JobDriver().run_async(async_store, reply)
+    assert (await job.result(0), effects, outer.told) == ("Done.", Counter(mail=1), ["Sent."])
+
+
+async def test_an_agent_that_is_a_tool_with_its_own_config_is_one_step_without_approvals(async_store):
+    def build(effects, inner=None):
+        inner = inner or Script([("mail", "{}", "1")], ["Sent."])
+        outer = Script([("ask", '{"input": "?"}', "o")], ["Done."])
+        tool = desk(effects, None).as_tool("ask", "", run_config=RunConfig(model=inner))
+        return Agent("a", model=outer, tools=[tool]), inner, outer
+
+    await assert_same_as_alone(async_store, build)
+    job = await work(async_store, job_of(build(Counter(), desk_script())[0]))
+    assert "an approval within 'ask'" in job.error
+
+
+async def test_a_guardrail_runs_in_each_replay_and_its_tripwire_fails_the_try(async_store):
+    verdicts = [False, True]
+    guardrail = agents.input_guardrail(run_in_parallel=False)(
+        lambda ctx, agent, input: agents.GuardrailFunctionOutput(None, verdicts.pop(0))
+    )
+    effects = Counter()
+    reply = job_of(desk(effects, desk_script(), input_guardrails=[guardrail]))
+    job = await async_store.queue(reply).add("go")
+    await JobDriver().run_async(async_store, reply, skip=0)
+    await job.send("approve credit c2", True)
+    await work(async_store, reply, job)
+    assert ("tripwire" in job.error, effects) == (True, Counter(mail=1))
+
+
+@pytest.mark.parametrize(
+    ("fields", "options", "named"),
+    [
+        ({"tools": [agents.ShellTool(executor=print)]}, {}, "the ShellTool 'shell'"),
+        ({"handoffs": [handoff(Agent("b", tools=[agents.ApplyPatchTool(None)]))]}, {}, "the ApplyPatchTool"),
+        ({"handoffs": [agents.Handoff("route", "", {}, print, "b")]}, {}, "the handoff 'route'"),
+        ({}, {"session": object()}, "takes no session"),
+        ({}, {"conversation_id": "c"}, "takes no conversation_id"),
+        ({}, {"previous_response_id": "r"}, "no other history"),
+    ],
+)
+async def test_what_can_not_be_durable_is_refused_before_any_effect(async_store, fields, options, named):
+    script = Script()
+    job = await work(async_store, job_of(Agent("a", model=script, **fields), chat=True, **options))
+    assert named in job.error
+    assert (script.calls, await async_store.conversation("chat").length()) == ((), 0)
+
+
+# ---- with a chat
+
+
+@pytest.mark.gate
+async def test_a_chat_gives_later_turns_the_sdk_s_items_and_what_people_have_written(async_store):
+    turns = [("mail", "{}", "1")], ["Sent."], ["Bye."]
+    agent = desk(Counter(), alone := Script(*turns))
+    items = (await Runner.run(agent, "go")).to_input_list()
+    human = {"role": "assistant", "content": "Ada here."}
+    await Runner.run(agent, [*items, human, {"role": "user", "content": "go"}])
+    script, chat = Script(*turns), async_store.conversation("chat")
+    await work(async_store, reply := job_of(desk(Counter(), script), chat=True))
+    await chat.append(human, by="ada")
+    await work(async_store, reply)
+    assert script.requests == alone.requests
+    said = [each.content["content"] for each in await chat.messages()]
+    assert said == ["go", "Sent.", "Ada here.", "go", "Bye."]
+
+
+async def test_the_draft_survives_an_approval(async_store):
+    await work(async_store, job_of(desk(Counter(), desk_script()), chat=True))
+    drafts = await async_store.conversation("chat").unfinished()
+    assert [(each.text, each.is_cut_off) for each in drafts] == [("Let me look.", False)]
+
+
+# ---- OpenAI's own client
+
+
+class Api:
+    """OpenAI's API as a transport. It calls `mail`, then fails with `failure`, and then answers."""
+
+    def __init__(self, uses_responses, failure=None):
+        self.bodies, self.failure = [], failure
+        http = httpx2.AsyncClient(transport=httpx2.MockTransport(self.answer))
+        client = AsyncOpenAI(api_key="none", base_url="http://127.0.0.1:1", http_client=http, max_retries=0)
+        self.config = RunConfig(
+            model_provider=agents.OpenAIProvider(openai_client=client, use_responses=uses_responses)
+        )
+
+    def answer(self, request):
+        body = json.loads(request.content)
+        is_first = "sent" not in request.content.decode().split('"')
+        if not is_first and self.failure:
+            failure, self.failure = self.failure, None
+            return failure
+        self.bodies.append(body)
+        whole, events = (self.response if "input" in body else self.completion)(is_first)
+        return sse(*events) if body.get("stream") else httpx2.Response(200, json=whole)
+
+    def response(self, is_first):
+        call = {"type": "function_call", "name": "mail", "arguments": "{}", "call_id": "c1", "id": "f"}
+        thought = {"type": "reasoning", "id": "rs", "summary": [], "encrypted_content": "x", "novel": 1}
+        text = {"type": "output_text", "text": "Done.", "annotations": []}
+        message = {"type": "message", "id": "m", "role": "assistant", "status": "completed", "content": [text]}
+        usage = {"input_tokens": 7, "output_tokens": 3, "total_tokens": 10}
+        usage |= {"input_tokens_details": {"cached_tokens": 2}, "output_tokens_details": {"reasoning_tokens": 1}}
+        whole = {"id": "r", "output": [thought, call] if is_first else [message], "usage": usage}
+        deltas = [{"type": "response.output_text.delta", "delta": it} for it in ("Do", "ne.") if not is_first]
+        return whole, [*deltas, {"type": "response.completed", "response": whole}]
+
+    def completion(self, is_first):
+        call = {"index": 0, "id": "c1", "type": "function", "function": {"name": "mail", "arguments": "{}"}}
+        message = {"role": "assistant"} | ({"tool_calls": [call]} if is_first else {"content": "Done."})
+        common = {"id": "r", "created": 1, "model": "m"}
+        common["usage"] = {"prompt_tokens": 7, "completion_tokens": 3, "total_tokens": 10}
+        choice = {"index": 0, "finish_reason": "tool_calls" if is_first else "stop"}
+        whole = common | {"choices": [choice | {"message": message}]}
+        return whole, [common | {"choices": [choice | {"delta": message}]}]
+
+
+def sse(*events):
+    text = "".join(f"data: {json.dumps(each)}\n\n" for each in events)
+    return httpx2.Response(200, text=text, headers={"content-type": "text/event-stream"})
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("streams", [True, False])
+@pytest.mark.parametrize("uses_responses", [True, False])
+async def test_openai_s_client_sends_the_same_requests_and_we_follow_retry_after(
+    async_store, uses_responses, streams
+):
+    alone = Api(uses_responses)
+    if streams:
+        expected = Runner.run_streamed(desk(Counter(), "gpt-5"), "go", run_config=alone.config)
+        assert [each async for each in expected.stream_events()]
+    else:
+        expected = await Runner.run(desk(Counter(), "gpt-5"), "go", run_config=alone.config)
+    effects, api = Counter(), Api(uses_responses, httpx2.Response(429, headers={"retry-after": "3600"}))
+    reply = job_of(desk(effects, "gpt-5"), run_config=api.config, stream=streams)
+    job = await work(async_store, reply)
+    [wait] = job.waiting_for
+    assert (wait.kind, wait.until - wait.since) == ("sleep", timedelta(hours=1))
+    await JobDriver(replay=True).run_async(async_store, reply)
+    assert (await job.result(0), effects, api.bodies) == ("Done.", Counter(mail=1), alone.bodies)
+    assert reply.result.to_input_list() == expected.to_input_list()
+    assert reply.result.context_wrapper.usage == expected.context_wrapper.usage
+    assert "".join([each.data async for each in job.events() if each.kind == "token"]) == "Done."
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    ("ending", "status"),
+    [
+        ([], "done"),
+        ([{"type": "response.failed", "response": {"error": {"code": "server_error"}}}], "done"),
+        ([{"type": "response.incomplete", "response": {"incomplete_details": {"reason": "length"}}}], "dead"),
+    ],
+)
+async def test_a_stream_that_breaks_is_asked_for_again_if_that_may_help(async_store, ending, status):
+    effects, api = Counter(), Api(True, sse({"type": "response.output_text.delta", "delta": "Never"}, *ending))
+    reply = job_of(desk(effects, None), run_config=api.config)
+    job = await async_store.queue(reply).add("go")
+    await JobDriver().run_async(async_store, reply)
+    await job.refresh()
+    assert (job.status, effects) == (status, Counter(mail=1))
