@@ -13,12 +13,13 @@ import pytest
 import raftstate
 from raftstate.testing import JobDriver
 
-agents = pytest.importorskip("agents", reason="pip install '.[openai-agents]'")
+pytest.importorskip("agents", reason="pip install '.[openai-agents]'")
 
+import agents
 import httpx2
 from agents import Agent, ModelSettings, RunConfig, RunContextWrapper, Runner, Usage, function_tool, handoff
 from agents.mcp import MCPServer
-from agents.testing import ModelStep, ScriptedModel, assistant_message, function_call
+from agents.testing import ScriptedModel, assistant_message, function_call
 from mcp import types as mcp_types
 from openai import AsyncOpenAI
 from openai.types.responses.response_output_item import McpApprovalRequest
@@ -30,19 +31,18 @@ agents.set_tracing_disabled(True)
 
 
 class Script(ScriptedModel):
-    """A model that gives these answers in turn. An answer is an error, or has texts and (tool, arguments, id)."""
+    """A model with these answers. Each is an error, or has texts and (tool, arguments, id)."""
 
     def __init__(self, *turns):
         super().__init__(
-            [it if isinstance(it, Exception | ModelStep) else [*map(item_of, it)] for it in turns],
+            [it if isinstance(it, Exception) else [*map(item_of, it)] for it in turns],
             default_usage=Usage(requests=1, input_tokens=7, output_tokens=3, total_tokens=10),
         )
 
     @property
     def requests(self):
         return [
-            (it.system_instructions, it.input, it.model_settings, [each.name for each in it.tools])
-            + tuple(each.tool_name for each in it.handoffs)
+            (it.system_instructions, it.input, it.model_settings, [each.name for each in it.tools], [each.tool_name for each in it.handoffs])
             for it in self.calls
         ]
 
@@ -57,7 +57,7 @@ def item_of(part):
     return assistant_message(part) if isinstance(part, str) else part
 
 
-class Busy(Exception):
+class BusyError(Exception):
     status_code, retry_after = 429, 3600
 
 
@@ -116,7 +116,9 @@ def desk(effects, model, **options):
 
 
 def desk_script(*more):
-    return Script(["Let me look.", ("mail", "{}", "c1")], [("credit", '{"cents": 5}', "c2")], *more, ["Done."])
+    return Script(
+        ["Let me look.", ("mail", "{}", "c1")], [("credit", '{"cents": 5}', "c2")], *more, ["Done."]
+    )
 
 
 async def assert_same_as_alone(store, build, **options):
@@ -183,14 +185,16 @@ async def test_a_policy_does_not_judge_arguments_that_validation_changes(async_s
 
 
 async def test_a_hosted_mcp_server_s_approval_is_a_question(async_store):
-    request = McpApprovalRequest(id="r1", name="ship", arguments="{}", server_label="s", type="mcp_approval_request")
+    request = McpApprovalRequest(
+        id="r1", name="ship", arguments="{}", server_label="s", type="mcp_approval_request"
+    )
     hosted = agents.HostedMCPTool({"type": "mcp", "server_label": "s", "require_approval": "always"})
 
     def build(effects):
         script = Script([request], ["Done."])
         return Agent("a", model=script, tools=[hosted]), script
 
-    result, _ = await assert_same_as_alone(async_store, build)
+    result, _ = await assert_same_as_alone(async_store, build, stream=False)
     assert [each["approve"] for each in result.to_input_list() if "approve" in each] == [True]
 
 
@@ -208,7 +212,10 @@ async def test_the_tools_of_an_mcp_server_are_steps(async_store):
 @pytest.mark.parametrize("streams", [True, False])
 async def test_a_deploy_that_changes_streaming_tools_and_instructions_repeats_nothing(async_store, streams):
     effects, script = Counter(), desk_script()
-    versions = [desk(effects, script), Agent("b", model=script, instructions="Hi", mcp_servers=[Shop(effects)])]
+    versions = [
+        desk(effects, script),
+        Agent("b", model=script, instructions="Hi", mcp_servers=[Shop(effects)]),
+    ]
     job = await work(async_store, job_of(versions[streams], stream=streams))
     await job.send(job.waiting_for[0].topic, True)
     await work(async_store, job_of(versions[not streams], stream=not streams), job)
@@ -239,7 +246,9 @@ async def test_the_model_gets_objects_images_errors_and_timeouts_as_from_the_sdk
 
         async def delegate(ctx):
             config = ctx.run_config
-            return (await Runner.run(Agent("h", model=helper), "?", context=ctx, run_config=config)).final_output
+            return (
+                await Runner.run(Agent("h", model=helper), "?", context=ctx, run_config=config)
+            ).final_output
 
         script = Script([(each.name, "{}", each.name) for each in tools], ['{"amount": "19.90"}'])
         return Agent("a", model=script, tools=tools, output_type=Receipt), script, helper
@@ -305,7 +314,9 @@ async def test_handoffs_in_a_cycle_run_their_callback_once(async_store):
         first = Script([("transfer_to_desk", '{"amount": 1}', "h1")], ["Bye."])
         second = Script([("credit", '{"cents": 5}', "c")], [("transfer_to_triage", "{}", "h2")])
         triage = Agent("triage", model=first)
-        billing = desk(effects, second, handoffs=[triage], model_settings=ModelSettings(tool_choice="required"))
+        billing = desk(
+            effects, second, handoffs=[triage], model_settings=ModelSettings(tool_choice="required")
+        )
         noted = lambda ctx, receipt: effects.update([receipt.amount])  # noqa: E731
         triage.handoffs.append(handoff(billing, on_handoff=noted, input_type=Receipt))
         return triage, first, second
@@ -331,14 +342,41 @@ async def test_an_agent_that_is_a_tool_has_steps_and_approvals(async_store, on_s
     await assert_same_as_alone(async_store, build)
 
 
-async def test_a_long_pause_within_an_agent_that_is_a_tool_frees_the_worker(async_store):
-    effects, inner = Counter(), Script([("mail", "{}", "1")], Busy(), ["Sent."])
-    outer = Script([("ask", '{"input": "?"}', "1")], ["Done."])
+@pytest.mark.gate
+async def test_two_calls_of_an_agent_that_is_a_tool_ask_at_once_and_get_their_own_answers(async_store):
+    def answer(call):
+        if len(call.input) == 1:
+            return [item_of(("credit", '{"cents": 5}', f"for {call.input[0]['content']}"))]
+        return [item_of(call.input[-1]["output"])]
+
+    effects, inner = Counter(), ScriptedModel([{"responder": answer}] * 4)
+    outer = Script([("ask", json.dumps({"input": each}), each) for each in "ab"], ["Done."])
     reply = job_of(Agent("a", model=outer, tools=[desk(effects, inner).as_tool("ask", "")]))
+    job = await work(async_store, reply)
+    topics = sorted(each.topic for each in job.waiting_for)
+    assert topics == ["approve ask a: credit for a", "approve ask b: credit for b"]
+    for topic, is_allowed in zip(topics, (False, True), strict=True):
+        await job.send(topic, is_allowed)
+        await work(async_store, reply, job)
+    assert (effects, outer.told) == (Counter(credit=1), ["Tool execution was not approved.", "credited 5"])
+
+
+@pytest.mark.parametrize("on_stream", [None, lambda event: None])
+async def test_a_long_pause_within_an_agent_that_is_a_tool_frees_the_worker(async_store, on_stream):
+    @function_tool
+    async def slow() -> str:
+        effects["slow"] += 1
+        await asyncio.sleep(0.2)  # a slow service
+        return "ok"
+
+    effects, inner = Counter(), Script([("mail", "{}", "1")], BusyError(), ["Sent."])
+    outer = Script([("ask", '{"input": "?"}', "1"), ("slow", "{}", "2")], ["Done."])
+    ask = desk(effects, inner).as_tool("ask", "", on_stream=on_stream)
+    reply = job_of(Agent("a", model=outer, tools=[ask, slow]))
     job = await work(async_store, reply)
     assert [each.kind for each in job.waiting_for] == ["sleep"]
     await JobDriver().run_async(async_store, reply)
-    assert (await job.result(0), effects, outer.told) == ("Done.", Counter(mail=1), ["Sent."])
+    assert (await job.result(0), effects, outer.told) == ("Done.", Counter(mail=1, slow=1), ["Sent.", "ok"])
 
 
 async def test_an_agent_that_is_a_tool_with_its_own_config_is_one_step_without_approvals(async_store):
@@ -438,9 +476,18 @@ class Api:
         call = {"type": "function_call", "name": "mail", "arguments": "{}", "call_id": "c1", "id": "f"}
         thought = {"type": "reasoning", "id": "rs", "summary": [], "encrypted_content": "x", "novel": 1}
         text = {"type": "output_text", "text": "Done.", "annotations": []}
-        message = {"type": "message", "id": "m", "role": "assistant", "status": "completed", "content": [text]}
+        message = {
+            "type": "message",
+            "id": "m",
+            "role": "assistant",
+            "status": "completed",
+            "content": [text],
+        }
         usage = {"input_tokens": 7, "output_tokens": 3, "total_tokens": 10}
-        usage |= {"input_tokens_details": {"cached_tokens": 2}, "output_tokens_details": {"reasoning_tokens": 1}}
+        usage |= {
+            "input_tokens_details": {"cached_tokens": 2},
+            "output_tokens_details": {"reasoning_tokens": 1},
+        }
         whole = {"id": "r", "output": [thought, call] if is_first else [message], "usage": usage}
         deltas = [{"type": "response.output_text.delta", "delta": it} for it in ("Do", "ne.") if not is_first]
         return whole, [*deltas, {"type": "response.completed", "response": whole}]
@@ -494,7 +541,10 @@ async def test_openai_s_client_sends_the_same_requests_and_we_follow_retry_after
     ],
 )
 async def test_a_stream_that_breaks_is_asked_for_again_if_that_may_help(async_store, ending, status):
-    effects, api = Counter(), Api(True, sse({"type": "response.output_text.delta", "delta": "Never"}, *ending))
+    effects, api = (
+        Counter(),
+        Api(True, sse({"type": "response.output_text.delta", "delta": "Never"}, *ending)),
+    )
     reply = job_of(desk(effects, None), run_config=api.config)
     job = await async_store.queue(reply).add("go")
     await JobDriver().run_async(async_store, reply)

@@ -101,7 +101,10 @@ FEATURES = {
     "integrations.langgraph.deltas": ("langgraph.graph", open_saver),
     "integrations.langgraph.saver": ("langgraph.graph", open_saver),
     "integrations.langgraph.transcripts": ("langgraph.graph", open_saver),
-    "integrations.openai_agents.session": ("agents", lambda module: module.RaftSession("s", raftstate.connect(URL))),
+    "integrations.openai_agents.session": (
+        "agents",
+        lambda module: module.RaftSession("s", raftstate.connect(URL)),
+    ),
     "integrations.fastmcp": (
         "key_value.aio",
         lambda module: module.RaftKeyValue(raftstate.connect_async(URL)),

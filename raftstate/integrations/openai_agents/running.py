@@ -101,7 +101,9 @@ async def run_agent(
         history = [
             item
             for each in await run.history(_text_of(asked), message_id)
-            for item in (json.loads(each) if isinstance(each, str) else [{"role": each.role, "content": each.text}])
+            for item in (
+                json.loads(each) if isinstance(each, str) else [{"role": each.role, "content": each.text}]
+            )
         ]
         result = await resume(history + asked if history else prompt, context=context)
         while result.interruptions:

@@ -155,20 +155,20 @@ class Steps:
         `as_tool` has no way to replace its agent. If the SDK ignored the handoff that we add to its list, the
         call would fail before any effect.
         """
-        config, usual = self.config, vars(self.config).copy()
+        config, usual, seen = self.config, vars(self.config).copy(), []
 
-        async def hand_off(agent: Any, model: Any, request: dict[str, Any]) -> Any:
+        async def hand_off(model: Any, request: dict[str, Any]) -> Any:
             vars(config).update(usual)
-            entry = handoff(await self.copy_of(agent), input_filter=lambda data: data.clone(new_items=()))
+            entry = handoff(await self.copy_of(seen[0]), input_filter=lambda data: data.clone(new_items=()))
             entry.tool_name = _ENTER["name"]
             request["handoffs"].append(entry)
             return ModelResponse([ResponseFunctionToolCall.model_validate(_ENTER)], Usage(), None)
 
         def see_agent(data: Any) -> Any:
-            config.model = models.ModelProxy(_Unused(), partial(hand_off, data.agent))
+            seen.append(data.agent)
             return data.model_data
 
-        config.call_model_input_filter = see_agent
+        config.model, config.call_model_input_filter = models.ModelProxy(_Unused(), hand_off), see_agent
 
     # ---- handoffs
 
