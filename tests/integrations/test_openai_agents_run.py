@@ -42,7 +42,13 @@ class Script(ScriptedModel):
     @property
     def requests(self):
         return [
-            (it.system_instructions, it.input, it.model_settings, [each.name for each in it.tools], [each.tool_name for each in it.handoffs])
+            (
+                it.system_instructions,
+                it.input,
+                it.model_settings,
+                [each.name for each in it.tools],
+                [each.tool_name for each in it.handoffs],
+            )
             for it in self.calls
         ]
 

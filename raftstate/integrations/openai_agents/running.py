@@ -116,8 +116,7 @@ async def run_agent(
             output = to_jsonable_python(result.final_output, fallback=str, bytes_mode="base64")
             await run.finish(output, json.dumps(to_jsonable_python(turn.to_input_list())))
     for item in result.new_items:
-        for each in vars(item).keys() & {"agent", "source_agent", "target_agent"}:
-            setattr(item, each, origins[id(getattr(item, each))][0])
+        vars(item).update({key: origins[id(it)][0] for key, it in vars(item).items() if id(it) in origins})
     result._users_agent, result.__class__ = origins[id(result.last_agent)][0], AgentResult
     return result  # type: ignore[no-any-return]
 

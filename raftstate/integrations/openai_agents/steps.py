@@ -10,23 +10,8 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
-from agents import (
-    Agent,
-    ApplyPatchTool,
-    ComputerTool,
-    CustomTool,
-    FunctionTool,
-    LocalShellTool,
-    Model,
-    ModelResponse,
-    RunConfig,
-    RunContextWrapper,
-    RunState,
-    ToolOriginType,
-    Usage,
-    handoff,
-)
-from agents.tool import get_function_tool_origin
+from agents import Agent, Model, ModelResponse, RunConfig, RunContextWrapper, RunState, Usage, handoff
+from agents import tool as sdk_tools
 from openai.types.responses import ResponseFunctionToolCall
 
 from raftstate.integrations._shared.agents.run import AgentRun
@@ -35,6 +20,7 @@ from raftstate.models.queue.timeline.dialogue import ToolCall, ToolResult
 
 _NO_OUTPUT = ToolResult(text="", native="")
 """The result of a handoff, and of the first step of an agent that is a tool."""
+_REFUSED = sdk_tools.ApplyPatchTool, sdk_tools.ComputerTool, sdk_tools.CustomTool, sdk_tools.LocalShellTool
 _ENTER = {"type": "function_call", "name": "raftstate_enter", "call_id": "raftstate_enter", "arguments": "{}"}
 
 
@@ -100,12 +86,11 @@ class Steps:
     # ---- tools
 
     def _tool(self, tool: Any) -> Any:
-        is_local_shell = not isinstance(tool, FunctionTool) and getattr(tool, "executor", None)
-        if is_local_shell or isinstance(tool, ApplyPatchTool | ComputerTool | CustomTool | LocalShellTool):
+        if isinstance(tool, _REFUSED) or (isinstance(tool, sdk_tools.ShellTool) and tool.executor):
             self._refuse(f"the {type(tool).__name__} {tool.name!r}", "use a function tool")
-        if not isinstance(tool, FunctionTool) or type(tool.on_invoke_tool) is tools.InvokerProxy:
+        if not isinstance(tool, sdk_tools.FunctionTool) or type(tool.on_invoke_tool) is tools.InvokerProxy:
             return tool
-        is_agent = getattr(get_function_tool_origin(tool), "type", None) == ToolOriginType.AGENT_AS_TOOL
+        is_agent = getattr(sdk_tools.get_function_tool_origin(tool), "type", None) == "agent_as_tool"
         own = copy(tool)
         call = partial(self._call_agent if is_agent else self._call_function, tool)
         # The timeout applies within the step, so that its outcome is stored.
@@ -155,7 +140,8 @@ class Steps:
         `as_tool` has no way to replace its agent. If the SDK ignored the handoff that we add to its list, the
         call would fail before any effect.
         """
-        config, usual, seen = self.config, vars(self.config).copy(), []
+        config, usual = self.config, vars(self.config).copy()
+        seen: list[Any] = []
 
         async def hand_off(model: Any, request: dict[str, Any]) -> Any:
             vars(config).update(usual)

@@ -27,7 +27,7 @@ class InvokerProxy:
     def __init__(self, invoker: Any, call: Callable[[Any, str], Awaitable[Any]]) -> None:
         self._invoker, self._call = invoker, call
 
-    __class__ = property(lambda self: type(self._invoker))  # type: ignore[assignment]
+    __class__ = property(lambda self: type(self._invoker))
 
     def __getattr__(self, name: str) -> Any:
         # With the special names, a copy of the tool would get the real invoker back.
