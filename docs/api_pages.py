@@ -52,8 +52,9 @@ USUAL_TIMEOUT = "seconds for each request to the store; None: the client's."
 """What `timeout` means in a call of the client or a model whose docstring doesn't explain it."""
 INTEGRATIONS = {
     "langgraph": ("run_graph", "RaftSaver", "AsyncRaftSaver", "RaftStore", "RaftCache", "copy_threads"),
-    "openai_agents": ("RaftSession",),
+    "openai_agents": ("run_agent", "RaftSession"),
     "pydantic_ai": (
+        "run_agent",
         "RaftDurability",
         "durable",
         "resolve_external_event",
