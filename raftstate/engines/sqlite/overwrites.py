@@ -65,7 +65,9 @@ class OverwriteCheck:
             try:
                 found = os.fstat(self.database)
                 is_changed = (found.st_mtime_ns, found.st_size) != self._seen_file
-                if not self._is_overwritten and (is_changed or (shares and self._phase() != self._seen_phase)):
+                if not self._is_overwritten and (
+                    is_changed or (shares and self._phase() != self._seen_phase)
+                ):
                     self._compare(found)
                 if shares and self._stamp is not self._shared and self._stamp and not self._is_overwritten:
                     self._share(self._stamp)

@@ -49,8 +49,8 @@ class Pin:
         return bool(_FLOCK.unpack(found)[0] == fcntl.F_UNLCK)
 
     def release(self) -> None:
-        """Call this before the connection closes. The last one unpins the database, so that SQLite can move
-        the WAL into it. An overwritten file must not get that WAL.
+        """Call this before the connection closes. The last one unpins both files, so that SQLite can move the
+        WAL into the database. An overwritten file must not get that WAL.
         """
         _, _, start, length, _ = _FLOCK.unpack(self._probe)
         _lock(self.overwrites.index, fcntl.F_SETLK, fcntl.F_UNLCK, start, length)
@@ -59,6 +59,7 @@ class Pin:
             is_last = all(other.overwrites is not self.overwrites for other in _pins)
             if is_last and not self.overwrites.is_overwritten():
                 _lock(self.overwrites.database, _F_OFD_SETLK, fcntl.F_UNLCK, *_SHARED_RANGE)
+                _lock(self.overwrites.index, _F_OFD_SETLK, fcntl.F_UNLCK, *_INDEX_IN_USE)
 
 
 _pins: WeakKeyDictionary[Pin, tuple[int, int]] = WeakKeyDictionary()
