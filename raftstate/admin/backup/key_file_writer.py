@@ -13,6 +13,7 @@ from raftstate.admin.backup.key_file import KeyFile, has_key_file, newest_key_fi
 from raftstate.admin.backup.layout import FORMAT_WITH_KEYS, BackupRecord, Chain, PlaceNote
 from raftstate.admin.backup.locations import Files, run_to_end
 from raftstate.admin.backup.pending import to_record
+from raftstate.admin.backup.proof import require_all_keys
 from raftstate.client import AsyncClient
 from raftstate.errors import FailedPreconditionError
 from raftstate.protocol.backup_note import KEYS_PREFIX
@@ -28,12 +29,14 @@ class KeyFileWriter:
     _place: PlaceNote
     _writer: int
     """The lock's fencing token."""
-    _confirm_lock: Callable[[], Awaitable[None]]
+    _confirm_lock: Callable[[], Awaitable[object]]
     """Raises if the lock is no longer held."""
     _revision: int = 0
     """The revision of the file that was written last; 0: the place has none."""
     _first_created: int | None = None
     """The revision at which the oldest of its rows was created."""
+    _written: frozenset[bytes] = frozenset()
+    """The keys of its rows."""
     _one_at_a_time: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Two tasks may call `store`: a new base is copied while the old chain gets changes."""
 
@@ -48,15 +51,18 @@ class KeyFileWriter:
             if not records and not await to_thread(has_key_file, self._files):
                 return
             assert scan.revision is not None
-            await self._check_history(records)
+            keys = frozenset(record.key for record in records)
+            if not self._revision or self._written - keys:
+                await require_all_keys(self._client)  # damage must not pass for a `forget`
+            await self._check_history(records, scan.revision)
             await self._confirm_lock()
             await self._client.put(_note_key(self._place.id), b"")
             content = KeyFile(self._place.cluster_id, self._place.id, scan.revision, records)
             await run_to_end(write_key_file, self._files, self._writer, content)
-            self._revision = content.revision
+            self._revision, self._written = content.revision, keys
             self._first_created = min((record.create_revision for record in records), default=None)
 
-    async def _check_history(self, records: list[BackupRecord]) -> None:
+    async def _check_history(self, records: list[BackupRecord], revision: int) -> None:
         """Refuse to overwrite keys that the cluster has lost, rather than deleted."""
         if self._revision and await has_had_keys(self._client, self._place.id, self._revision):
             return
@@ -64,7 +70,8 @@ class KeyFileWriter:
         if old is None or await has_had_keys(self._client, self._place.id, old.revision):
             return
         present = {record.key: record for record in records}
-        if any(present.get(record.key) != record for record in old.records):
+        # A restore takes the copy with the highest revision.
+        if old.revision > revision or any(present.get(record.key) != record for record in old.records):
             raise FailedPreconditionError(
                 f"the cluster did not make the last backup of encryption keys in {self._files.name}: it began"
                 " anew, or went back to an old copy of its data. This run would destroy keys that the backups"

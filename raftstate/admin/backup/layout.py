@@ -78,6 +78,14 @@ class Moment(msgspec.Struct, array_like=True, frozen=True):
     time_ms: int
 
 
+class Mark(msgspec.Struct, frozen=True):
+    """A random value that a backup put under a key at a revision. See `proof`."""
+
+    key: str
+    value: str
+    revision: int
+
+
 class Part(msgspec.Struct, array_like=True, frozen=True):
     """The content of a part.
 
@@ -128,6 +136,10 @@ class Chain(msgspec.Struct, frozen=True, kw_only=True):
         changes: the parts with changes.
         points: the restore points: the last revision of each backup, and when the backup ended.
         keys_revision: the key file must be of this revision or a later one; 0: the chain needs none.
+        mark: a store whose history has it also has the chain's. Its revision is `last` or a later one. None:
+            an earlier release wrote this list. It drops the fields that it doesn't know.
+        base_keys: the store's own count of the keys that the base must have.
+        added_keys: how many more keys the changes create than they delete.
     """
 
     format_version: int = _FIRST_FORMAT
@@ -139,6 +151,9 @@ class Chain(msgspec.Struct, frozen=True, kw_only=True):
     changes: tuple[PartNote, ...] = ()
     points: tuple[Moment, ...] = ()
     keys_revision: int = 0
+    mark: Mark | None = None
+    base_keys: int = 0
+    added_keys: int = 0
 
     @property
     def folder(self) -> str:

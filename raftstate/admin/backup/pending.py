@@ -4,48 +4,88 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from typing import Self
 
 from raftstate.admin.backup.layout import BackupRecord
-from raftstate.client import AsyncWatch, KeyValue, WatchEvent
+from raftstate.admin.backup.proof import LOCKS_PREFIX
+from raftstate.client import AsyncClient, AsyncWatch, KeyValue, WatchEvent
+from raftstate.errors import OutOfRangeError
 from raftstate.protocol.wrapped_keys import PREFIX
 
 _RECORD_BYTES = 250
 """The memory that a record takes besides its key and value."""
-SETTLE_S = 0.1
+_SETTLE_S = 0.1
 """How long to wait until a node says that it has sent all changes of a revision. Usually it takes less."""
 
 
 class PendingChanges:
-    """Changes from the watch that are not stored yet.
+    """Changes from a watch that are not stored yet. Use it in `async with`, and begin with `read_after`.
 
     `revision`: all changes up to this one have arrived. Later changes may be incomplete.
     """
 
-    def __init__(self, revision: int) -> None:
-        self.revision = revision
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+        self._watch: AsyncWatch | None = None
+        self.revision = 0
         self._records: list[BackupRecord] = []
         self.bytes = 0
         """How much memory the changes take."""
         self.keys_revision = 0
         """The revision of the last change to a wrapped key. These changes are not kept."""
 
-    async def wait(self, watch: AsyncWatch, until: float) -> None:
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        if self._watch is not None:
+            await self._watch.close()
+
+    async def read_after(self, revision: int) -> None:
+        """Drop the pending changes, and read the store's history after a revision with a new watch.
+
+        Changes that arrived before the latest mark may be lost ones, if the store went back meanwhile. So
+        they are kept only if the history no longer has them, as after an erase, and the watch never lost its
+        connection. Otherwise a compacted history raises `OutOfRangeError`.
+        """
+        old, new = self._watch, self._client.watch(prefix="", start_revision=revision + 1)
+        try:
+            await new.begin(self._client.timeout_s)
+        except OutOfRangeError:
+            if old is None or old._was_resumed():
+                raise
+            return
+        self._watch, self._records, self.revision = new, [], revision
+        self.bytes = self.keys_revision = 0
+        if old is not None:
+            await old.close()
+
+    async def wait(self, until: float) -> None:
         """Add the next changes from the watch. Wait for them until a time of the event loop's clock.
 
         Raises as the watch.
         """
+        assert self._watch is not None
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until):
-                self._add(await watch.news(self.revision), watch.revision)
+                self._add(await self._watch.news(self.revision), self._watch.revision)
 
-    async def settle(self, watch: AsyncWatch) -> None:
-        """Ask the node whether the last revision is complete.
+    async def settle(self) -> None:
+        """Ask the node whether the last revision is complete, and `wait` for a moment.
 
         Without the question, that only shows when changes of the next revision arrive.
         """
-        if max(self.keys_revision, self._records[-1].mod_revision if self._records else 0) > self.revision:
-            watch.ask_for_progress()
-            await self.wait(watch, asyncio.get_running_loop().time() + SETTLE_S)
+        assert self._watch is not None
+        self._watch.ask_for_progress()
+        await self.wait(asyncio.get_running_loop().time() + _SETTLE_S)
+
+    def has_news(self, revision: int) -> bool:
+        """Return whether more than the locks of backups has changed after a revision, which is stored.
+
+        Otherwise two backups of an idle store would store each other's marks for ever.
+        """
+        is_news = (not each.key.startswith(LOCKS_PREFIX) for each in self._records)
+        return self.keys_revision > revision or any(is_news)
 
     def _add(self, events: list[WatchEvent], revision: int) -> None:
         for event in events:
@@ -56,11 +96,11 @@ class PendingChanges:
                 self.bytes += memory_bytes(len(event.key) + len(event.value), 1)
         self.revision = revision
 
-    def take(self) -> list[BackupRecord]:
-        """Remove and return the changes of complete revisions."""
+    def take(self, last: int) -> list[BackupRecord]:
+        """Remove and return the changes up to a complete revision."""
         records = self._records
         end = len(records)
-        while end and records[end - 1].mod_revision > self.revision:
+        while end and records[end - 1].mod_revision > last:
             end -= 1
         taken, self._records = records[:end], records[end:]
         self.bytes = sum(memory_bytes(len(each.key) + len(each.value), 1) for each in self._records)

@@ -5,7 +5,7 @@ files are called *parts*, and a JSON file, the chain's *list*, names them. `layo
 
 The first backup copies the base: all pairs as of one revision, read page by page from a follower. A watch
 delivers the changes after it. After an interruption, the next backup continues after the last part that a
-JSON file lists.
+JSON file lists. It does so only if `proof` shows that the chain is of this store's past.
 
 Copying a new base can take hours. Meanwhile the old chain still gets all changes.
 """
@@ -30,6 +30,7 @@ from raftstate.admin.backup.key_file_writer import KeyFileWriter
 from raftstate.admin.backup.layout import (
     BackupRecord,
     Chain,
+    Mark,
     Moment,
     Part,
     PartNote,
@@ -39,7 +40,8 @@ from raftstate.admin.backup.layout import (
     pack,
 )
 from raftstate.admin.backup.locations import Files, NoRoomError, run_to_end
-from raftstate.admin.backup.pending import SETTLE_S, PendingChanges, memory_bytes, to_record
+from raftstate.admin.backup.pending import PendingChanges, memory_bytes, to_record
+from raftstate.admin.backup.proof import LOCKS_PREFIX, Marks, count_keys, require_all_changes, require_all_keys
 from raftstate.admin.backup.status_notes import note_success
 from raftstate.admin.backup.times import Times, latest
 from raftstate.client import AsyncClient, AsyncLock
@@ -49,12 +51,10 @@ from raftstate.errors import (
     DeadlineError,
     FailedPreconditionError,
     InvalidArgumentError,
-    LockLostError,
     OutOfRangeError,
     RaftstateError,
 )
 from raftstate.protocol import wrapped_keys
-from raftstate.protocol.backup_note import PREFIX
 
 PART_BYTES = 16 << 20
 """A part is complete when its records take this much memory. So several parts fit into memory, and little is
@@ -91,6 +91,14 @@ class Progress(NamedTuple):
     bytes: int
 
 
+class _Target(NamedTuple):
+    """What a backup copies: the store as of a mark. It existed at `time_ms`, and had so many `keys`."""
+
+    mark: Mark
+    time_ms: int
+    keys: int
+
+
 @dataclass(eq=False)
 class Backup:
     """Takes backups of one cluster into one place. Use `begin_backup`, which locks the place first."""
@@ -111,7 +119,8 @@ class Backup:
 
     def __post_init__(self) -> None:
         files = self._catalog.files
-        self._keys = KeyFileWriter(self._client, files, self._place, self._lock.token, self._confirm_lock)
+        self._marks = Marks(self._client, self._lock, files.name)
+        self._keys = KeyFileWriter(self._client, files, self._place, self._lock.token, self._marks.confirm)
 
     async def take(self, *, full: bool = False, store_s: float = STORE_S) -> Chain:
         """Store everything up to now, and add a restore point.
@@ -126,25 +135,28 @@ class Backup:
         Raises:
             StorageError: the place failed.
             FailedPreconditionError: the place holds later revisions than the cluster, or keys that it lost.
-            LockLostError: the cluster was unreachable for so long that the lock expired.
+            LockLostError: the cluster was unreachable for so long that the lock expired, or it went back.
+            DataLossError: the store is damaged, so that a copy would lack keys.
             OutOfRangeError: the cluster's history was compacted before everything was copied.
             RaftstateError: the cluster did not answer.
         """
-        self._lock.check()
-        target = await self._revision()
+        mark = await self._marks.put()
         # Ask now: storing the changes may take minutes, in which others write.
         time_ms = (await latest(self._client)).time_ms
+        target = _Target(mark, time_ms, await count_keys(self._client, mark.revision))
         try:
             chain = await self._update_newest(target)
         except NoRoomError:
             if not await self._make_room():
                 raise
             chain = await self._update_newest(target)
+        await require_all_keys(self._client)
+        await require_all_changes(self._client)
         try:
             if chain is None:
-                chain = await self._store_up_to(await self._take_base(target, time_ms), target)
+                chain = await self._store_up_to(await self._take_base(target), mark)
             elif full or _needs_new_base(chain):
-                chain = await self._replace(chain, target, time_ms, store_s)
+                chain = await self._replace(chain, target, store_s)
         except (OutOfRangeError, NoRoomError) as error:
             why = error.message
             if isinstance(error, OutOfRangeError):
@@ -170,18 +182,22 @@ class Backup:
         Then the next `take` copies everything again.
         """
         loop = asyncio.get_running_loop()
-        end_at = loop.time() + for_s
-        pending, times = PendingChanges(chain.last), Times(self._client, chain.parts[-1].time_ms)
-        async with self._client.watch(prefix="", start_revision=chain.last + 1) as watch:
-            store_at = loop.time() + store_s
+        end_at, overdue_at = loop.time() + for_s, loop.time() + STORE_S
+        async with PendingChanges(self._client) as pending:
+            await pending.read_after(chain.last)
             while True:
-                self._lock.check()
-                await pending.wait(watch, until=min(store_at, end_at))
+                store_at = min(loop.time() + store_s, end_at)
+                await pending.wait(until=store_at)
+                while loop.time() < store_at and pending.bytes < PART_BYTES:
+                    self._lock.check()
+                    await pending.wait(until=store_at)
                 is_last = loop.time() >= end_at
-                if is_last or loop.time() >= store_at or pending.bytes >= PART_BYTES:
-                    await pending.settle(watch)
-                    chain = await self._add_changes(chain, pending, times)
-                    store_at = loop.time() + store_s
+                is_overdue = pending.revision > chain.last and loop.time() >= overdue_at
+                if pending.has_news(chain.last) or is_overdue or pending.bytes >= PART_BYTES:
+                    chain = await self._store_pending(chain, await self._marks.put(), pending)
+                    overdue_at = loop.time() + STORE_S
+                else:
+                    await self._marks.confirm()  # the watch of a store that went back is silent
                 if is_last:
                     return chain
 
@@ -190,12 +206,12 @@ class Backup:
         self._lock.check()
         return await run_to_end(self._catalog.prune, keep, self._warn)
 
-    async def _update_newest(self, target: int) -> Chain | None:
-        """Replace the key file. Then add all changes up to a revision to the newest chain, and return it.
+    async def _update_newest(self, target: _Target) -> Chain | None:
+        """Replace the key file. Then add all changes up to the target to the newest chain, and return it.
 
         None: there is no chain that can be extended, so everything must be copied.
         """
-        chain = await self._take_over(target)
+        chain = await self._take_over(target.mark.revision)
         await self._keys.store()
         if chain is None:
             return None
@@ -206,14 +222,21 @@ class Backup:
             )
             return None
         try:
-            return await self._store_up_to(chain, target)
+            why = await self._marks.why_unproven(chain)
+            if not why:
+                chain = await self._store_up_to(chain, target.mark)
+                keys = chain.base_keys + chain.added_keys
+                if keys == target.keys:
+                    return chain
+                why = f"has {keys:,} keys, and the store counts {target.keys:,}"
+            self._warn(f"the last backup in {self._catalog.files.name} {why}; everything is copied again")
         except OutOfRangeError:
             self._warn(
                 f"the changes after revision {chain.last:,} were compacted before they were stored, so"
                 " everything is copied again. Back up more often, with --every or --follow, or raise"
                 " history_retention_s"
             )
-        except DataLossError as error:  # in the last part, with which the new changes were to be merged
+        except DataLossError as error:  # in the history, or in the part that the changes were to join
             self._warn(f"{error.message}; everything is copied again")
         return None
 
@@ -225,16 +248,17 @@ class Backup:
         Files that no list names are removed.
 
         Args:
-            revision: the current revision of the cluster.
+            revision: the revision of this backup's mark.
 
         Returns the newest chain, or None if there is none or one of its files is missing or truncated.
 
-        Raises `FailedPreconditionError` if the place holds later revisions than the cluster.
+        Raises `FailedPreconditionError` if the place holds later revisions than the cluster. All releases
+        take the chain with the highest revision for the newest, so a new chain would be overlooked.
         """
         chains, begun = await to_thread(self._catalog.chains), await to_thread(self._catalog.begun)
         chain = chains[-1] if chains else None
         writer = self._lock.token
-        if chain is not None and (chain.last > revision or chain.writer > writer):
+        if chain is not None and (max(chain.last, chain.keys_revision) >= revision or chain.writer > writer):
             raise FailedPreconditionError(
                 f"the cluster is at revision {revision:,}, but {self._catalog.files.name} already holds its"
                 f" revision {max(chain.last, chain.writer):,}: the cluster went back to an old copy of its"
@@ -264,18 +288,18 @@ class Backup:
         return chain
 
     async def _save(self, chain: Chain) -> None:
-        await self._confirm_lock()
+        await self._marks.confirm()
         await run_to_end(self._catalog.save_begun if self._is_provisional else self._catalog.save, chain)
 
     async def _save_begun(self, chain: Chain) -> None:
-        self._lock.check()
+        await self._marks.confirm()
         await run_to_end(self._catalog.save_begun, chain)
 
     async def _remove(self, paths: Collection[str]) -> None:
         # If the lock is held now, it was also held when the last list was saved. So the next holder reads
         # that list, which has none of these files. They may even be removed after the lock is lost.
         if paths:
-            await self._confirm_lock()
+            await self._marks.confirm()
             await run_to_end(self._catalog.remove, paths)
 
     async def _make_room(self) -> bool:
@@ -288,23 +312,9 @@ class Backup:
         await self._remove(paths)
         return bool(paths)
 
-    async def _confirm_lock(self) -> None:
-        """Ask the cluster whether the lock is still held, and raise `LockLostError` if not.
-
-        `AsyncLock.check` alone is not enough: it relies on this machine's clock, which stops while a virtual
-        machine is paused.
-        """
-        self._lock.check()
-        if await self._client.get(self._lock.key) is None:
-            raise LockLostError(f"another backup may be writing to {self._catalog.files.name} by now")
-
-    async def _revision(self) -> int:
-        """Return the cluster's current revision. It includes all writes that were acknowledged before."""
-        return (await self._client.range(prefix=PREFIX, limit=1, keys_only=True)).revision
-
     # ---- the base
 
-    async def _replace(self, chain: Chain, revision: int, time_ms: int, store_s: float) -> Chain:
+    async def _replace(self, chain: Chain, target: _Target, store_s: float) -> Chain:
         """Copy everything again, while the old chain still gets all changes.
 
         The copy stays provisional until it has caught up with the old chain. So the newest chain always has
@@ -315,11 +325,11 @@ class Backup:
         try:
             async with asyncio.TaskGroup() as tasks:
                 extending = tasks.create_task(self._extend_until_cancelled(chain, store_s))
-                new = await copying._catch_up(await copying._take_base(revision, time_ms))
+                new = await copying._catch_up(await copying._take_base(target))
                 extending.cancel()
         except BaseExceptionGroup as failed:
             raise failed.exceptions[0] from None
-        return await copying._store_up_to(new, await self._revision())
+        return await copying._store_up_to(new, await self._marks.put())
 
     async def _extend_until_cancelled(self, chain: Chain, store_s: float) -> None:
         """Add changes to a chain until this task is cancelled."""
@@ -334,28 +344,32 @@ class Backup:
         loop = asyncio.get_running_loop()
         while True:
             began = loop.time()
-            chain = await self._store_up_to(chain, await self._revision())
+            chain = await self._store_up_to(chain, await self._marks.put())
             if loop.time() - began < _CAUGHT_UP_S:
                 return chain
 
-    async def _take_base(self, revision: int, time_ms: int) -> Chain:
-        """Continue an unfinished copy, or else copy all pairs as of a revision that existed at a time."""
+    async def _take_base(self, target: _Target) -> Chain:
+        """Continue an unfinished copy, or else copy all pairs as of the target."""
         begun = await to_thread(self._catalog.begun)
-        if begun is not None and self._keys.are_in_parts_of(begun):
-            await self._remove(await to_thread(self._catalog.files.list, begun.folder))
-        elif begun is not None:
+        if begun is not None:
             try:
-                # Read its changes again, because a part of them may be damaged. If the cluster still has the
-                # base's revision, it also has all changes after it.
-                return await self._continue_base(replace(begun, changes=()))
+                why = await self._marks.why_unproven(begun)
+                if not why:
+                    # Read its changes again, because a part of them may be damaged. If the cluster still has
+                    # the base's revision, it also has all changes after it.
+                    return await self._continue_base(replace(begun, changes=(), added_keys=0))
             except OutOfRangeError:
-                self._warn(
-                    f"the unfinished copy of revision {begun.base_revision:,} is too old to be continued; a"
-                    " new one begins"
-                )
-                await self._remove(await to_thread(self._catalog.files.list, begun.folder))
-        cluster_id, writer = self._place.cluster_id, self._lock.token
-        new = Chain(cluster_id=cluster_id, writer=writer, base_revision=revision, base_time_ms=time_ms)
+                why = "is too old to be continued"
+            self._warn(f"the unfinished copy of revision {begun.base_revision:,} {why}; a new one begins")
+            await self._remove(await to_thread(self._catalog.files.list, begun.folder))
+        new = Chain(
+            cluster_id=self._place.cluster_id,
+            writer=self._lock.token,
+            base_revision=target.mark.revision,
+            base_time_ms=target.time_ms,
+            mark=target.mark,
+            base_keys=target.keys,
+        )
         return await self._continue_base(new)
 
     async def _continue_base(self, chain: Chain) -> Chain:
@@ -378,6 +392,15 @@ class Backup:
             page_size = max(1, min(_PAGE_PAIRS_MAX, PAGE_BYTES * note.records // (note.content_bytes + 1)))
             pair_count = sum(part.records for part in chain.base)
             self._progress(Progress(pair_count, sum(part.content_bytes for part in chain.base)))
+        copied = sum(part.records for part in chain.base)
+        # Count again, because an erase removes a key from the past, too.
+        if copied != chain.base_keys and copied != await count_keys(self._client, chain.base_revision):
+            await self._remove(await to_thread(self._catalog.files.list, chain.folder))
+            raise DataLossError(
+                f"the full copy had {copied:,} keys, and the store counts {chain.base_keys:,}, so the copy was"
+                " dropped. If that happens again, the store is damaged: restore the last backup"
+            )
+        chain = replace(chain, base_keys=copied)
         await self._save(chain)
         return chain
 
@@ -397,35 +420,42 @@ class Backup:
 
     # ---- changes
 
-    async def _store_up_to(self, chain: Chain, revision: int) -> Chain:
-        """Add all changes up to a revision to a chain, and return the extended chain.
+    async def _store_up_to(self, chain: Chain, mark: Mark) -> Chain:
+        """Add all changes up to a mark to a chain, and return the extended chain.
 
         Raises `OutOfRangeError` if changes were compacted before they were read.
         """
-        if revision <= chain.last:
+        if mark.revision <= chain.last:
             return chain
-        pending, times = PendingChanges(chain.last), Times(self._client, chain.parts[-1].time_ms)
-        async with self._client.watch(prefix="", start_revision=chain.last + 1) as watch:
-            while pending.revision < revision:
-                self._lock.check()
-                watch.ask_for_progress()
-                await pending.wait(watch, until=asyncio.get_running_loop().time() + SETTLE_S)
-                if pending.revision >= revision or pending.bytes >= PART_BYTES:
-                    chain = await self._add_changes(chain, pending, times)
+        async with PendingChanges(self._client) as pending:
+            return await self._store_pending(chain, mark, pending)
+
+    async def _store_pending(self, chain: Chain, mark: Mark, pending: PendingChanges) -> Chain:
+        """Do the same as `_store_up_to`, and leave the later changes pending."""
+        times = Times(self._client, chain.parts[-1].time_ms)
+        await pending.read_after(chain.last)
+        while chain.last < mark.revision:
+            self._lock.check()
+            await pending.settle()
+            if pending.revision >= mark.revision or pending.bytes >= PART_BYTES:
+                chain = await self._add_changes(chain, mark, pending, times)
         return chain
 
-    async def _add_changes(self, chain: Chain, pending: PendingChanges, times: Times) -> Chain:
-        """Store the pending changes of all complete revisions as a new part of the chain.
+    async def _add_changes(self, chain: Chain, mark: Mark, pending: PendingChanges, times: Times) -> Chain:
+        """Store the pending changes of all complete revisions up to a mark as a new part of the chain.
 
         Previous parts that are less than twice as large are merged into the new one. This keeps the number of
         parts small, and each change is rewritten only a few times, even if changes are stored every second.
         """
-        last = pending.revision
+        last = min(pending.revision, mark.revision)
         if last <= chain.last:
             return chain
         await self._keys.include(pending.keys_revision)
         first = chain.last + 1
-        records = pending.take()
+        records = pending.take(last)
+        if last == mark.revision and not (records and records[-1].value == mark.value.encode()):
+            raise DataLossError(f"the store's history has lost changes up to revision {last:,}")
+        added_keys = chain.added_keys + sum((each.version == 1) - (each.version == 0) for each in records)
         ttls = await self._ttls_of(records)
         moments, time_ms = await times.take(last)
         kept = chain.changes
@@ -443,7 +473,7 @@ class Backup:
             size += earlier_size
         part = Part(records, ttls, moments)
         note = await self._store(chain, changes_name(last, chain.writer), part, first, last, time_ms)
-        stored = self._keys.stamp(replace(chain, changes=(*kept, note)))
+        stored = self._keys.stamp(replace(chain, changes=(*kept, note), mark=mark, added_keys=added_keys))
         await self._save(stored)
         await self._remove([chain.path(part) for part in chain.changes[len(kept) :]])
         return stored
@@ -517,7 +547,7 @@ async def begin_backup(
             client.read_from(max(followers, key=lambda node: node.applied_index).endpoint)
     catalog = Catalog(files, warn)
     place = await to_thread(catalog.claim, nodes[0].cluster_id)
-    lock = client.lock(PREFIX + f"lock/{place.id}".encode(), ttl=LOCK_TTL_S)
+    lock = client.lock(LOCKS_PREFIX + place.id.encode(), ttl=LOCK_TTL_S)
     try:
         await lock.acquire(LOCK_WAIT_S)
     except DeadlineError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 from datetime import datetime
@@ -38,6 +39,9 @@ from raftstate.supervisor import NODES_DEFAULT, free_ports, is_free
 
 _SESSIONS = pack(("web session",))
 _STORE_URL = re.compile(r"embedded:|(raftstate|etcd|(postgres|sqlite)[\w+]*)://", re.IGNORECASE)
+_URL_AS_PATH = re.compile(r"embedded:|(raftstate|etcd|(postgres|sqlite)[\w+]*):/", re.IGNORECASE)
+"""A path joins the slashes of a URL."""
+_SQLITE_SUFFIXES = (".db", ".db3", ".sqlite", ".sqlite3")
 
 
 class _Target(NamedTuple):
@@ -131,6 +135,7 @@ def restore(
         return
     time_ms = None if time is None else _time_ms(time)
     if folder is not None:
+        _explain_other_engines(source, folder)
         require_node_platform("a restore into DIR", f'{ON_ITS_MACHINE}, or give --into URL --prefix ""')
         # Imported here, because the other commands don't need the store.
         from raftstate.admin.offline.restore import check_target
@@ -169,6 +174,19 @@ def restore(
                 f"{error.message}. To see which revisions can be restored:  {program()} backup verify"
                 f" {catalog.files.name}"
             ) from error
+
+
+def _explain_other_engines(source: str, folder: Path) -> None:
+    """Refuse a DIR that is a store's URL. If it is named like a SQLite file, say how to get one."""
+    command = f'{program()} restore {shlex.quote(source)} --prefix "" --into'
+    if _URL_AS_PATH.match(folder.as_posix()):
+        raise InvalidArgumentError(f"DIR is a folder for a new node; for a URL, run:  {command} URL")
+    if folder.suffix.lower() in _SQLITE_SUFFIXES:
+        typer.echo(
+            f"raftstate: {folder} names a folder for a new node here, not a SQLite file. To get a file, run"
+            f" this with a name that is free:  {command} sqlite:///FILE",
+            err=True,
+        )
 
 
 async def _run_copy(copy: Callable[..., Awaitable[RestoredKeys]], target: _Target) -> RestoredKeys:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -17,7 +18,7 @@ from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client
 from raftstate.config.owner_token import read_owner_token
 from raftstate.config.platforms import ON_ITS_MACHINE, require_node_platform
-from raftstate.errors import ConfigError, RaftstateError
+from raftstate.errors import ConfigError, PermissionDeniedError, RaftstateError, UnauthenticatedError, UnimplementedError
 
 app = group("user", "Manage users: who may call the cluster.")
 roles = group("role", "Manage roles: what their users may do.")
@@ -39,6 +40,21 @@ class UserOptions(ClusterOptions):
             show_default="use the token in RAFTSTATE_TOKEN or RAFTSTATE_TOKEN_FILE",
         ),
     ] = None
+
+    @contextmanager
+    def managing(self) -> Iterator[Client]:
+        """Yield `client`. If the URL's store refuses the owner's token, name both options in the error."""
+        try:
+            with self.client() as client:
+                yield client
+        except (PermissionDeniedError, UnauthenticatedError, UnimplementedError) as error:
+            if self.data is None or self.url is None:
+                raise
+            raise type(error)(
+                f"--data names the node in {self.data}, but this went to the store that --url or RAFTSTATE_URL"
+                f" names; if that is another one, leave out --url, and unset RAFTSTATE_URL. The store said:"
+                f" {error.message}"
+            ) from error
 
     def client(self) -> Client:
         """See `ClusterOptions.client`."""
@@ -80,7 +96,7 @@ def add(
     Args:
         role: Give the user this role. Can be repeated. `admin` has every right.
     """
-    with options.client() as client:
+    with options.managing() as client:
         _print_token(name, client.add_user(name, role or []), options.json)
         with suppress(RaftstateError):  # the user was added, and the token can't be shown again
             if client.users().is_open:
@@ -101,7 +117,7 @@ def rotate(
     Args:
         keep: Keep the old token valid until the next rotation.
     """
-    with options.client() as client:
+    with options.managing() as client:
         token = client.rotate_token(name, keep=keep)
     _print_token(name, token, options.json)
 
@@ -117,7 +133,7 @@ def remove(
     Args:
         last: Remove even the last administrator. Then everybody may do everything.
     """
-    with options.client() as client:
+    with options.managing() as client:
         client.remove_user(name, last=last)
     options.report({"removed": name}, f"removed {name}")
 
@@ -133,7 +149,7 @@ def set_roles(
     Args:
         role: All roles that the user will have.
     """
-    with options.client() as client:
+    with options.managing() as client:
         client.set_user_roles(name, role or [])
     options.report({"name": name, "roles": role or []}, f"{name}: {', '.join(role or []) or 'no role'}")
 
@@ -161,7 +177,7 @@ def set_role(
         rights: All rights of the role: "r PREFIX", "w PREFIX" or "rw PREFIX" for keys with this prefix, or
             members, erase, compact, defragment, transfer-leader, backup, status, users.
     """
-    with options.client() as client:
+    with options.managing() as client:
         client.set_role(name, rights)
     options.report({"name": name, "rights": rights}, f"{name}: {', '.join(rights)}")
 
@@ -169,7 +185,7 @@ def set_role(
 @roles.command("remove")
 def remove_role(options: UserOptions, name: RoleArgument) -> None:
     """Remove a role that no user has."""
-    with options.client() as client:
+    with options.managing() as client:
         client.remove_role(name)
     options.report({"removed": name}, f"removed {name}")
 

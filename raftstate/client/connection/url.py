@@ -134,7 +134,22 @@ def _sqlite_path(url: str, source: str) -> str:
             " directory, sqlite:////var/lib/state.db, or sqlite:///C:/data/state.db",
             field="url",
         )
-    return os.path.realpath(os.path.expanduser(path))
+    return _store_path(path, url, source)
+
+
+def _store_path(name: str, url: str, source: str) -> str:
+    """Return the absolute path of a store's file or folder.
+
+    A space or a carriage return at the end of a URL is easy to miss, and would begin a new, empty store.
+    """
+    path = os.path.realpath(os.path.expanduser(name))
+    if url[-1].isspace() and not os.path.exists(path):
+        raise ConfigError(
+            f"{source} {url!r} ends in {url[-1]!r}, and there is no store with that name; remove it. If the"
+            " URL comes from a file, check its line ends",
+            field="url",
+        )
+    return path
 
 
 def _refuse_secret(url: str, source: str) -> None:
@@ -207,5 +222,5 @@ def _embedded_endpoint(url: str, source: str) -> str:
             split_address(listen)
         except ConfigError as error:
             raise ConfigError(f"{source} {url!r}: {error.message}", field="url") from None
-    path = os.path.realpath(os.path.expanduser(directory))
+    path = _store_path(directory, url, source)
     return EMBEDDED.scheme + path + (f"?listen={listen}" if has_query else "")

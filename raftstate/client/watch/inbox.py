@@ -138,7 +138,8 @@ class Inbox:
         self.events: deque[WatchEvent] = deque()
         self.news = asyncio.Event()
         self.watch_id = 0
-        self.created = False
+        self.created = 0
+        """How often a node has created the watch."""
         self.parked = False
         self.error: RaftstateError | None = None
         self.attempts = 0
@@ -167,7 +168,7 @@ class Inbox:
         """
         if not self.revision:
             self.revision = start_revision
-        self.created = True
+        self.created += 1
         self.attempts = 0
         self.news.set()
 

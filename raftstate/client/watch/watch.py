@@ -222,6 +222,10 @@ class AsyncWatch(HoldsClient):
         if self._watcher is not None:
             self._watcher.ask_for_progress()
 
+    def _was_resumed(self) -> bool:
+        """Return whether the events may have come over more than one stream."""
+        return self._inbox.created > 1
+
     # ---- also for `sync`
 
     def take(self) -> WatchEvent | None:

@@ -130,10 +130,11 @@ async def test_a_restore_by_time_finds_revisions_made_while_a_new_copy_was_prepa
     await take(client, files)
     made, update = [], Backup._update_newest
 
-    async def update_slowly(backup: Backup, target: int) -> Chain | None:
+    async def update_slowly(backup: Backup, target) -> Chain | None:
         chain = await update(backup, target)
         for now_ms[0] in range(START_MS + 60_000, START_MS + 300_000, 60_000):
             made.append((now_ms[0], (await client.put("a", b"")).revision))
+        now_ms[0] += 60_000  # the backup's own writes come later
         return chain
 
     monkeypatch.setattr(Backup, "_update_newest", update_slowly)
@@ -477,10 +478,10 @@ async def test_a_change_is_rewritten_only_a_few_times_if_changes_are_stored_ofte
         await backup.take()
         monkeypatch.setattr(writer, "pack", count)
         for _ in range(64):
-            chain = await backup.take()  # each has a change, because the previous one has put a key
-    assert sum(part.records for part in chain.changes) >= 64
+            chain = await backup.take()  # each has two changes: the previous one's note, and its own mark
+    assert sum(part.records for part in chain.changes) == 128
     assert len(chain.changes) <= 8
-    assert sum(written) <= 64 * 8
+    assert sum(written) <= 128 * 8
 
 
 async def test_a_cancelled_backup_waits_for_its_write_to_end(

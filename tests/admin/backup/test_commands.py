@@ -345,3 +345,15 @@ def test_a_restore_says_that_logouts_are_undone(tmp_path: Path, run: Run) -> Non
     told = done(run("restore", tmp_path / "backup", tmp_path / "restored"))
     assert "logouts since the backup are undone" in told
     assert "session end --all" in told
+
+
+@pytest.mark.gate
+def test_a_restore_into_a_folder_that_is_named_like_a_sqlite_file_says_how_to_get_one(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    done(run("backup", "place", "--url", new_store(tmp_path)))
+    advice = 'restore place --prefix "" --into'
+    assert f"{advice} URL" in done(run("restore", "place", "sqlite:///new.db"), 1)
+    assert sorted(os.listdir()) == ["place", "store"]
+    assert f"{advice} sqlite:///FILE" in done(run("restore", "place", "new.db", "--port", 0))

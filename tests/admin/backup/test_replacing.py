@@ -115,23 +115,18 @@ async def test_an_interrupted_copy_is_continued_by_the_next_backup(
 async def test_an_unfinished_copy_is_continued_if_its_changes_are_damaged(
     client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old, write = await take(client, files), files.write
-
-    def write_damaged(path: str, content: bytes) -> None:
-        is_copy = "/changes" in path and not path.startswith(old.folder)
-        write(path, b"x" * len(content) if is_copy else content)
+    await take(client, files)
 
     async def fail(backup: Backup, chain: Chain) -> Chain:
         raise StorageError("cut short")
 
     with monkeypatch.context() as patch:
-        patch.setattr(files, "write", write_damaged)
         patch.setattr(Backup, "_add_restore_point", fail)
         async with copying(client, files, "/base-") as task:
             await client.put("a", b"1")
     assert "cut short" in str(task.exception())
     begun = Catalog(files).begun()
-    assert begun.changes
+    files.write(begun.path(begun.changes[-1]), b"x" * begun.changes[-1].bytes)
     await client.put("a", b"2")
     chain = await take(client, files, full=True)
     assert chain.base == begun.base

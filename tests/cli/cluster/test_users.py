@@ -102,3 +102,16 @@ def test_the_owner_of_a_node_with_tls_needs_no_certificate(tmp_path: Path, run: 
         cluster.wait_for_leader()
         added = run("user", "add", "root", "--role", "admin", "--data", str(folder))
         assert (added.code, "raftstate_" in added.out.decode()) == (0, True), added.err
+
+
+@pytest.mark.parametrize("other", ["sqlite", "embedded", "node"])
+def test_data_and_the_url_of_another_store_are_refused(
+    node: tuple[str, str], run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path_factory, other: str
+) -> None:
+    elsewhere, address = tmp_path_factory.mktemp("other"), f"127.0.0.1:{free_ports(1)[0]}"
+    urls = {"sqlite": f"sqlite:///{elsewhere}/state.db", "embedded": f"embedded:{elsewhere}", "node": address}
+    with raftstate.connect(f"embedded:{elsewhere}?listen={address}"):
+        monkeypatch.setenv("RAFTSTATE_URL", urls[other])
+        refused = run("user", "add", "alice", "--role", "admin", "--data", node[1])
+    assert (refused.code, refused.out) == (1, b"")
+    assert "the store that --url or RAFTSTATE_URL names" in refused.err

@@ -121,3 +121,14 @@ def test_the_error_about_a_bad_url_from_the_environment_names_the_variable(
 def test_a_url_may_name_the_certificates() -> None:
     assert parse_url("n1:1?tls=/a%20b/c") == (("n1:1",), 0, "/a b/c", None, "")
     assert parse_url("n1:1?cluster=0x7&tls=certs/app") == (("n1:1",), 7, "certs/app", None, "")
+
+
+@pytest.mark.parametrize("end", [" ", "\r"])
+@pytest.mark.parametrize("scheme", ["sqlite:///", "embedded:"])
+def test_a_url_that_ends_in_white_space_needs_a_store_of_that_name(tmp_path, scheme: str, end: str) -> None:
+    (tmp_path / "state").touch()
+    url = f"{scheme}{tmp_path}/state{end}"
+    with pytest.raises(ConfigError, match=r"ends in .*check its line ends"):
+        parse_url(url)
+    (tmp_path / f"state{end}").touch()
+    assert endpoints_of(url) == (url,)

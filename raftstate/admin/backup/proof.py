@@ -1,0 +1,123 @@
+"""Proves that a backup is of the store's own past, and that it lacks no key.
+
+A store that goes back to an old copy keeps its id, and gives out the same revisions again. It may even repeat
+the same writes. So only a random value can tell the two histories apart. A backup puts one, a *mark*, into
+the key of its own lock. Then it reads the store up to the mark's revision, checks that the mark is still
+there, and saves it with the chain. A store whose history has that mark has everything before it, too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+
+from raftstate.admin.backup.layout import Chain, Mark
+from raftstate.client import AsyncClient, AsyncLock, KeyValue, Put, where
+from raftstate.client.connection.engine import SQLITE, engine_of
+from raftstate.errors import DataLossError, LockLostError
+from raftstate.protocol import wrapped_keys
+from raftstate.protocol.backup_note import PREFIX
+from raftstate.protocol.requests import interval_to_read
+
+LOCKS_PREFIX = PREFIX + b"lock/"
+
+
+class Marks:
+    """The marks of one holder of a place's lock. `place`: its name, for messages."""
+
+    def __init__(self, client: AsyncClient, lock: AsyncLock, place: str) -> None:
+        self._client = client
+        self._lock = lock
+        self._place = place
+        self._run = secrets.token_hex(8)
+        """The beginning of all these marks."""
+        self._revision = lock.token
+        """The revision of the latest one. No other program writes the lock's key."""
+        self._one_at_a_time = asyncio.Lock()
+
+    async def put(self) -> Mark:
+        """Put a new mark, if the store still has the previous one. Raises as `confirm`.
+
+        Its revision is above those of all writes that were acknowledged before.
+        """
+        async with self._one_at_a_time:
+            pair, value = await self.confirm(), self._run + secrets.token_hex(8)
+            has_previous = where(pair.key).mod_revision > self._revision - 1
+            put = Put(pair.key, value.encode(), lease=pair.lease)
+            result = await self._client.txn().when(self._lock.held(), has_previous).then(put).commit()
+            if not result.succeeded:
+                raise self._lost()
+            self._revision = result.revision
+            return Mark(pair.key.decode(), value, result.revision)
+
+    async def confirm(self) -> KeyValue:
+        """Return the lock's pair. Raises `LockLostError` if the lock or the latest mark is gone.
+
+        `AsyncLock.check` alone is not enough: it relies on this machine's clock, which stops while a virtual
+        machine is paused.
+        """
+        self._lock.check()
+        revision = self._revision  # another task may put a mark during the read
+        pair = await self._client.get(self._lock.key)
+        if pair is None or pair.create_revision != self._lock.token or pair.mod_revision < revision:
+            raise self._lost()
+        return pair
+
+    async def why_unproven(self, chain: Chain) -> str:
+        """Return why a chain can't be continued. Empty: it is of this store's past.
+
+        Raises `OutOfRangeError` if the chain's mark is compacted.
+        """
+        mark = chain.mark
+        if mark is None:
+            return "is of an earlier release, which did not record whether it is of this store's past"
+        if mark.value.startswith(self._run):
+            return ""  # each later mark has proven it
+        if mark.revision < self._revision:
+            pair = await self._client.get(mark.key, revision=mark.revision)
+            if pair is not None and pair.value == mark.value.encode():
+                return ""
+        return "is not of this store's past: the store went back to an old copy of its data"
+
+    def _lost(self) -> LockLostError:
+        return LockLostError(
+            f"another backup may be writing to {self._place} by now, or the store went back to an old copy of"
+            " its data; run the backup again"
+        )
+
+
+async def count_keys(client: AsyncClient, revision: int) -> int:
+    """Return the store's own count of the keys that a chain must have at a revision: all but wrapped keys."""
+    start, end = interval_to_read(None, None, wrapped_keys.PREFIX)
+    before = await client.range(end=start, revision=revision, count_only=True)
+    after = await client.range(end, revision=revision, count_only=True)
+    return before.count + after.count
+
+
+async def require_all_changes(client: AsyncClient) -> None:
+    """Raise `DataLossError` if a key's last change has vanished from a SQLite file's history.
+
+    A watch passes over such a gap, but a read of the key notices it. Each page is read at the latest
+    revision, so a compaction doesn't disturb this.
+    """
+    start: bytes | None = b"\0"
+    while start and engine_of(client.endpoints) is SQLITE:
+        start = (await client.range(start, keys_only=True, skip_count=True)).next_start
+
+
+async def require_all_keys(client: AsyncClient) -> None:
+    """Raise `DataLossError` if keys have vanished from a SQLite file.
+
+    Damage can hide rows from SQLite's reads and counts alike. But each commit records the number of keys.
+    """
+    while engine_of(client.endpoints) is SQLITE:
+        [status] = await client.status()
+        found = (await client.range(revision=status.revision or None, count_only=True)).count
+        if found >= status.keys:
+            return
+        [later] = await client.status()
+        if later.last_erase_index == status.last_erase_index:  # an erase removes a key from the past, too
+            raise DataLossError(
+                f"the store is damaged: it has recorded {status.keys:,} keys, and finds only {found:,}."
+                " Restore the last backup into a new file"
+            )
