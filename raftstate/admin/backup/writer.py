@@ -13,12 +13,11 @@ Copying a new base can take hours. Meanwhile the old chain still gets all change
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from copy import copy
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple
 
@@ -33,15 +32,20 @@ from raftstate.admin.backup.layout import (
     Mark,
     Moment,
     Part,
-    PartNote,
     PlaceNote,
     base_name,
     changes_name,
-    pack,
 )
 from raftstate.admin.backup.locations import Files, NoRoomError, run_to_end
+from raftstate.admin.backup.part_writer import PartWriter
 from raftstate.admin.backup.pending import PendingChanges, memory_bytes, to_record
-from raftstate.admin.backup.proof import LOCKS_PREFIX, Marks, count_keys, require_all_changes, require_all_keys
+from raftstate.admin.backup.proof import (
+    LOCKS_PREFIX,
+    Marks,
+    count_keys,
+    require_all_changes,
+    require_all_keys,
+)
 from raftstate.admin.backup.status_notes import note_success
 from raftstate.admin.backup.times import Times, latest
 from raftstate.client import AsyncClient, AsyncLock
@@ -112,13 +116,12 @@ class Backup:
     """Called with warnings for the user."""
     _progress: Callable[[Progress], None]
     """Called after each part of a full copy."""
-    _ttls: dict[int, int] = field(default_factory=dict)
-    """The times to live of leases, in ms, by their ids."""
     _is_provisional: bool = False
     """While this is true, chains are saved as unfinished copies, which a restore doesn't see."""
 
     def __post_init__(self) -> None:
         files = self._catalog.files
+        self._parts = PartWriter(self._client, files, self._lock)
         self._marks = Marks(self._client, self._lock, files.name)
         self._keys = KeyFileWriter(self._client, files, self._place, self._lock.token, self._marks.confirm)
 
@@ -320,7 +323,8 @@ class Backup:
         The copy stays provisional until it has caught up with the old chain. So the newest chain always has
         the last stored changes. After an interruption, the next backup continues both.
         """
-        copying = copy(self)  # with its own `_ttls`, because both tasks replace them
+        copying = copy(self)
+        copying._parts = copy(self._parts)
         copying._is_provisional = True
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -380,9 +384,9 @@ class Backup:
             records = await self._read_pairs(start, chain.base_revision, page_size)
             if chain.base and not records:
                 break
-            part = Part(records, await self._ttls_of(records))
+            part = Part(records, await self._parts.ttls_of(records))
             name = base_name(len(chain.base), chain.writer)
-            note = await self._store(
+            note = await self._parts.store(
                 chain, name, part, chain.base_revision, chain.base_revision, chain.base_time_ms
             )
             chain = replace(chain, base=(*chain.base, note))
@@ -397,8 +401,8 @@ class Backup:
         if copied != chain.base_keys and copied != await count_keys(self._client, chain.base_revision):
             await self._remove(await to_thread(self._catalog.files.list, chain.folder))
             raise DataLossError(
-                f"the full copy had {copied:,} keys, and the store counts {chain.base_keys:,}, so the copy was"
-                " dropped. If that happens again, the store is damaged: restore the last backup"
+                f"the full copy had {copied:,} keys, and the store counts {chain.base_keys:,}, so the copy"
+                " was dropped. If that happens again, the store is damaged: restore the last backup"
             )
         chain = replace(chain, base_keys=copied)
         await self._save(chain)
@@ -436,7 +440,10 @@ class Backup:
         await pending.read_after(chain.last)
         while chain.last < mark.revision:
             self._lock.check()
+            known = pending.revision
             await pending.settle()
+            if pending.revision == known:
+                await self._marks.confirm()  # a store that went back may never reach the mark
             if pending.revision >= mark.revision or pending.bytes >= PART_BYTES:
                 chain = await self._add_changes(chain, mark, pending, times)
         return chain
@@ -456,7 +463,7 @@ class Backup:
         if last == mark.revision and not (records and records[-1].value == mark.value.encode()):
             raise DataLossError(f"the store's history has lost changes up to revision {last:,}")
         added_keys = chain.added_keys + sum((each.version == 1) - (each.version == 0) for each in records)
-        ttls = await self._ttls_of(records)
+        ttls = await self._parts.ttls_of(records)
         moments, time_ms = await times.take(last)
         kept = chain.changes
         # One more record, so that the size is not 0 if the revisions changed nothing.
@@ -472,47 +479,11 @@ class Backup:
             kept = kept[:-1]
             size += earlier_size
         part = Part(records, ttls, moments)
-        note = await self._store(chain, changes_name(last, chain.writer), part, first, last, time_ms)
+        note = await self._parts.store(chain, changes_name(last, chain.writer), part, first, last, time_ms)
         stored = self._keys.stamp(replace(chain, changes=(*kept, note), mark=mark, added_keys=added_keys))
         await self._save(stored)
         await self._remove([chain.path(part) for part in chain.changes[len(kept) :]])
         return stored
-
-    # ---- parts
-
-    async def _store(
-        self, chain: Chain, name: str, part: Part, first: int, last: int, time_ms: int
-    ) -> PartNote:
-        """Write a part, and return its entry for the chain's list. See `PartNote` for the arguments."""
-        self._lock.check()
-        records = part.records
-
-        def write() -> PartNote:
-            file = pack(part)
-            self._catalog.files.write(f"{chain.folder}/{name}", file)
-            return PartNote(
-                name=name,
-                first=first,
-                last=last,
-                records=len(records),
-                bytes=len(file),
-                content_bytes=sum(len(record.key) + len(record.value) for record in records),
-                sha256=hashlib.sha256(file).hexdigest(),
-                time_ms=time_ms,
-                last_key=records[-1].key.hex() if records else "",
-            )
-
-        return await run_to_end(write)
-
-    async def _ttls_of(self, records: Iterable[BackupRecord]) -> dict[int, int]:
-        """Return the times to live, in ms, of the leases that records name. Leases that ended before this
-        could read them are left out.
-        """
-        lease_ids = {record.lease for record in records} - {0}
-        if lease_ids - self._ttls.keys():
-            present = {lease.id: round(lease.ttl_s * 1_000) for lease in await self._client.leases()}
-            self._ttls = {id: ttl for id, ttl in self._ttls.items() if id in lease_ids} | present
-        return {id: self._ttls[id] for id in sorted(lease_ids) if id in self._ttls}
 
 
 @asynccontextmanager

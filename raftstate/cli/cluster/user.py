@@ -18,7 +18,12 @@ from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client
 from raftstate.config.owner_token import read_owner_token
 from raftstate.config.platforms import ON_ITS_MACHINE, require_node_platform
-from raftstate.errors import ConfigError, PermissionDeniedError, RaftstateError, UnauthenticatedError, UnimplementedError
+from raftstate.errors import (
+    ConfigError,
+    PermissionDeniedError,
+    RaftstateError,
+    UnauthenticatedError,
+)
 
 app = group("user", "Manage users: who may call the cluster.")
 roles = group("role", "Manage roles: what their users may do.")
@@ -47,13 +52,14 @@ class UserOptions(ClusterOptions):
         try:
             with self.client() as client:
                 yield client
-        except (PermissionDeniedError, UnauthenticatedError, UnimplementedError) as error:
-            if self.data is None or self.url is None:
+        except RaftstateError as error:
+            is_refused = isinstance(error, PermissionDeniedError | UnauthenticatedError)
+            if self.data is None or self.url is None or not (is_refused or error.field == "token"):
                 raise
             raise type(error)(
-                f"--data names the node in {self.data}, but this went to the store that --url or RAFTSTATE_URL"
-                f" names; if that is another one, leave out --url, and unset RAFTSTATE_URL. The store said:"
-                f" {error.message}"
+                f"--data names the node in {self.data}, but the store that --url or RAFTSTATE_URL names does"
+                " not take that node's token; if it is another store, leave out --url, and unset"
+                f" RAFTSTATE_URL. Its answer: {error.message}"
             ) from error
 
     def client(self) -> Client:

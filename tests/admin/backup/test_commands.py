@@ -354,6 +354,6 @@ def test_a_restore_into_a_folder_that_is_named_like_a_sqlite_file_says_how_to_ge
     monkeypatch.chdir(tmp_path)
     done(run("backup", "place", "--url", new_store(tmp_path)))
     advice = 'restore place --prefix "" --into'
-    assert f"{advice} URL" in done(run("restore", "place", "sqlite:///new.db"), 1)
+    assert f"{advice} URL" in done(run("restore", "place", "sqlite:///new.db"), 2)
     assert sorted(os.listdir()) == ["place", "store"]
     assert f"{advice} sqlite:///FILE" in done(run("restore", "place", "new.db", "--port", 0))

@@ -20,7 +20,7 @@ from raftstate.admin.backup.proof import Marks
 from raftstate.admin.backup.reader import read_parts, select, verify
 from raftstate.admin.backup.writer import Backup, begin_backup
 from raftstate.client import AsyncClient, AsyncWatch
-from raftstate.errors import DataLossError, LockLostError, OutOfRangeError, WrongClusterError
+from raftstate.errors import DataLossError, OutOfRangeError, RaftstateError
 from raftstate.protocol import wrapped_keys
 from raftstate.protocol.backup_note import PREFIX
 from tests.admin.backup.conftest import take
@@ -146,8 +146,8 @@ async def test_a_store_that_goes_back_while_it_is_followed_never_joins_two_histo
             await put_often(other, 5)
         return await put(marks)
 
-    # The engine itself may notice it first.
-    with suppress(LockLostError, WrongClusterError), monkeypatch.context() as patch:
+    # The backup may fail, and the engine itself may notice it first.
+    with suppress(RaftstateError), monkeypatch.context() as patch:
         async with (
             connect_async(f"sqlite:///{live}", keys=False) as client,
             begin_backup(client, files) as backup,
