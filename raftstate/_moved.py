@@ -57,6 +57,9 @@ _TABLE = """
     models.job                             models.queue.job
     models.job_following                   models.queue.follow
     models.job_log                         models.queue.stored.log
+    models.maintenance.encrypt_rows        models.things.encrypt_rows
+    models.maintenance.forget_plain        models.things.forget_plain
+    models.maintenance.upkeep              models.things.upkeep
     models.memory_index                    models.memory.index
     models.messages                        models.conversation.messages
     models.queue.limits                    models.queue.stored.limits

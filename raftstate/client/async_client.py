@@ -354,7 +354,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             UnimplementedError: the store is an encrypted etcd.
             RaftstateError: otherwise as `put`.
         """
-        from raftstate.models.maintenance.forget_plain import forget_plain
+        from raftstate.models.things.forget_plain import forget_plain
 
         limits.check_flag(plain, "plain")
         if not plain:
@@ -378,6 +378,6 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         Returns:
             How many things of each kind were deleted.
         """
-        from raftstate.models.maintenance.upkeep import upkeep
+        from raftstate.models.things.upkeep import upkeep
 
         return await upkeep(self, timeout)

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from itertools import groupby
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -33,14 +32,12 @@ from raftstate.errors import (
 )
 from raftstate.models.base.middleware import send
 from raftstate.models.base.records import now_ms
-from raftstate.models.maintenance.encrypt_rows import Mover
+from raftstate.models.things.encrypt_rows import Mover
 from raftstate.protocol.operations import Put
 from raftstate.protocol.types import KeyValue
 from raftstate.protocol.wrapped_keys import CLEAR_TEXT, REQUIRED
 
 _LOCK = "raftstate/keys/move"
-_MODELS = b"\x07"
-"""The keys of all models begin with this."""
 _AT_ONCE = 100
 _PAUSE_S = 0.5
 
@@ -138,12 +135,9 @@ async def _one_pass(
     done = Progress(before.passes + 1, 0, before.written, 0)
     async for page in pages(client.encryption.raw, None, None, None):
         rows = [row for row in page if not is_unsealed(row.key)]
-        # A model's rows come before those of its log, and the mover relies on that.
-        for _, of_kind in groupby(rows, lambda row: row.key.startswith(_MODELS) and row.key[:4]):
-            some = list(of_kind)
-            for first in range(0, len(some), _AT_ONCE):
-                results = await asyncio.gather(*map(write, some[first : first + _AT_ONCE]))
-                written, waiting = done.written + results.count(True), done.waiting + results.count(None)
-                done = Progress(done.passes, done.read + len(results), written, waiting)
+        for first in range(0, len(rows), _AT_ONCE):
+            results = await asyncio.gather(*map(write, rows[first : first + _AT_ONCE]))
+            written, waiting = done.written + results.count(True), done.waiting + results.count(None)
+            done = Progress(done.passes, done.read + len(results), written, waiting)
         report(done)
     return done

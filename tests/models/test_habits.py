@@ -14,7 +14,7 @@ import raftstate
 from raftstate import ConfigError, InvalidArgumentError
 from raftstate.encryption import keys, managing, migration
 from raftstate.models.base import records
-from raftstate.models.maintenance import forget_plain
+from raftstate.models.things import forget_plain, kinds, things
 
 MASTER = os.urandom(32)
 KEYS = raftstate.Keyring(lambda name: MASTER, "test")
@@ -127,6 +127,27 @@ def url(url, monkeypatch):
 def test_each_model_is_here():
     folders = {path.parent.name for path in Path(raftstate.__file__).parent.glob("models/*/__init__.py")}
     assert folders - {"base", "codec", "maintenance", "things"} == MODELS.keys()
+
+
+@pytest.mark.parametrize("model", MODELS.values(), ids=MODELS)
+def test_each_model_is_in_the_list_that_all_tools_use(url, model, monkeypatch):
+    with raftstate.connect(url, timeout=60) as store:
+        model.write(store, "a", "ann", keep=3_600)
+        known = things.Things(store._async)
+        assert [key for key in left_in(store) if known.stands_alone(key)] == []
+        [kind] = {known.models[each.kind] for each in map(known.thing_of, left_in(store)) if each}
+        assert kind.NAMES_OWNERS
+        later_ms = records.now_ms() + 7_200_000
+        monkeypatch.setattr(records, "now_ms", lambda: later_ms)
+        assert store.upkeep().keys() >= kind.EXPIRING.keys() != set()
+
+
+def test_each_description_of_a_model_is_in_the_list():
+    def descriptions(base):
+        below = [each for child in base.__subclasses__() for each in descriptions(child)]
+        return [base, *below] if hasattr(base, "KIND") else below
+
+    assert set(descriptions(things.Model)) == set(things.MODELS)
 
 
 def left_in(store):
@@ -242,16 +263,18 @@ def test_forgetting_in_clear_says_when_another_s_fork_would_keep_messages(url):
 
 
 def test_forgetting_in_clear_takes_what_expires_or_is_added_meanwhile(url, monkeypatch):
-    async def meanwhile(client, owner, timeout):
+    async def meanwhile(model, owner, timeout):
         if not calls:
             later_ms = records.now_ms() + 7_200_000
             monkeypatch.setattr(records, "now_ms", lambda: later_ms)
-            await client.memory(owner).add(SECRET)  # as a job does that still runs
+            await model.store.memory(owner).add(SECRET)  # as a job does that still runs
         calls.append(owner)
-        return 0
+        return await forget_files(model, owner, timeout)
 
-    calls, (*others, files, memories) = [], forget_plain._MODELS
-    monkeypatch.setattr(forget_plain, "_MODELS", (*others, memories, meanwhile, files))
+    calls, forget_files = [], kinds.Files.forget
+    others = [model for model in forget_plain.MODELS if model is not kinds.Files]
+    monkeypatch.setattr(forget_plain, "MODELS", (*others, kinds.Files))
+    monkeypatch.setattr(kinds.Files, "forget", meanwhile)
     with raftstate.connect(url, timeout=60, keys=False) as store:
         store.queue("q").add(SECRET, owner="ann")
         with store.file("a", "w", owner="ann", keep=3_600) as file:

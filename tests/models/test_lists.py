@@ -14,7 +14,7 @@ import raftstate
 from raftstate.client.api.models.models import ModelCalls
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models import AsyncConversation, AsyncWorkflow
-from raftstate.models.maintenance.upkeep import upkeep
+from raftstate.models.things.upkeep import upkeep
 from raftstate.models.workflow import events
 from tests.models.memory_store import MemoryStore
 from tests.models.older import OlderConversation

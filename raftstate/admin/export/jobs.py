@@ -25,13 +25,13 @@ from raftstate.models.base.log.log import ENTRY_BYTES_MAX
 from raftstate.models.base.names import map_in_batches
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
-from raftstate.models.base.tuples import pack, unpack
+from raftstate.models.base.tuples import Element, pack, unpack
 from raftstate.models.codec.note_bytes import apart, attach, detach
 from raftstate.models.queue.queue import queues
 from raftstate.models.queue.stored import adding, cron
 from raftstate.models.queue.stored.failures import encode_error
 from raftstate.models.queue.stored.limits import NO_LIMITS, QueueLimits
-from raftstate.models.queue.stored.parents import link_in, notify_parent
+from raftstate.models.queue.stored.parents import children_by_end, notify_parent
 from raftstate.models.queue.stored.record import (
     ENDED,
     INLINE_BYTES_MAX,
@@ -43,13 +43,15 @@ from raftstate.models.queue.stored.record import (
     with_owner,
 )
 from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_keys import below, sequence_of
 from raftstate.models.queue.stored.wait_record import NEVER_MS, Parent, WaitRecord
 from raftstate.protocol.compare import where
 from raftstate.protocol.limits import KEY_BYTES_MAX
 from raftstate.protocol.operations import Delete, Put
 
 Positive = Annotated[int, msgspec.Meta(ge=1, le=1 << 31)]
+_Key = tuple[Element, ...]
+"""The key of a job's row, without the job's prefix."""
 
 # The fields that are copied unchanged between a line and its stored record.
 _JOB_FIELDS = (
@@ -229,31 +231,28 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
             job = replace(job, failure=replace(job.failure, details=details))
         found = {key: attach(raw, found.get((NOTES, *key), b"")) for key, raw in found.items()}
         job = job.with_data(data := found.pop(("data",))).with_result(found.pop(("result",)))
-        values = {prefix + pack(key): value for key, value in found.items() if key[0] != NOTES}
+        values = {key: value for key, value in found.items() if key[0] != NOTES}
         if job.data is None:
-            values[rows.key_in(self.id, "data")] = apart(data)[0]
-        deletes = []
-        if old is not None:
-            present = scan(rows.store, *below(prefix), keys_only=True)
-            deletes = [Delete(row.key) async for row in present if row.key not in values]
-        *early_batches, last_batch = operation_batches(
-            [*deletes, *(Put(*pair) for pair in sorted(values.items()))]
-        )
+            values["data",] = apart(data)[0]
+        present = [] if old is None else await _rows_of(rows, self.id, keys_only=True)
+        *early_batches, last_batch = _batches(prefix, [key for key, _ in present], values)
         has_same_lists = old is None or (old.owner_hash, old.group) == (job.owner_hash, job.group)
         staged = replace(job, status="cancelled", until_ms=LONG_AGO_MS, parent=None, waits=())
         may_keep_turn = has_same_lists and job.is_under_way
         if may_keep_turn and old is not None and old.group is not None and old.is_under_way:
             # If it ended, the later jobs of its group would overtake it. So it waits, and is never due.
             staged = replace(staged, status="waiting", until_ms=0, due_ms=NEVER_MS, turn=old.turn)
-        still_intact = Change()
+        still_intact, first_keys = Change(), list[bytes]()
         if not early_batches and not has_same_lists:
             early_batches = [Change()]
         for change in early_batches:
             # The old job's end is not reported to its parent, which must wait for the new one.
             moved = await rows.prepare(None if old is None else replace(old, parent=None), staged)
             old = replace(staged, revision=await _commit(rows, change + moved + still_intact, old, staged))
-            if not still_intact.compares:
-                still_intact = _first_row_exists(change, rows.key_in(self.id, "log"))
+            # `JobRows.delete_bulk_rows` leaves the record, so compare the first row that it would delete.
+            puts = (each.key for each in change.operations if isinstance(each, Put))
+            first_keys = sorted([*first_keys, *(key for key in puts if key >= prefix + pack(("log",)))])[:1]
+            still_intact = Change(tuple(where(key).exists() for key in first_keys))
         if old is not None and old.is_under_way and job.is_under_way:
             job = replace(job, turn=old.turn)
         await _commit(
@@ -291,13 +290,36 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
         return job
 
 
-def _first_row_exists(change: Change, start: bytes) -> Change:
-    """Return a compare that fails once somebody has begun to delete the staged job.
+async def _rows_of(rows: JobRows, id: str, *, keys_only: bool = False) -> list[tuple[_Key, bytes]]:
+    """Return a job's rows. Those whose order has a meaning come last, in that order."""
+    prefix, found = rows.key_in(id), []
+    async for row in scan(rows.store, *below(prefix), keys_only=keys_only):
+        key = unpack(row.key[len(prefix) :])
+        sequence = sequence_of(job_rows.kind_of(key))
+        found.append(((sequence, row.create_revision if sequence else 0), key, row.value))
+    return [(key, value) for _, key, value in sorted(found, key=lambda each: each[0])]
 
-    `JobRows.delete_bulk_rows` leaves the record, so this compares the first row that it would delete.
+
+def _batches(prefix: bytes, present: list[_Key], values: dict[_Key, bytes]) -> list[Change]:
+    """Return the commits that replace a job's rows. They create each sequence in the order of `values`.
+
+    A row shares the commit of its predecessor only if its key is the greater one; see `sequence_of`.
     """
-    keys = [each.key for each in change.operations if isinstance(each, Put) and each.key >= start]
-    return Change(tuple(where(key).exists() for key in keys[:1]))
+    rounds: dict[int, list[Put | Delete]] = {0: []}
+    for key in present:
+        if key not in values:
+            rounds[0].append(Delete(prefix + pack(key)))
+        elif sequence_of(job_rows.kind_of(key)):  # a put alone would keep its old place
+            rounds.setdefault(-1, []).append(Delete(prefix + pack(key)))
+    last: dict[str, tuple[int, bytes]] = {}
+    for key, value in values.items():
+        sequence, put = sequence_of(job_rows.kind_of(key)), Put(prefix + pack(key), value)
+        number, last_key = last.get(sequence, (0, b""))
+        number += bool(sequence) and put.key < last_key
+        last[sequence] = number, put.key
+        rounds.setdefault(number, []).append(put)
+    in_order = (sorted(rounds[number], key=lambda each: each.key) for number in sorted(rounds))
+    return [batch for operations in in_order for batch in operation_batches(operations)]
 
 
 async def _commit(rows: JobRows, change: Change, old: JobRecord | None, new: JobRecord) -> int:
@@ -310,8 +332,7 @@ async def _collect_child_outcomes(rows: JobRows, id: str) -> None:
     job, has_ended_child = await rows.get(id), False
     if job is None or not job.is_under_way:
         return
-    async for row in scan(rows.store, *below(rows.keys_of(job).of_run("step child"))):
-        link = link_in(row)
+    for link in await children_by_end(rows, job):
         child_rows = rows.of_queue(link.queue)
         while child := await child_rows.get(link.id):
             if not child.parent or child.status not in ENDED:
@@ -357,8 +378,7 @@ async def _in_group_order(jobs: AsyncIterator[JobRecord]) -> AsyncIterator[JobRe
 
 
 async def _job_lines(rows: JobRows, job: JobRecord) -> list[Line]:
-    prefix = rows.key_in(job.id)
-    values = {unpack(row.key[len(prefix) :]): row.value async for row in scan(rows.store, *below(prefix))}
+    values = dict(await _rows_of(rows, job.id))
     data_row = values.pop(("data",), None)
     data = job.data or data_row
     if data is None:

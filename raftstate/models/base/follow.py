@@ -6,6 +6,9 @@ A reader never takes changes from a watch. It reads the model's own rows after i
 signals when to read again. So a position stays valid after the store has compacted its history, and a reader
 that is slow or was away needs no buffer.
 
+Revisions start anew after a move, an import or a restore. So a position never relies on a revision alone. It
+has *checksums* of what the reader has seen, and starts over if the rows don't match them.
+
 All readers of one object in a process share one watch. Those at the same position share each read, too.
 """
 
@@ -14,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+import zlib
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Sequence
 from datetime import timedelta
@@ -138,6 +142,11 @@ def numbers_in(position: str, count: int) -> list[int]:
     return numbers + [0] * (count - len(numbers))
 
 
+def checksum_of(*values: object) -> int:
+    """Return a short number for a position, which changes with these values. It is never 0."""
+    return zlib.crc32(msgspec.msgpack.encode(values)) + 1
+
+
 class _SharedWatch:
     """The watch of one prefix, which all its readers share. It ends with the last of them."""
 
@@ -233,6 +242,8 @@ class AsyncFollower(Generic[U]):
       edits of one `together`, or if `after` is a position.
     - A returning reader can miss a "deleted": if a job was added again under its id, or a workflow was
       restarted and pruned since. It then gets the new one's updates.
+    - After a move, an import or a restore, a reader may start over. It gets "deleted" first, except that
+      `job.follow` just repeats its updates, and a conversation may just repeat its edits.
     - An expired object is reported as "deleted" only when it is cleaned up.
 
     `close` ends a loop from another thread or task. Give a web server `sse()`. If you iterate over a sync

@@ -229,7 +229,7 @@ class AsyncConversation(ConversationQuestions):
             seen, renewal = await self._begin_write(timeout, version.at)
             data = encode_row([*versions, version])
             change = self._log.prepare_rewrite(entry, data)
-            change += Change((), (self._notes(seen.head).put_edit(entry.position),))
+            change += Change((), (self._notes(seen.head).put_edit(entry.position, version.at),))
             attempts += 1
             if attempts <= _EDITS_WITH_HEAD_MAX:
                 change += renewal + self._relabel(seen)

@@ -37,6 +37,7 @@ class _Position(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unkn
         edits: the edits up to this revision of the store.
         details: the checksum of the details; 0: none.
         answers: for each unfinished answer its attempt, how many characters, and whether it was cut off.
+        edited_us: the latest time among those edits. It shows whether `edits` is a revision of another store.
     """
 
     messages: _Count = 0
@@ -44,6 +45,7 @@ class _Position(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unkn
     edits: _Count = 0
     details: _Count = 0
     answers: dict[str, tuple[_Count, _Count, bool]] = {}
+    edited_us: _Count = 0
 
 
 def _decode(text: str) -> _Position:
@@ -91,23 +93,28 @@ class _Poll:
 
     async def _emit_edits(self) -> bool:
         """Emit the edits of messages that the reader has. Return whether there are more."""
-        edits = await self._notes.edits(self._revision)
-        new = sorted(
-            (revision, position)
-            for position, revision in edits.items()
-            if revision > self._position.edits and position <= self._position.messages
-        )
-        for index, (revision, position) in enumerate(new):
+        edits, seen = await self._notes.edits(self._revision), self._position
+        newest = edits[-1].revision if edits else 0
+
+        def pass_edits(revision: int) -> None:
+            seen.edits = revision
+            seen.edited_us = max((each.at_us for each in edits if each.revision <= revision), default=0)
+
+        has_missed = any(each.revision <= seen.edits and each.at_us > seen.edited_us for each in edits)
+        if has_missed or seen.edits > newest:
+            pass_edits(0)
+        new = [each for each in edits if each.revision > seen.edits and each.position <= seen.messages]
+        for index, (revision, position, _) in enumerate(new):
             entries = await self._chat._log.read(self._head, position, position, None)
             # One commit of `together` can have several edits. The position passes them all at once.
-            is_last = index + 1 == len(new) or new[index + 1][0] > revision
+            is_last = index + 1 == len(new) or new[index + 1].revision > revision
             if is_last:
-                self._position.edits = revision
+                pass_edits(revision)
             for entry in entries:  # none, if its owner was forgotten
                 self._emit("edit", partial(message_of, entry, self._chat._migrations))
             if is_last and index >= PAGE:
                 return True
-        self._position.edits = max(edits.values(), default=0)  # later messages come with their edits
+        pass_edits(newest)  # later messages come with their edits
         return False
 
     async def _emit_messages(self) -> bool:

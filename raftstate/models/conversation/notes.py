@@ -4,7 +4,7 @@ All keys begin with ("conversation notes", name, branch):
 
     ("answer", question)        an answer was begun, and is not finished
     ("claim", question)         its writer is alive; the row ends with the writer's lease
-    ("edit", position)          this message was edited; the row's revision says when
+    ("edit", position)          this message was edited, and when; older releases leave the row empty
     ("summary", -position)      a summary of the messages up to this position
     ("text", question, end)     a part of an unfinished answer, which ends at this offset
 
@@ -17,13 +17,13 @@ reads them, and `upkeep` deletes them.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, NamedTuple, cast
 
 import msgspec
 
 from raftstate.models.base.arguments import name_component
+from raftstate.models.base.filters import microseconds
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
@@ -90,6 +90,14 @@ class Unfinished(NamedTuple):
         return self.claim is None and not self.is_draft
 
 
+class LastEdit(NamedTuple):
+    """The last edit of the message at a position. `at_us`: its time; 0: an older release has made it."""
+
+    revision: int
+    position: int
+    at_us: int
+
+
 class Notes:
     """The notes of the conversation with this head. `name`: as it appears in keys."""
 
@@ -139,14 +147,17 @@ class Notes:
         rows = Delete(self.key("answer", question)), Delete(self.key("claim", question))
         return (*rows, self.drop_text(question))
 
-    def put_edit(self, position: int) -> Put:
+    def put_edit(self, position: int, at: datetime) -> Put:
         """Return the operation that notes an edit."""
-        return Put(pack((*self._prefix, "edit", position)), b"")
+        return Put(pack((*self._prefix, "edit", position)), encode_row(microseconds(at)))
 
-    async def edits(self, revision: int) -> Mapping[int, int]:
-        """Return the revision of the last edit of each edited message, by its position."""
-        rows = scan(self._store, *prefix_range((*self._prefix, "edit")), keys_only=True, revision=revision)
-        return {cast(int, unpack(row.key)[-1]): row.mod_revision async for row in rows}
+    async def edits(self, revision: int) -> list[LastEdit]:
+        """Return the last edit of each edited message, in the order of their revisions."""
+        found = []
+        async for row in scan(self._store, *prefix_range((*self._prefix, "edit")), revision=revision):
+            at_us = decode_row(row.value, int, "the time of an edit") if row.value else 0
+            found.append(LastEdit(row.mod_revision, cast(int, unpack(row.key)[-1]), at_us))
+        return sorted(found)
 
     def put_summary(self, summary: Summary) -> Put:
         """Return the operation that stores a summary."""

@@ -1,1 +1,1 @@
-"""Maintenance across all models: deleting expired rows, and encrypting existing ones."""
+"""The rows of integrations that `upkeep` must clear without their frameworks."""

@@ -128,7 +128,11 @@ async def _finish_pending(rows: JobRows, key: bytes, timeout: float | None) -> N
     if (row := await rows.store.get(key, timeout=timeout)) is None:
         return
     request = decode_row(row.value, _Cancel, "the cancel of a job")
-    await _cancel_children(rows, request, row.mod_revision, timeout)
+    # A restore writes this row before the job's rows. Those keep their order, and the record comes last.
+    marks = [rows.keys_of(request).tidy] if request.tidy else []
+    found = [await rows.store.get(each, timeout=timeout) for each in (*marks, rows.key_of(request.id))]
+    before = max(row.mod_revision, next((each.create_revision for each in found if each is not None), 0))
+    await _cancel_children(rows, request, before, timeout)
     await rows.commit(Change((unmoved(row.key, row),), (Delete(row.key),)), timeout)
 
 

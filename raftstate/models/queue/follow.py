@@ -7,7 +7,14 @@ from typing import NamedTuple, cast
 
 import msgspec
 
-from raftstate.models.base.follow import AsyncFollower, FoundUpdate, News, numbers_in, position_of
+from raftstate.models.base.follow import (
+    AsyncFollower,
+    FoundUpdate,
+    News,
+    checksum_of,
+    numbers_in,
+    position_of,
+)
 from raftstate.models.base.log.follow import PAGE
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec import codec
@@ -26,15 +33,25 @@ class JobStatus(msgspec.Struct, frozen=True):
 
 
 class _Position(NamedTuple):
-    """A reader's position: the revisions of the job and of its progress, and the key of the last line."""
+    """A reader's position: checksums of the job and of its progress, and the last line's key and checksum.
+
+    Earlier releases gave out revisions for the first two, and no checksum of the line.
+    """
 
     job: int
     progress: int
     token: int
     line: int
+    text: int
 
     def __str__(self) -> str:
-        return "-".join(map(str, self))
+        return f"{self.job}-{self.progress}-{self.token}-{self.line}.{self.text}"
+
+
+def _decode(position: str) -> _Position:
+    """Read a position. Raises ValueError."""
+    numbers, _, text = position.partition(".")
+    return _Position(*numbers_in(numbers, 4), *numbers_in(text, 1))
 
 
 def status_of(job: JobRecord) -> JobStatus:
@@ -43,35 +60,47 @@ def status_of(job: JobRecord) -> JobStatus:
     return JobStatus(job.status, job.tries, None if job.failure is None else job.failure.text, result)
 
 
+def state_checksum(job: JobRecord) -> int:
+    """Return a checksum that changes with each write of a job's record, in whichever store."""
+    return checksum_of(job.revision, job.status, job.tries, job.started_ms, job.ended_ms)
+
+
 def follow(rows: JobRows, id: str, after: str | None) -> AsyncFollower:
     """Return a follower of a job."""
 
     async def poll(text: str, revision: int) -> News:
-        cursor, found = _Position(*numbers_in(text, 4)), []
+        cursor, found = _decode(text), []
         row = await rows.store.get(rows.key_of(id), revision=revision)
         job = None if row is None else rows.decode(row.value, row.mod_revision)
         if job is None or job.has_expired:
             return News([FoundUpdate("0", "deleted")], is_over=True)
-        has_ended, is_new = job.status in ENDED, job.revision > cursor.job
+        if cursor.line:
+            last = await rows.store.get(rows.key_in(id, "log", cursor.token, cursor.line), revision=revision)
+            if last is None or cursor.text not in (0, checksum_of(last.value)):
+                cursor = _Position(0, 0, 0, 0, 0)
+        state = state_checksum(job)
+        has_ended, is_new = job.status in ENDED, cursor.job not in (state, job.revision)
         if is_new and not has_ended:
-            cursor = cursor._replace(job=job.revision)
+            cursor = cursor._replace(job=state)
             found.append(FoundUpdate(str(cursor), "status", partial(status_of, job)))
         span = rows.key_in(id, "log", cursor.token, cursor.line + 1), rows.key_in(id, "log") + b"\xff"
         lines = await rows.store.range(*span, limit=PAGE, revision=revision, skip_count=True)
         for line in lines.kvs:
             token, number = cast("tuple[int, int]", unpack(line.key)[-2:])
-            cursor = cursor._replace(token=token, line=number)
+            cursor = cursor._replace(token=token, line=number, text=checksum_of(line.value))
             found.append(FoundUpdate(str(cursor), "log", partial(line_of, line.value)))
         if lines.more:
             return News(found, more=True)
         progress = await rows.store.get(rows.key_in(id, "progress"), revision=revision)
-        if progress is not None and progress.mod_revision > cursor.progress:
-            cursor = cursor._replace(progress=progress.mod_revision)
-            found.append(FoundUpdate(str(cursor), "progress", partial(codec.decode, progress.value)))
+        if progress is not None:
+            checksum = checksum_of(progress.mod_revision, progress.value)
+            if cursor.progress not in (checksum, progress.mod_revision):
+                cursor = cursor._replace(progress=checksum)
+                found.append(FoundUpdate(str(cursor), "progress", partial(codec.decode, progress.value)))
         if is_new and has_ended:
-            cursor = cursor._replace(job=job.revision)
+            cursor = cursor._replace(job=state)
             found.append(FoundUpdate(str(cursor), "status", partial(status_of, job)))
         return News(found, is_over=has_ended)
 
-    position = position_of(after, partial(numbers_in, count=4))
+    position = position_of(after, _decode)
     return AsyncFollower(rows.store, [rows.key_of(id), rows.key_in(id)], poll, position)

@@ -1,4 +1,4 @@
-"""Describes jobs to the tools that restore or repair a store; see `model`.
+"""Describes jobs to the tools that work on all models; see `model`.
 
 `queue.stored.rows` has their layout. Unlike most things, a job is tied to others by its group and its parent.
 """
@@ -19,11 +19,11 @@ from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import Element, unpack
+from raftstate.models.queue.queue import clear_queues, queues
 from raftstate.models.queue.stored.limits import NO_LIMITS
-from raftstate.models.queue.stored.parents import link_in, notify_parent
-from raftstate.models.queue.stored.record import JobRecord, group_component
+from raftstate.models.queue.stored.parents import children_by_end, link_in, notify_parent
+from raftstate.models.queue.stored.record import JobRecord, group_component, owner_hash
 from raftstate.models.queue.stored.rows import RUNNING, WAITING, JobRows
-from raftstate.models.queue.stored.wait_keys import below
 from raftstate.models.queue.stored.wait_record import JobLink, Parent
 from raftstate.models.things.model import Names, RecordModel
 from raftstate.protocol.operations import Delete, Put
@@ -38,6 +38,7 @@ class Jobs(RecordModel):
 
     KIND, PLACES = "job", ("queue",)
     LISTS = (*WAITING, *RUNNING, *_OTHER_LISTS)
+    EXPIRING, NAMES_OWNERS = {"jobs": clear_queues}, True
 
     def records(self, path: Names) -> JobRows:
         return JobRows(self.store, path[0])
@@ -112,6 +113,17 @@ class Jobs(RecordModel):
                 return Change((unmoved(key, group),)) + await _prepare_add(rows, job)
         return await _prepare_add(rows, job)
 
+    async def forget(self, owner: str, timeout: float | None) -> int:
+        count = 0
+        async for name in queues(self.store, timeout):
+            rows = JobRows(self.store, name)
+            span = rows.span("owner", owner_hash(self.store, owner))
+            async for listed in rows.listed(*span, timeout=timeout):
+                while (job := await rows.stored(listed.id, timeout=timeout)) and job.owner == owner:
+                    if await rows.move(job, None, rows.taken_from_worker(job), timeout):
+                        count += not job.has_expired
+        return count
+
     async def delete(self, path: Names) -> None:
         """Delete a job, and let its group move on. Only `repair_shared` notifies its parent, as it may be
         restored.
@@ -130,21 +142,21 @@ class Jobs(RecordModel):
         await rows.repair([each.key for each in await self.lists(path) if each.value])
 
     async def repair_shared(self, paths: Collection[Names]) -> None:
-        await gather_in_batches(self._repair_family, list(paths))
+        """Deliver the outcomes that a job would wait for in vain. Parents come first: they know the order."""
+        links = await gather_in_batches(self._collect_outcomes, list(paths))
+        prepares = [partial(self._prepare_outcome, *each) for each in links if each is not None]
+        await gather_in_batches(partial(commit, self.store), prepares)
 
-    async def _repair_family(self, path: Names) -> None:
-        """Deliver the outcomes that a job or its parent would wait for in vain."""
+    async def _collect_outcomes(self, path: Names) -> tuple[Parent, JobLink] | None:
+        """Give a job the outcomes of its children. Return its own parent, and that one's link to it."""
         job, rows = await self.record(path), self.records(path)
         if job is None:
-            return
-        if job.parent is not None:
-            link = JobLink(cast(str, path[0]), job.id, job.parent.name)
-            await commit(self.store, partial(self._prepare_outcome, job.parent, link))
+            return None
         if job.status != "done":
-            async for row in scan(self.store, *below(rows.keys_of(job).of_run("step child"))):
-                link = link_in(row)
+            for link in await children_by_end(rows, job):
                 parent = Parent(cast(str, path[0]), job.id, job.generation, link.name)
                 await commit(self.store, partial(self._prepare_outcome, parent, link))
+        return job.parent and (job.parent, JobLink(cast(str, path[0]), job.id, job.parent.name))
 
     async def _prepare_outcome(self, parent: Parent, link: JobLink) -> Change:
         rows = JobRows(self.store, link.queue)

@@ -1,4 +1,4 @@
-"""Describes each model except jobs to the tools that restore or repair a store.
+"""Describes each model except jobs to the tools that work on all models.
 
 A *thing* is one object of a model, its *path* is its name as it appears in keys, and its *root* is the row
 that makes it visible. `model.Model` documents the methods.
@@ -16,7 +16,8 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import DataLossError, PermissionDeniedError
-from raftstate.models.agent.rows import TIMEOUT, AgentRows
+from raftstate.models.agent.agent import agents
+from raftstate.models.agent.rows import TIMEOUT, AgentRows, clear_agents
 from raftstate.models.base.arguments import name_component, owner_component
 from raftstate.models.base.change import Change, commit_all, unmoved
 from raftstate.models.base.index.rows import CHECKED
@@ -30,16 +31,22 @@ from raftstate.models.base.tuples import pack, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation import index as chats
 from raftstate.models.conversation import keys as chat_keys
+from raftstate.models.conversation.conversation import AsyncConversation
+from raftstate.models.conversation.lists import clear_conversations, conversations
 from raftstate.models.files import files
 from raftstate.models.maintenance import langgraph_expiry as threads
-from raftstate.models.maintenance.cache_rows import CacheRows
+from raftstate.models.maintenance.cache_rows import CacheRows, clear_cache
+from raftstate.models.memory import index as memory_index
 from raftstate.models.memory.rows import MemoryHead, MemoryRecord, MemoryRows, head_of
+from raftstate.models.memory.writes import clear_memories, delete_owner
 from raftstate.models.things.logs import LogRows
 from raftstate.models.things.model import Model, Names, RecordModel, span_of
-from raftstate.models.web_session.rows import SessionRows
+from raftstate.models.web_session.rows import SessionRows, clear_sessions
 from raftstate.models.workflow import expiry as workflows
+from raftstate.models.workflow import lists as workflow_lists
 from raftstate.models.workflow.owner import ABOUT, owner_named_in
 from raftstate.models.workflow.rows import CheckpointRows
+from raftstate.models.workflow.workflow import AsyncWorkflow
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
@@ -49,6 +56,7 @@ class Conversations(Model):
 
     KIND = "conversation"
     PLACES = (*chat_keys.OWN_PLACES, chat_keys.OWNED, chat_keys.RECENT)
+    EXPIRING, NAMES_OWNERS = {"conversations": clear_conversations}, True
 
     def path_of(self, names: Names) -> Names:
         return names[-1:] if self.is_list_row(names) else names[1:2]
@@ -71,6 +79,19 @@ class Conversations(Model):
     async def accept_loss(self, path: Names) -> None:
         [log] = await self.logs(path)
         await log.mark_lost()
+
+    async def forget(self, owner: str, timeout: float | None) -> int:
+        names = [name async for name in conversations(self.store, owner, False)]
+        deletable = [name for name in names if not await self.forks_of_others(name, owner, timeout)]
+        for name in deletable:
+            await AsyncConversation(self.store, name, owner).delete(timeout=timeout)
+        return len(deletable)
+
+    async def forks_of_others(self, name: str, owner: str, timeout: float | None) -> list[str]:
+        """Return the names of the forks that the owner doesn't own. They would keep the messages."""
+        found = await chats.ConversationIndex(self.store, name).log().forks(timeout=timeout)
+        labels = [decode_row(each, chats.Label, "the name of a conversation") for each in found]
+        return [label.name for label in labels if label.owner != owner]
 
     async def _label(self, path: Names) -> chats.Label | None:
         row = await self.root_row(path)
@@ -103,6 +124,7 @@ class Agents(RecordModel):
     """Agents with their histories."""
 
     KIND, PLACES, LISTS = "agent", ("agent",), ("by", "until", TIMEOUT)
+    EXPIRING, NAMES_OWNERS, OWNER_LIST = {"agents": clear_agents}, True, "by"
 
     def records(self, path: Names) -> AgentRows:
         return AgentRows(self.store)
@@ -119,11 +141,16 @@ class Agents(RecordModel):
             raise DataLossError("its history is missing")
         await log.check()
 
+    async def forget(self, owner: str, timeout: float | None) -> int:
+        found = agents(self.store, None, None, owner, timeout)
+        return sum([await each.delete(timeout=timeout) async for each in found])
+
 
 class Files(RecordModel):
     """Files with their contents."""
 
     KIND, PLACES, LISTS = "file", ("file",), ("name", "until")
+    EXPIRING, NAMES_OWNERS = {"files": files.clear_files}, True
 
     def records(self, path: Names) -> Records[files.FileRecord]:
         return files.Files(self.store, None).heads
@@ -142,6 +169,10 @@ class Files(RecordModel):
         if len(await self.held_keys(path)) < (await self.record(path)).count:
             raise DataLossError("a part of its content is missing")
 
+    async def forget(self, owner: str, timeout: float | None) -> int:
+        owned = files.Files(self.store, timeout, owner)
+        return sum([await owned.delete(each.name) async for each in owned.listed("")])
+
     async def delete(self, path: Names) -> None:
         contents = await self.held(path)
         await super().delete(path)
@@ -155,15 +186,21 @@ class WebSessions(RecordModel):
     """Web sessions, by their handles."""
 
     KIND, PLACES, LISTS = "session", ("web session",), ("owner", "until")
+    EXPIRING, NAMES_OWNERS, OWNER_LIST = {"sessions": clear_sessions}, True, "owner"
 
     def records(self, path: Names) -> SessionRows:
         return SessionRows(self.store, None)
+
+    async def forget(self, owner: str, timeout: float | None) -> int:
+        rows = SessionRows(self.store, timeout)
+        return sum([await rows.end(each.id) async for each in rows.living(owner)])
 
 
 class CacheEntries(RecordModel):
     """The entries of Django's cache."""
 
     KIND, PLACES, LISTS = "cache entry", ("django cache",), ("until",)
+    EXPIRING = {"cache": clear_cache}
 
     def records(self, path: Names) -> CacheRows:
         return CacheRows(self.store)
@@ -173,6 +210,7 @@ class Memories(Model):
     """All memories of an owner are one thing, because their commits form a chain."""
 
     KIND, PLACES = "memory", ("memory",)
+    EXPIRING, NAMES_OWNERS = {"memories": clear_memories}, True
 
     def path_named(self, name: str) -> Names:
         return (owner_component(name, self.KIND, self.store),)
@@ -219,6 +257,12 @@ class Memories(Model):
             puts.append(Put(rows.same_key(record, head), record.id.encode()))
         return puts
 
+    async def forget(self, owner: str, timeout: float | None) -> int:
+        try:
+            return await delete_owner(MemoryRows(self.store, owner, timeout))
+        finally:
+            memory_index.drop(owner)
+
     async def delete(self, path: Names) -> None:
         await delete_in_batches(self.store, *span_of((self.KIND, *path)))  # the head sorts first
 
@@ -242,6 +286,7 @@ class Workflows(Model):
     """Workflows with their steps and events."""
 
     KIND, PLACES = "workflow", ("workflow", "workflow events")
+    EXPIRING, NAMES_OWNERS = {"workflows": workflows.clear_workflows}, True
 
     def path_named(self, name: str) -> Names:
         return (name_component(name),)
@@ -269,6 +314,17 @@ class Workflows(Model):
             if newest is not None:
                 await rows.load(newest, None)
 
+    async def forget(self, owner: str, timeout: float | None) -> int:
+        # A list may be late, and a forget must not be.
+        await workflows.workflow_index(self.store).clear(timeout, checks=True)
+        listed = workflow_lists.workflows(self.store, workflow_lists.Wanted(owner=owner), None, None, False)
+        names = [name async for name in listed]
+        for name in names:
+            store = workflows.owned_workflow(self.store, name, owner)
+            expiry = workflows.WorkflowExpiry(store, name, owner=owner)
+            await AsyncWorkflow(store, name, expiry=expiry).delete(timeout=timeout)
+        return len(names)
+
     async def repair_shared(self, paths: Collection[Names]) -> None:
         await _force_index_check(self.store, workflows.INDEX)
 
@@ -277,6 +333,7 @@ class Threads(Model):
     """Threads of LangGraph."""
 
     KIND, PLACES = "thread", (threads.KIND, threads.RUNS)
+    EXPIRING = {"threads": threads.clear_threads}
 
     def path_of(self, names: Names) -> Names:
         return names[-1:] if self.is_list_row(names) else names[1:2]

@@ -1,4 +1,4 @@
-"""The base classes by which each model describes its rows to the tools that restore or repair a store.
+"""The base classes by which each model describes its rows to the tools that work on all models.
 
 A *thing* is one object that a user can name: a job, a conversation, a file. It has rows of its own, and list
 rows, which are index rows that can be rebuilt from its own. Most things have a *root*, a row without which no
@@ -7,7 +7,7 @@ reader sees them. A thing is *whole* if none of its own rows is missing.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar, NamedTuple, Self
 
@@ -22,6 +22,8 @@ from raftstate.protocol.operations import Delete, Put
 
 Names = tuple[Element, ...]
 """The elements of a key."""
+Clear = Callable[[Store, float | None], Awaitable[int]]
+"""Deletes the expired things of one kind, and returns their number. The second argument is the timeout."""
 
 
 class Thing(NamedTuple):
@@ -43,6 +45,10 @@ class Model:
     KIND: ClassVar[str]
     PLACES: ClassVar[tuple[str, ...]]
     """The first elements of its keys."""
+    EXPIRING: ClassVar[Mapping[str, Clear]] = {}
+    """What `upkeep` calls, by the name under which it reports the result."""
+    NAMES_OWNERS: ClassVar[bool] = False
+    """Whether its things have owners in a store without encryption, too. Then it implements `forget`."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
@@ -148,6 +154,10 @@ class Model:
     async def accept_loss(self, path: Names) -> None:
         """Let readers use the rest of a thing that is not whole, if that gives no wrong result."""
 
+    async def forget(self, owner: str, timeout: float | None) -> int:
+        """Delete an owner's things from a store without encryption, and return their number."""
+        raise NotImplementedError
+
     async def delete(self, path: Names) -> None:
         """Delete all rows of the thing, even if it is not whole."""
 
@@ -188,6 +198,8 @@ class RecordModel(Model):
     """Things that are records in one place; see `base.records`."""
 
     LISTS: ClassVar[tuple[str, ...]]
+    OWNER_LIST: ClassVar[str | None] = None
+    """The list whose keys go on with the owner's name. The move to encryption replaces that by a hash."""
 
     def records(self, path: Names) -> Records[Any]:
         """Return the records among which the thing is."""

@@ -1,11 +1,11 @@
-"""The entry point for tools that restore or repair a store: maps keys to things, and checks or deletes them.
+"""The list of all models. `Things` maps keys to their things, and checks or deletes those.
 
 A *thing* is one object that a user can name, such as a job or a conversation; see `model`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from raftstate._util.logs import hiding_logger
 from raftstate.errors import DataLossError, InvalidArgumentError
@@ -22,23 +22,24 @@ from raftstate.models.workflow.expiry import INDEX as WORKFLOW_INDEX
 
 log = hiding_logger("raftstate.models")
 
-_MODELS: tuple[type[Model], ...] = (
+MODELS: tuple[type[Model], ...] = (
+    kinds.WebSessions,  # first, so that an owner makes nothing new during a `forget`
     Jobs,
-    kinds.Conversations,
-    kinds.Agents,
-    kinds.Files,
-    kinds.WebSessions,
-    kinds.CacheEntries,
-    kinds.Memories,
     kinds.Workflows,
+    kinds.Agents,
+    kinds.Conversations,
+    kinds.Files,
+    kinds.Memories,
+    kinds.CacheEntries,
     kinds.Threads,
     kinds.OpenAISessions,
     kinds.ClaudeSessions,
 )
+"""Restore, salvage, the move to encryption, `forget(plain=True)` and `upkeep` know only these models."""
 _SHARED = ("log", WORKFLOW_INDEX, THREAD_INDEX, "pydantic-ai left", "pydantic-ai unsaved")
 """The first key elements of rows that several things share, or that don't name their thing."""
 NAMED_KINDS = ("agent", "conversation", "file", "job", "memory", "thread", "workflow")
-PLACES = (*(place for model in _MODELS for place in model.PLACES), *_SHARED)
+PLACES = (*(place for model in MODELS for place in model.PLACES), *_SHARED)
 
 
 class Things:
@@ -46,7 +47,7 @@ class Things:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self.models = {model.KIND: model(store) for model in _MODELS}
+        self.models = {model.KIND: model(store) for model in MODELS}
         self._by_place = {place: model for model in self.models.values() for place in model.PLACES}
 
     def thing_of(self, key: bytes) -> Thing | None:
@@ -78,11 +79,13 @@ class Things:
                 return "", ()
         return "", None
 
-    async def all(self) -> dict[Thing, set[bytes]]:
-        """Return each thing of which there is a row, with the keys that list it."""
+    async def all(self, only: Collection[str] = ()) -> dict[Thing, set[bytes]]:
+        """Return each thing of which there is a row, with the keys that list it. `only`: of these kinds."""
         await load_keys(self._store, None)
         found: dict[Thing, set[bytes]] = {}
         for place, model in self._by_place.items():
+            if only and model.KIND not in only:
+                continue
             async for row in scan(self._store, *prefix_range((place,)), keys_only=True):
                 thing = self.thing_of(row.key)
                 if thing is not None:

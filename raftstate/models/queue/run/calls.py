@@ -101,7 +101,7 @@ class WorkerCalls:
         The replay after a wait does not write its lines again. A retry after a failure does.
         """
         run = self._run
-        key = self._rows.key_in(run.record.id, "log", run.token, next(run.numbers))
+        key = self._rows.key_in(run.record.id, "log", next(run.numbers))
         await run.report(Put(key, encode_line(message, level, type, self._record.tries)))
 
     async def progress(self, value: object) -> None:

@@ -195,8 +195,8 @@ class Joining(Waiting):
         self.children, self._first = names, first
         self.kind = "call" if to_add else "children"
         self._adding = _Adding(run, to_add)
-        self._outcomes: dict[str, tuple[int, ChildOutcome]] = {}
-        """How the children have ended, each with the revision of its end."""
+        self._outcomes: dict[str, tuple[tuple[int, bytes], ChildOutcome]] = {}
+        """How the children have ended, each with its place among the ends; see `sequence_of`."""
         self._is_cancel_due = False
         run.calls.order.note_join(new.name, names)
 
@@ -222,7 +222,7 @@ class Joining(Waiting):
             await _refuse_stored_step(run, self._new.name)
         for child in adding.missing:  # a deploy may have turned a step into this child
             if (result := await run.stored_result(child.name)) is not None:
-                self._outcomes[child.name] = 0, ChildOutcome("done", result)
+                self._outcomes[child.name] = (0, b""), ChildOutcome("done", result)
         adding.missing = deque(each for each in adding.missing if each.name not in self._outcomes)
         if ended is None and self._outcomes and len(self._outcomes) == len(self.children):
             return replace(self._new, ended_ms=1, value=codec.encode(None))
@@ -255,7 +255,7 @@ class Joining(Waiting):
         elif missing:
             rows += await asyncio.gather(*map(store.get, missing))
         found = (row for row in rows if row is not None and row.key in keys)
-        self._outcomes |= {keys[row.key]: (row.create_revision, outcome_in(row)) for row in found}
+        self._outcomes |= {keys[row.key]: ((row.create_revision, row.key), outcome_in(row)) for row in found}
 
     async def _poll(self) -> PollResult:
         """Add the missing children, and check whether all have ended, or the first.

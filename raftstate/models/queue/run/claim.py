@@ -8,10 +8,12 @@ A *run* is one call of the job's function, under one claim.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import count
+from typing import cast
 
 import msgspec
 
@@ -21,6 +23,7 @@ from raftstate.models.base.outages import OutageProofStore
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.steps.stored import StoredRows
 from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import unpack
 from raftstate.models.codec.note_bytes import attach
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import JobRows, log
@@ -28,6 +31,8 @@ from raftstate.models.queue.stored.wait_keys import JobKeys
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Delete, Put
+
+_LOG_KEYS_AT_ONCE = 1_000
 
 
 class Suspended(BaseException):
@@ -51,6 +56,8 @@ class JobClaim:
     """Whether the worker could not renew its lease in time."""
     _has_met_outage = False
     """Whether a request has met an outage since the last write."""
+    _log_number = 0
+    """The number under which this run writes its log lines; 0: not known yet."""
 
     def __init__(self, rows: JobRows, rules: Rules, record: JobRecord) -> None:
         self.rules = rules
@@ -87,6 +94,10 @@ class JobClaim:
     @cached_property
     def _stored(self) -> StoredRows:
         return StoredRows(self.keys.steps, is_only_writer=True)
+
+    @cached_property
+    def _numbering_log(self) -> asyncio.Lock:
+        return asyncio.Lock()
 
     # ---- writing
 
@@ -142,6 +153,24 @@ class JobClaim:
     async def write(self, *puts: Put | Delete) -> None:
         """Store rows under the claim."""
         await self.commit(Change((), puts))
+
+    async def write_report(self, row: Put) -> None:
+        """Store the progress, or a line of the log. A line's key gets the number of this run.
+
+        That number is the token, unless earlier runs had higher ones: tokens start anew in another store.
+        """
+        key_in = partial(self._plain_rows.key_in, self.record.id, "log")
+        if row.key.startswith(key_in()):
+            async with self._numbering_log:  # it also keeps concurrent lines in their order
+                number, read = self.token, partial(self.rows.store.range, keys_only=True, skip_count=True)
+                while not self._log_number:
+                    later = (await read(key_in(number), key_in() + b"\xff", limit=_LOG_KEYS_AT_ONCE)).kvs
+                    if later:
+                        number = cast(int, unpack(later[-1].key)[-2]) + 1
+                    else:
+                        self._log_number = number
+            row = Put(key_in(self._log_number, unpack(row.key)[-1]), row.value)
+        await self.write(row)
 
     async def write_lasting(self, *puts: Put | Delete, hoping: tuple[Compare, ...] = ()) -> bool:
         """Store rows such as a step's result, however long an outage lasts. Return whether `hoping` held.

@@ -96,8 +96,12 @@ class SlowSteps:
 
     async def _write(self, unstored: list[_Attempt], ended: list[_Attempt]) -> None:
         keys = self._claim.keys
-        of_earlier_tries = Delete(keys.running(), range_end=keys.running(self._claim.token))
-        change = Change((), (of_earlier_tries, *(Delete(each.key) for each in ended)))
+        own = keys.running(self._claim.token)  # tries in another store may have had higher tokens
+        others = (
+            Delete(keys.running(), range_end=own),
+            Delete(own + b"\xff", range_end=keys.running() + b"\xff"),
+        )
+        change = Change((), (*others, *(Delete(each.key) for each in ended)))
         for each in unstored:
             since_ms = now_ms() - int((time.monotonic() - each.begun_s) * 1_000)
             row = msgspec.msgpack.encode(RunningRecord(each.name[:NAME_LENGTH_MAX], since_ms))

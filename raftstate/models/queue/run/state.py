@@ -175,14 +175,14 @@ class RunState(JobClaim):
             self._end_stray_task()
         self.require_claim()
         if not (is_other_task or self.has_calls or self.record.resumes_after is not None):
-            await self.write(row)
+            await self.write_report(row)
             return
         with self._track_call(self.calls.steps.is_in_step()):  # the job must not park in between
             if self.calls.replay.is_on:
                 self.calls.replay.hold(self.calls.tasks.current(), row)
             else:
                 with self.journal.busy(is_report=True):
-                    await self.write(row)
+                    await self.write_report(row)
 
     async def end_replay(self, name: str) -> None:
         """Call this when a call gets further than in earlier runs."""
@@ -190,7 +190,7 @@ class RunState(JobClaim):
         if replay.is_on:
             replay.is_on = False
             for row in replay.rows_before(self.calls.tasks.current(), name):
-                await self.write(row)
+                await self.write_report(row)
 
     # ---- suspending
 
@@ -334,7 +334,7 @@ class RunState(JobClaim):
                 self._error, self._late_failure = final, encode_error(final)
         with suppress(ConflictError, Suspended):  # the job was taken, so this try does not count
             for each in calls.replay.last_rows():
-                await self.write(each)
+                await self.write_report(each)
 
     async def close(self) -> None:
         """Cancel the function's other tasks, and wait until the results of its steps are stored."""

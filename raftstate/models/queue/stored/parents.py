@@ -18,10 +18,13 @@ import msgspec
 from raftstate._util.logs import hiding_logger
 from raftstate.errors import DataLossError, PermissionDeniedError
 from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.names import gather_in_batches
+from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.stored.record import JobRecord
-from raftstate.models.queue.stored.wait_record import ChildOutcome, JobLink, Parent
+from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_record import NEVER_MS, ChildOutcome, JobLink, Parent
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
@@ -36,6 +39,18 @@ _AT_ONCE = 25
 def link_in(row: Row) -> JobLink:
     """Return the child that a parent's row names. Raises DataLossError."""
     return decode_row(row.value, JobLink, "the child of a job")
+
+
+async def children_by_end(rows: JobRows, job: JobRecord) -> list[JobLink]:
+    """Return a job's children in the order of their ends. Outcomes that are delivered late must keep it."""
+
+    async def end_ms(link: JobLink) -> int:
+        child = await rows.of_queue(link.queue).stored(link.id)
+        return NEVER_MS if child is None else child.ended_ms
+
+    links = [link_in(row) async for row in scan(rows.store, *below(rows.keys_of(job).of_run("step child")))]
+    ends_ms = dict(zip(links, await gather_in_batches(end_ms, links), strict=True))
+    return sorted(links, key=ends_ms.__getitem__)
 
 
 async def notify_parent(

@@ -31,6 +31,9 @@ comes before them. Those that begin with "step" are read as one interval.
     ("step retry",)                  the last retry from a step; see `retry.dropping`
     ("step dropped", name)           the number of the last retry that has dropped this step
     ("timeline", time, token, n)     what has happened; see `timeline`
+
+For some kinds, the order in which the rows were created has a meaning; see `sequence_of`. Revisions show that
+order, but start anew in another store. So whoever copies a job must create these rows in the same order.
 """
 
 from __future__ import annotations
@@ -45,6 +48,23 @@ from raftstate.models.base.tuples import Element, pack
 MESSAGE_COUNT = pack(("message count",))
 NAME_LENGTH_MAX = 1_000
 """Records hold the names of waits, children and topics whole."""
+_SEQUENCES: dict[Element, str] = {
+    "message id": "sent",
+    "step child": "started",
+    "step outcome": "ended",
+    "step cancelled": "waited",
+    "step wait": "waited",
+    "step emitted": "happened",
+    "timeline": "happened",
+}
+
+
+def sequence_of(kind: Element) -> str:
+    """Return a name for the rows among which those of a kind have an order; empty: they have none.
+
+    Rows of one commit count in the order of their keys.
+    """
+    return _SEQUENCES.get(kind, "")
 
 
 def check_name(name: str, what: str, field: str = "name") -> None:

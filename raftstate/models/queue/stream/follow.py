@@ -12,7 +12,7 @@ from raftstate.models.base.scan import scan_pages
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec import codec
-from raftstate.models.queue.follow import status_of
+from raftstate.models.queue.follow import state_checksum, status_of
 from raftstate.models.queue.stored.record import ENDED
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stream.rows import EventRow, Stream, stream_of
@@ -40,8 +40,8 @@ class StreamEvent(Update, frozen=True):
 def events(rows: JobRows, id: str, after: str | None) -> AsyncFollower[StreamEvent]:
     """Return a follower of a job's stream.
 
-    A position has the time at which the stream's job was added, the number of the last event, and the
-    revision at which the job had ended, once the reader has got that.
+    A position has the time at which the stream's job was added, the number of the last event, and a checksum
+    of the job's end, once the reader has got that. Earlier releases gave out the end's revision instead.
     """
 
     async def read_news(position: str, revision: int) -> News:
@@ -50,7 +50,9 @@ def events(rows: JobRows, id: str, after: str | None) -> AsyncFollower[StreamEve
         if (job := await rows.get(id)) is None:
             return News([FoundUpdate("0", "deleted", make=StreamEvent)], is_over=True)
         stream = await stream_of(rows, job)
-        if created_ms not in (0, stream.top.created_ms):
+        # A restore may have taken the stream back.
+        is_ahead = number > 0 and await rows.store.get(stream.key_of(number)) is None
+        if is_ahead or created_ms not in (0, stream.top.created_ms):
             return News([FoundUpdate("0", "deleted", make=StreamEvent)], more=True)
         found: list[FoundUpdate] = []
         async for row, event in _own_events(rows, stream, number):
@@ -62,8 +64,8 @@ def events(rows: JobRows, id: str, after: str | None) -> AsyncFollower[StreamEve
                 return News(found, more=True)
         if job.status not in ENDED:
             return News(found, again_s=_POLL_S if stream.jobs else None)
-        if job.revision != end:
-            last = f"{stream.top.created_ms}-{number}-{job.revision}"
+        if end not in (state_checksum(job), job.revision):
+            last = f"{stream.top.created_ms}-{number}-{state_checksum(job)}"
             found.append(FoundUpdate(last, "end", partial(status_of, job), StreamEvent))
         return News(found, is_over=True)
 

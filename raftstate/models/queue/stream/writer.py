@@ -89,7 +89,8 @@ class StreamWriter:
 
     async def write(self, kind: str, data: bytes, step: str | None = None, *extra_puts: Put) -> None:
         """Add an event. `step`: the call that it belongs to. `extra_puts`: rows for the same commit."""
-        run, writer = self._run, (self._run.token, next(self._run.numbers))
+        run = self._run
+        writer = run.token, next(run.numbers), run.record.started_ms  # another store repeats the tokens
         while True:
             stream, end = self._stream or await self._find_stream()
             event = stream.event(kind, data, step, writer)

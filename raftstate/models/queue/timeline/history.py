@@ -3,9 +3,9 @@
 `retry(from_step=)` and `strict=True` need to know when each call began and ended. An entry of the timeline
 can carry *notes* about that; see `notes`.
 
-Revisions order the runs, and a run's counter orders what happened in it. Clocks decide in two
-cases only. An import writes the timeline in the order of its times. And earlier releases wrote no notes, so
-the beginning of their steps and the end of their waits are known only as times.
+The order in which their rows were created orders the runs, and a run's counter orders what happened in it.
+Clocks decide in two cases only. An import writes several runs in one commit, if their times are in order. And
+earlier releases wrote no notes, so the beginning of their steps and the end of their waits are only times.
 """
 
 from __future__ import annotations
@@ -276,13 +276,17 @@ def _position_of(row: Row) -> tuple[int, int, int]:
 def _moments(rows: list[Row]) -> dict[bytes, Moment]:
     """Return the moment of each row.
 
-    Runs are ordered by revision, not by fencing token, because an import mixes tokens from different stores.
+    Fencing tokens don't order the runs, because they start anew in another store. Two runs may even have the
+    same token. Then another run lies between them, or the counter goes back while the time goes on.
     """
-    runs: dict[int, tuple[float, int]] = {}
-    moments = {}
+    latest: dict[int, tuple[int, Moment]] = {}
+    moments, last_token = {}, None
     in_order = sorted((row.create_revision, _position_of(row), row.key) for row in rows)
     for revision, (time_ms, token, number), key in in_order:
-        moments[key] = Moment(runs.setdefault(token, (revision, time_ms)), number)
+        last_ms, last = latest.get(token, (-1, NEVER))
+        is_new_run = time_ms > last_ms and (token != last_token or number <= last.number)
+        moments[key] = Moment((revision, time_ms) if is_new_run else last.run, number)
+        latest[token], last_token = (time_ms, moments[key]), token
     return moments
 
 

@@ -5,11 +5,14 @@ Most rows are only written again, which encrypts them. Rows of an object with an
 that owner's key. Index rows that have an owner's name in their key are replaced by rows with the owner's
 hash.
 
+`things.MODELS` says whose a row is. Only jobs and memories need more, because their values change, too.
+
 A row is *in clear* if its value is not encrypted. `names` always means the elements of a row's key.
 """
 
 from __future__ import annotations
 
+import asyncio
 from secrets import token_bytes
 from typing import Any, cast
 
@@ -17,12 +20,12 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, InvalidArgumentError
-from raftstate.models.agent.rows import TIMEOUT, AgentRows
 from raftstate.models.base import records
 from raftstate.models.base.arguments import name_component, owner_component
 from raftstate.models.base.change import Change, commit_all, unmoved
 from raftstate.models.base.index.rows import CHECKED, ENTRY, OWNER, IndexEntry, IndexRows, entry_in
 from raftstate.models.base.log.rows import LogHead
+from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.records import Records
 from raftstate.models.base.scan import delete_in_batches, scan
 from raftstate.models.base.store import HASHED_OWNER_BYTES, Row, Store
@@ -31,15 +34,15 @@ from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation import keys as chat_keys
 from raftstate.models.conversation.index import ConversationIndex, IndexRow, owner_named_in
-from raftstate.models.files.files import Files
 from raftstate.models.memory.rows import KIND as MEMORY
 from raftstate.models.memory.rows import MemoryRows, head_of
 from raftstate.models.queue.stored.record import JobRecord, group_component, lists_of, with_owner
 from raftstate.models.queue.stored.rows import RUNNING, WAITING, JobRows
-from raftstate.models.web_session.rows import SessionRows
+from raftstate.models.things.jobs import Jobs
+from raftstate.models.things.kinds import Conversations, Workflows
+from raftstate.models.things.model import Names, RecordModel, Thing
+from raftstate.models.things.things import Things
 from raftstate.models.workflow.expiry import INDEX as WORKFLOW_INDEX
-from raftstate.models.workflow.owner import ABOUT
-from raftstate.models.workflow.owner import owner_named_in as owner_of_workflow
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
@@ -58,15 +61,17 @@ class Mover:
     def __init__(self, store: Store, holds_lock: Any) -> None:
         self._store = store
         self._holds_lock = holds_lock
-        self._agents, self._sessions = AgentRows(store), SessionRows(store, None)
-        self._agent_owners: dict[Element, str | None] = {}
-        """The owners of the branches that hold the histories of agents."""
-        self._files = Files(store, None)
-        self._content_owners: dict[Element, str | None] | None = None
-        self._event_owners: dict[Element, str | None] | None = None
-        """The owners of files by their content ids, and of events by their log branches. None: not read
-        yet.
-        """
+        self._things = Things(store)
+        models = self._things.models.values()
+        self._owner_lists: dict[Names, Records[Any]] = {
+            (model.PLACES[0], model.OWNER_LIST): model.records(())
+            for model in models
+            if isinstance(model, RecordModel) and model.OWNER_LIST
+        }
+        self._owned_kinds = {model.KIND for model in models if model.NAMES_OWNERS} - {Jobs.KIND, MEMORY}
+        self._held_owners: dict[Names, str | None] | None = None
+        """The owners of rows that are keyed by a random id, by their prefixes; None: not read yet."""
+        self._reading_held = asyncio.Lock()
 
     async def prepare(self, row: Row, is_clear: bool) -> Change | None:
         """Return what is to be done for a row. None: that must wait for a later pass.
@@ -81,10 +86,8 @@ class Mover:
         # Rows with an owner's name in their key get a new key.
         if kind in (chat_keys.OWNED, chat_keys.RECENT) and _is_clear_owner(names[1]):
             return await self._rehash_conversation_row(row)
-        if names[:2] == ("web session", "owner") and _is_clear_owner(names[2]):
-            return await self._rehash_record_row(self._sessions, row)
-        if names[:2] == ("agent", "by") and _is_clear_owner(names[2]):
-            return await self._rehash_record_row(self._agents, row)
+        if names[:2] in self._owner_lists and _is_clear_owner(names[2]):
+            return await self._rehash_record_row(self._owner_lists[names[:2]], row)
         if names[:2] == (WORKFLOW_INDEX, OWNER) and _is_clear_owner(names[2]):
             return await self._rehash_workflow_row(row, names)
         if kind == MEMORY and _is_clear_owner(names[1]):
@@ -104,7 +107,7 @@ class Mover:
             # The new revisions hide whether an older release has written since; see `base.ttl`.
             stamp = replace(decode_row(row.value, Stamp, "a time to keep"), written_ms=records.now_ms())
             row = replace(row, value=msgspec.msgpack.encode(stamp))
-        found_owner = await self._find_owner(row, names) if row.owner is None or kind == "agent" else None
+        found_owner = await self._find_owner(row, names) if row.owner is None else None
         if is_clear or (row.owner is None and found_owner is not None):
             put = Put(row.key, row.value, lease=row.lease, owner=row.owner or found_owner)
             return Change((unmoved(row.key, row),), (put,))
@@ -113,34 +116,43 @@ class Mover:
     async def _find_owner(self, row: Row, names: tuple[Element, ...]) -> str | None:
         """Return the owner of the object that a row belongs to. `names`: the elements of the row's key."""
         kind, second, third = (*names, None, None)[:3]
-        if kind in chat_keys.OWN_PLACES:
+        if kind == chat_keys.NOTES and names[3] == "summary":
             head = await self._store.get(chat_keys.head_key(second))
-            if head is None:
-                return None
-            is_summary = kind == chat_keys.NOTES and names[3] == "summary"
-            return (await self._summary_owner(head, row) if is_summary else None) or owner_named_in(head)
-        if kind in ("workflow", "workflow events"):
-            return await self._workflow_owner(second)
+            if head is not None and (owner := await self._summary_owner(head, row)):
+                return owner
         if kind == WORKFLOW_INDEX and second != CHECKED:
             return await self._index_row_owner(row, second)
-        if kind == "file":
-            return await self._file_owner(row, names)
         if kind == "log" and third in ("entry", "id", "reads"):
             return await self._branch_owner(second, names[3])
-        if kind == "agent" and second in ("record", "history", "until", TIMEOUT, "by"):
-            return await self._record_owner(self._agents, row, names)
-        if kind == "web session" and second in ("record", "until"):
-            return await self._record_owner(self._sessions, row, names)
-        return None
+        thing = self._things.thing_of(row.key)
+        if thing is not None and thing.kind in self._owned_kinds:
+            return await self._things.models[thing.kind].owner(thing.path)
+        is_held = thing is None and not self._things.stands_alone(row.key)
+        return (await self._read_held_owners()).get(names[:3]) if is_held else None
 
-    async def _workflow_owner(self, name: Element) -> str | None:
-        about = await self._store.get(pack(("workflow", name, ABOUT)))
-        return None if about is None else owner_of_workflow(about)
+    async def _read_held_owners(self) -> dict[Names, str | None]:
+        """Return `_held_owners`. It leaves out conversations, because their logs name the owner."""
+        async with self._reading_held:
+            if self._held_owners is None:
+                owners: dict[Names, str | None] = {}
+
+                async def read(thing: Thing) -> None:
+                    model = self._things.models[thing.kind]
+                    if prefixes := await model.held(thing.path):
+                        owners.update(dict.fromkeys(prefixes, await model.owner(thing.path)))
+
+                await gather_in_batches(
+                    read, [*await self._things.all(self._owned_kinds - {Conversations.KIND})]
+                )
+                self._held_owners = owners
+        return self._held_owners
 
     async def _index_row_owner(self, row: Row, list_name: Element) -> str | None:
         """Return the owner of the workflow that a row of the index stands for."""
         entry = entry_in(row) if list_name == ENTRY else IndexEntry(row.value.decode(errors="replace"))
-        return await self._workflow_owner(name_component(entry.name)) if entry and entry.name else None
+        if entry is None or not entry.name:
+            return None
+        return await Workflows(self._store).owner((name_component(entry.name),))
 
     async def _rehash_workflow_row(self, row: Row, names: tuple[Element, ...]) -> Change:
         """Replace a row that lists a workflow under its owner's name by one under the hash."""
@@ -151,43 +163,12 @@ class Mover:
         hashed_key = index.key(*index.of_owner(owner), *names[3:5])
         return change + Change((), (Put(hashed_key, row.value, owner=owner),))
 
-    async def _file_owner(self, row: Row, names: tuple[Element, ...]) -> str | None:
-        heads = self._files.heads
-        if names[1] in ("record", "name", "until"):
-            head = await self._store.get(heads.key("record", unpack(row.key)[-1]))
-            return None if head is None else heads.of_row(head).owner
-        if self._content_owners is None:
-            found = [heads.of_row(each) async for each in scan(self._store, *heads.span("record"))]
-            self._content_owners = {each.content: each.owner for each in found}
-        return self._content_owners.get(names[2]) if names[1] == "piece" else None
-
     async def _log_owner(self, reads: Row) -> str | None:
-        head = decode_row(reads.value, LogHead, "a log")
-        if head.label:
+        if decode_row(reads.value, LogHead, "a log").label:
             return owner_named_in(reads)
-        if self._event_owners is None:
-            owners: dict[Element, str | None] = {}
-            async for row in scan(self._store, *prefix_range(("workflow events",))):
-                _, name, *rest = unpack(row.key)
-                if rest == ["head"]:
-                    owners[decode_row(row.value, LogHead, "events").branch] = await self._workflow_owner(name)
-            self._event_owners = owners
-        return self._event_owners.get(head.branch)
-
-    async def _record_owner(self, rows: Records[Any], row: Row, names: tuple[Element, ...]) -> str | None:
-        """Return the owner of an agent's or a session's row. Remember it for the log of an agent's
-        history.
-        """
-        id = names[2] if names[1] in ("record", "history") else unpack(row.key)[-1]
-        record = await self._store.get(rows.key("record", id))
-        owner: str | None = None if record is None else rows.decode(record.value, 0).owner
-        if names[1] == "history" and names[3] == "head":
-            self._agent_owners[decode_row(row.value, LogHead, "the history of an agent").branch] = owner
-        return owner
+        return (await self._read_held_owners()).get(unpack(reads.key))
 
     async def _branch_owner(self, family: Element, branch: Element) -> str | None:
-        if branch in self._agent_owners:
-            return self._agent_owners[branch]
         reads = await self._store.get(pack(("log", family, "reads", branch)))
         if reads is not None:
             return await self._log_owner(reads)

@@ -1,0 +1,45 @@
+"""Implements `forget` for a store without encryption, by deleting an owner's objects in every model."""
+
+from __future__ import annotations
+
+from raftstate._util.logs import hiding_logger
+from raftstate.errors import ConflictError, FailedPreconditionError
+from raftstate.models.base.arguments import owner_component
+from raftstate.models.base.store import Store, refuse_missing_keys
+from raftstate.models.conversation.lists import conversations
+from raftstate.models.things.kinds import Conversations
+from raftstate.models.things.things import MODELS
+from raftstate.models.things.upkeep import upkeep
+
+log = hiding_logger("raftstate.models.forget")
+
+_PASSES_MAX = 10
+
+
+async def forget_plain(store: Store, owner: str, timeout: float | None) -> int:
+    """Delete an owner's things in all models, and return their number. Raises ConfigError if the store is
+    encrypted, and its client only lacks the keys.
+    """
+    owner_component(owner, "store")  # only checks the name
+    await refuse_missing_keys(store, timeout)
+    count = 0
+    for _ in range(_PASSES_MAX):  # a schedule, or a job that still ran, may have added something meanwhile
+        deleted = sum([await model(store).forget(owner, timeout) for model in MODELS if model.NAMES_OWNERS])
+        count += deleted
+        if not deleted:
+            break
+    else:
+        raise ConflictError(f"a program keeps writing for {owner!r:.80}; stop that, and forget again")
+    await upkeep(store, timeout)  # the listings above skip expired things, whose rows would otherwise stay
+    async for name in conversations(store, owner, False):
+        if forks := await Conversations(store).forks_of_others(name, owner, timeout):
+            raise FailedPreconditionError(
+                f"conversation {name!r:.80} is left, because others have forks with its messages:"
+                f" {forks!r:.200}. Delete those, or delete it to leave them the messages. Then forget again"
+            )
+    log.warning(
+        "deleted %d things of an owner. This store is not encrypted, so its history and its backups still"
+        " have them",
+        count,
+    )
+    return count
