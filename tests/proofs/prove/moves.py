@@ -21,7 +21,7 @@ import tempfile
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable
-from contextlib import redirect_stdout, suppress
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -93,9 +93,14 @@ def copy(way: str, source: str, target: str, between: Path) -> None:
 def take(follower: Any, count: float = math.inf) -> list[Any]:
     """Return the updates that are there now, up to `count`."""
     found: list[Any] = []
-    with follower, suppress(raftstate.WaitTimeoutError, raftstate.ClosedError):
+    with follower:
         while len(found) < count:
-            found.append(follower.next(0))
+            try:
+                found.append(follower.next(0))
+            except (raftstate.WaitTimeoutError, raftstate.ClosedError):
+                break
+            except raftstate.DeadlineError:
+                continue  # a busy machine has not answered in time, so there may be more
     return found
 
 
