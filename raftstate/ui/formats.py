@@ -28,6 +28,9 @@ _COMPARED_LINES_MAX = 1_500
 """Comparing takes time with the square of the lines."""
 _CONTEXT_LINES = 4
 _DUMP_BYTES_MAX = 4_096
+_REVEALED = {code: f"\\u{code:04x}" for code in (*range(0x202A, 0x202F), *range(0x2066, 0x206A))}
+"""These characters reorder text. With them, a model could make an argument read as another one."""
+_CALL_FIELDS = {"tool", "arguments"}
 _COMMAND = re.compile(r"\((raftstate [^()]+)\)")
 
 
@@ -197,6 +200,30 @@ def asked(question: object) -> Asked:
     return Asked(question, None) if isinstance(question, str) else Asked("", question)
 
 
+def calls_in(question: object) -> list[dict[str, Any]]:
+    """Return the calls of tools that a question asks about; none if it has anything else to show."""
+    rest = asked(question).rest
+    calls = rest["calls"] if isinstance(rest, dict) and rest.keys() == {"calls"} else [rest]
+    fits = isinstance(calls, list) and all(isinstance(it, dict) and {*it} == _CALL_FIELDS for it in calls)
+    return calls if fits else []
+
+
+def tool_arguments(arguments: object) -> list[tuple[str, str]]:
+    """Return the names and texts of a tool's arguments, given as JSON or plain data.
+
+    Anything but a JSON object, and one that is too long, is one text without a name.
+    """
+    text = cut(arguments if isinstance(arguments, str) else _json_with_nan(arguments).decode())
+    try:
+        fields = msgspec.json.decode(text or "{}", type=dict[str, Any]).items()
+        pairs = [
+            (key, it if it and isinstance(it, str) else brief(it, _CHARACTERS_MAX)) for key, it in fields
+        ]
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        pairs = [("", text)]
+    return [(name.translate(_REVEALED), value.translate(_REVEALED)) for name, value in pairs]
+
+
 def waiting_for(wait: Wait) -> str:
     """Return what a job does in a wait, such as "waits for its children"."""
     if wait.kind != "message":
@@ -242,6 +269,19 @@ def chart(samples: Sequence[Sample], field: str) -> Chart:
 
 
 FILTERS = (
-    *(number, counted, size, duration, utc, cut, brief, pretty, reformatted, dump),
+    *(
+        number,
+        counted,
+        size,
+        duration,
+        utc,
+        cut,
+        brief,
+        pretty,
+        reformatted,
+        dump,
+        calls_in,
+        tool_arguments,
+    ),
     *(in_zone, is_future, asked, waiting_for, in_words, subgraph, with_commands, said, side_by_side, chart),
 )
