@@ -43,12 +43,12 @@ def connect(
     if engine_of(parsed.endpoints) is EMBEDDED:
         from raftstate.engines.embedded import open_node
 
-        open_store = partial(open_node, parsed.endpoints[0])
+        open_store = partial(open_node, parsed.endpoints[0], keys or None)
     client = Client(
         parsed.endpoints,
         timeout=timeout,
         cluster_id=parsed.cluster_id,
-        transport=_transport(parsed, tls, token),
+        transport=_transport(parsed, tls, token, keys or None),
         open_store=open_store,
         make_async=make_async,
     )
@@ -117,7 +117,7 @@ def connect_async(
         parsed.endpoints,
         timeout=timeout,
         cluster_id=parsed.cluster_id,
-        transport=_transport(parsed, tls, token),
+        transport=_transport(parsed, tls, token, keys or None),
     )
     client._connect_again = _reconnector(url, parsed, timeout, cluster, tls, token, keys)
     return client
@@ -185,7 +185,7 @@ def _token_for(engine: Engine, given: str | None) -> Token:
 
 
 def _transport(
-    parsed: StoreUrl, tls: str | os.PathLike[str] | None, given_token: str | None
+    parsed: StoreUrl, tls: str | os.PathLike[str] | None, given_token: str | None, keys: Keyring | None
 ) -> Callable[[], Transport]:
     """Return a function that makes the transport to a store. Raises the errors of `connect_async`."""
     engine = engine_of(parsed.endpoints)
@@ -197,7 +197,7 @@ def _transport(
             )
         from raftstate.engines.embedded import EmbeddedTransport
 
-        return partial(EmbeddedTransport, parsed.endpoints[0])
+        return partial(EmbeddedTransport, parsed.endpoints[0], keys)
     if engine is SQLITE:
         if tls:
             raise InvalidArgumentError("a SQLite file is reached without TLS; leave out tls=", field="tls")

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from raftstate.admin.export.checks import require_size
+from raftstate.admin.export.damage import WithoutDamage
 from raftstate.admin.export.file import ExportedThing, bad_line, entries_of
 from raftstate.admin.export.keys import RowThing
 from raftstate.admin.export.lines import FORMAT, End, Line, Start, Thing, Wanted
@@ -64,13 +65,21 @@ class _Snapshot(MiddlewareStore):
         return await self.inner.range(start, end, **named | {"revision": await self._pin_revision(start)})
 
 
-async def export(store: Store, kinds: Sequence[type[Thing]], wanted: Wanted) -> AsyncIterator[Line]:
-    """Yield all lines of an export, as of one moment."""
+async def export(
+    store: Store, kinds: Sequence[type[Thing]], wanted: Wanted, skipped: list[str] | None = None
+) -> AsyncIterator[Line]:
+    """Yield all lines of an export, as of one moment.
+
+    `skipped`: gets the names of the damaged things, which are left out. None: damage raises DataLossError.
+    """
     if wanted.owner is not None:
         owner_component(wanted.owner, "export")
     await refuse_missing_keys(store, None)
     await load_keys(store, None)
-    snapshot = _Snapshot(store)
+    snapshot: Store = _Snapshot(store)
+    if skipped is not None:
+        snapshot = whole = WithoutDamage(snapshot)
+        skipped += await whole.find_damage()
     yield Start(format=FORMAT, at=at_ms(records.now_ms()))
     for kind in kinds:
         async for line in kind.export(snapshot, wanted):

@@ -44,6 +44,7 @@ from raftstate.admin.offline.salvage.rebuild import Salvage, gather, install
 from raftstate.admin.offline.salvage.replay import apply_entry
 from raftstate.config.folder import LOG_FOLDER, new_cluster_id
 from raftstate.config.settings import MemberConfig, NodeSettings
+from raftstate.encryption.keyring import Keyring
 from raftstate.errors import ConfigError, DataLossError, WrongClusterError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.new_cluster import REVISION_STEP, begin_new_cluster, end_history
@@ -110,7 +111,7 @@ def look(folder: Path, backup: Catalog | None = None) -> Recovery:
     if plan.salvage is None:
         return plan
     salvage, _ = plan.salvage
-    return dataclasses.replace(plan, losses=(*salvage.losses.preview(plan.data), *plan.losses))
+    return dataclasses.replace(plan, losses=(*salvage.losses.preview(f"embedded:{plan.data}"), *plan.losses))
 
 
 def _plan(folder: Path, backup: Catalog | None) -> Recovery:
@@ -253,12 +254,13 @@ def _losses(old: Identity, log: LogContent | None, members: Sequence[Member]) ->
     )
 
 
-def recover(folder: Path, backup: Catalog | None = None) -> Recovery:
+def recover(folder: Path, backup: Catalog | None = None, keys: Keyring | None = None) -> Recovery:
     """Turn a stopped node's data into a new single-node cluster. Continues an interrupted recovery.
 
     Args:
         folder: the node's folder, or its data directory.
         backup: has copies of damaged values.
+        keys: the master keys of an encrypted store; None: those of the environment.
 
     Raises:
         FailedPreconditionError, DataLossError, WrongClusterError, ConfigError: as `look`.
@@ -294,11 +296,7 @@ def recover(folder: Path, backup: Catalog | None = None) -> Recovery:
     finally:
         directory.close()
     member = member_config(state.members[0])
-    try:
-        damage = tuple(report.finish(data, identity.cluster_id, member))
-    finally:
-        with disk_errors("giving the files to their owner", data):
-            leave_to_owner(data)
+    damage = tuple(report.finish(data, identity.cluster_id, member, keys))
     return dataclasses.replace(recovery, member=member, losses=(*damage, *recovery.losses))
 
 

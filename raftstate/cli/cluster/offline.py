@@ -1,10 +1,12 @@
-"""check, trust, recover: work on the directory of a stopped node."""
+"""check, trust, recover: work on the directory of a stopped node. `recover` also takes a SQLite file."""
 
 from __future__ import annotations
 
 import json as jsonlib
+import os
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -73,15 +75,21 @@ def _show(report: Report, *, json: bool, **more: bool) -> None:
 
 
 def recover(
-    folder: FolderArgument,
+    folder: Annotated[
+        Path,
+        typer.Argument(
+            help="The node's directory, its data directory, or a SQLite file.", metavar="DIR", readable=False
+        ),
+    ],
     accept_loss: bool = False,
     backup: Annotated[str | None, typer.Option(metavar="PLACE")] = None,
     json: JsonOption = False,
 ) -> None:
-    """Save what is whole in a damaged folder, or go on with one node after a majority was lost for good.
+    """Save what is whole in a damaged folder or SQLite file, or go on with one node after a lost majority.
 
-    The stopped node becomes a new cluster of one. Shows what may be missing. Without --accept-loss, it
-    changes nothing and the exit code is 1.
+    The stopped node becomes a new cluster of one, and a file becomes a new store. Shows what may be missing.
+    A job that has lost a part is dead until you retry it. Without --accept-loss, it changes nothing and the
+    exit code is 1.
 
     Args:
         accept_loss: Go ahead, after you have read what may be missing.
@@ -92,8 +100,18 @@ def recover(
     from raftstate.admin.backup.locations import open_place
     from raftstate.admin.offline.recover import look
     from raftstate.admin.offline.recover import recover as recover_node
+    from raftstate.admin.offline.sqlite_file import recover_file
 
     catalog = None if backup is None else Catalog(open_place(backup))
+    if os.path.isfile(folder):
+        losses = recover_file(folder, catalog, accepts_loss=accept_loss)
+        if json:
+            print_json({"recovered": accept_loss, "losses": losses})
+        else:
+            _show_losses(losses, accept_loss)
+            done = "Next: start your programs. Back the store up into a new place."
+            typer.echo(done if accept_loss else "Nothing was changed. To go ahead, add --accept-loss.")
+        raise typer.Exit(0 if accept_loss else 1)
     found = recover_node(folder, catalog) if accept_loss else look(folder, catalog)
     cluster_id, name = found.identity.cluster_id, found.identity.name
     if json:
@@ -102,9 +120,7 @@ def recover(
             fields |= {"cluster_id": str(cluster_id), "incarnation": found.identity.incarnation}
         print_json(fields)
     else:
-        typer.echo("What may be missing:" if not accept_loss else "Recovered. What may be missing:")
-        for loss in found.losses:
-            typer.echo(f"  - {loss}")
+        _show_losses(found.losses, accept_loss)
         if accept_loss:
             typer.echo(f"{name} is now the only voter of a new cluster, {cluster_id:016x}.")
             if found.member is not None and (found.settings is None or _environment_has_cluster()):
@@ -128,6 +144,12 @@ def recover(
             typer.echo("Nothing was changed. If no other node can be brought back, add --accept-loss.")
     if not accept_loss:
         raise typer.Exit(1)
+
+
+def _show_losses(losses: Sequence[str], is_recovered: bool) -> None:
+    typer.echo("Recovered. What may be missing:" if is_recovered else "What may be missing:")
+    for loss in losses:
+        typer.echo(f"  - {loss}")
 
 
 def _environment_has_cluster() -> bool:

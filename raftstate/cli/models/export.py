@@ -77,6 +77,7 @@ def export(
     ended: bool = False,
     since: SinceOption = None,
     overwrite: bool = False,
+    skip_damaged: bool = False,
 ) -> None:
     """Write the things of all models, or some of them, as JSON Lines that people can read and edit.
 
@@ -102,16 +103,21 @@ def export(
         job: Only the job with this id.
         ended: Only jobs that are done, dead or cancelled. With --since, only those that ended from then on.
         overwrite: Replace the file if it exists.
+        skip_damaged: Leave out damaged things, and name them on stderr, and with --json in `damaged`. This
+            first reads the whole store. Without it, the export stops at the first one.
     """
     wanted = Wanted(owner, name, job, ended, period_of(since, None).since)
     kinds = _kinds_of([*map(str, model or ())], wanted)
     counts, progress = Counter[str](), ProgressPrinter()
     omitted: set[str] = set()
+    damaged: list[str] = []
 
     async def run(write: Callable[[bytes], object]) -> None:
         place = "its first thing"
         try:
-            async for line in transfer.export(client._async, kinds, wanted):
+            async for line in transfer.export(
+                client._async, kinds, wanted, damaged if skip_damaged else None
+            ):
                 if isinstance(line, LeftOut):
                     omitted.add(line.what)
                     continue
@@ -121,9 +127,12 @@ def export(
                 write(f"{without_controls(text_of(line))}\n".encode())
                 progress(f"exported {counts.total():,} things")
         except DataLossError:  # not every message names its thing
-            with _adding_to_errors(f"The export stopped at {place}"):
+            advice = (
+                "This damage can't be skipped" if skip_damaged else "--skip-damaged exports what is whole"
+            )
+            with _adding_to_errors(f"The export stopped at {place}. {advice}"):
                 raise
-        if not counts and (name or job) is not None:
+        if not counts and not damaged and (name or job) is not None:
             raise NotFoundError(f"nothing was exported: there is no {job or name!r:.80}")
         if len(kinds) == len(KINDS):
             omitted.update(await left_out(client._async, wanted))
@@ -136,9 +145,13 @@ def export(
         typer.echo(f"exported {summary}", err=True)
     else:
         fields = {"file": file, "exported": counts, "left_out": sorted(omitted)}
+        if skip_damaged:
+            fields["damaged"] = damaged
         options.report(fields, f"exported to {file}: {summary}")
     if omitted:
         typer.echo(f"Left out: {'; '.join(sorted(omitted))}.", err=True)
+    for each in damaged:
+        typer.echo(f"Damaged, and left out: {without_controls(each)}", err=True)
 
 
 def _kinds_of(models: list[str], wanted: Wanted) -> list[type[Thing]]:

@@ -107,11 +107,11 @@ def serve(
     # the loaded modules, which makes a start a tenth faster.
     gc.disable()
     from raftstate.server.app import serve as serve_node
-    from raftstate.server.app.auto_recover import recover_if_damaged
+    from raftstate.server.app.auto_recover import may_recover, recover_if_damaged
 
     gc.freeze()
     gc.enable()
-    if settings.auto_recover:
+    if may_recover(settings):
         recover_if_damaged(settings)
         settings = settings_for(config, data, arguments)
 

@@ -26,7 +26,7 @@ from raftstate.config.settings import NodeSettings
 from raftstate.engines.embedded.helper_process import HelperProcess
 from raftstate.errors import ClosedError, DataLossError, FailedPreconditionError, RaftstateError, StorageError
 from raftstate.server.app import Node, Restarts, Stores, either
-from raftstate.server.app.auto_recover import recover_if_damaged
+from raftstate.server.app.auto_recover import MasterKeys, may_recover, recover_if_damaged
 from raftstate.server.app.sharing import lock_or_find_host, take_directory
 from raftstate.server.rpc.methods import Method as NodeMethod
 from raftstate.server.rpc.methods import StreamMethod, serve
@@ -42,10 +42,11 @@ RETRY_S = 0.2
 """The pause after a failed attempt to take a folder over."""
 
 
-def open_node(url: str) -> EmbeddedNode:
+def open_node(url: str, keys: MasterKeys | None = None) -> EmbeddedNode:
     """Open the node of `embedded:DIR[?listen=HOST:PORT]`, or share it if this process already has it open.
 
     Waits until the node serves, here or in another process. Each call needs a matching `release`.
+    `keys`: those that were given in code, for a recovery at the start.
 
     Raises:
         ConfigError: the URL is malformed, or the directory's settings are invalid.
@@ -55,7 +56,7 @@ def open_node(url: str) -> EmbeddedNode:
     """
     folder, listen = _parse(url)
     with shortage_errors("opening the store", folder):
-        node = _share(folder, listen)
+        node = _share(folder, listen, keys)
         try:
             node.started.result()
         except BaseException:
@@ -80,11 +81,11 @@ class _Nodes:
         self.hosted_by_parent: set[Path] = set()
         """The folders that a parent process hosted when it forked this one."""
 
-    def get_or_start(self, folder: Path, listen: str | None) -> EmbeddedNode:
+    def get_or_start(self, folder: Path, listen: str | None, keys: MasterKeys | None) -> EmbeddedNode:
         """Return the node of a folder. It may be closing."""
         node = self.open.get(folder)
         if node is None:
-            made = EmbeddedNode(folder, listen)
+            made = EmbeddedNode(folder, listen, keys)
             node = self.open.setdefault(folder, made)
             if node is not made:  # another thread or a signal handler was faster
                 made.end()
@@ -94,9 +95,9 @@ class _Nodes:
 _nodes = _Nodes()
 
 
-def _share(folder: Path, listen: str | None) -> EmbeddedNode:
+def _share(folder: Path, listen: str | None, keys: MasterKeys | None) -> EmbeddedNode:
     while True:
-        node = _nodes.get_or_start(folder, listen)
+        node = _nodes.get_or_start(folder, listen, keys)
         sharing = Call(node.share_unless_gone(listen))
         try:
             node.begin(sharing)
@@ -125,10 +126,12 @@ class EmbeddedNode:
     Args:
         folder: the node's folder.
         listen: host:port for clients; None: no port.
+        keys: see `open_node`.
     """
 
-    def __init__(self, folder: Path, listen: str | None) -> None:
+    def __init__(self, folder: Path, listen: str | None, keys: MasterKeys | None) -> None:
         self.folder = folder
+        self._keys = keys
         self.listen = listen
         self.failure: BaseException | None = None
         """Why the node could not start, or has halted."""
@@ -302,8 +305,8 @@ class EmbeddedNode:
         if self._stop.is_set():
             return
         restarts = Restarts(self._read_settings())
-        if restarts.settings.auto_recover and self.folder not in _nodes.hosted_by_parent:
-            recover_if_damaged(restarts.settings)
+        if may_recover(restarts.settings) and self.folder not in _nodes.hosted_by_parent:
+            recover_if_damaged(restarts.settings, self._keys)
             restarts.settings = self._read_settings()
         try:
             while not self._stop.is_set() and not self.ending:

@@ -15,6 +15,7 @@ from raftstate.engines.embedded import local
 from raftstate.engines.embedded.guest import RETRY_S, Guest
 from raftstate.engines.embedded.node import EmbeddedNode, open_node, share_here
 from raftstate.errors import ClosedError
+from raftstate.server.app.auto_recover import MasterKeys
 
 _CUT_OFF = (StatusCode.UNAVAILABLE, StatusCode.CANCELLED)
 
@@ -22,11 +23,12 @@ _CUT_OFF = (StatusCode.UNAVAILABLE, StatusCode.CANCELLED)
 class EmbeddedTransport:
     """Implements `connection.transport.Transport`. It opens the node at the first call; `close` releases it.
 
-    `url`: see `open_node`.
+    `url`, `keys`: see `open_node`.
     """
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, keys: MasterKeys | None = None) -> None:
         self._url = url
+        self._keys = keys
         self._node: EmbeddedNode | None = None
         self._opening: Outcome[None] | None = None
         """Not a future, because the loop that opens the node may end before another loop calls `close`."""
@@ -105,7 +107,7 @@ class EmbeddedTransport:
 
     def _open(self, opening: Outcome[None]) -> None:
         try:
-            self._node = open_node(self._url)
+            self._node = open_node(self._url, self._keys)
         except BaseException as error:  # noqa: BLE001 - passed on
             self._opening = None
             opening.fail(error)

@@ -90,6 +90,23 @@ class Machine(Snapshot):
         self._append_change(b"", b"", 0, 0, 0, 0)
         self._end_revision()
 
+    def load(self, key: bytes, value: bytes, created: int, revision: int, version: int, lease: int) -> None:
+        """Add a pair of another store to a new one. Pairs must come in the order of their revisions."""
+        if revision != self.revision + 1:
+            self.revision, self._position = revision - 1, 0
+        self.key_count += version != 1
+        id, checksum = self._append_change(key, value, 0, created, version, signed(lease))
+        self.db.execute("insert into keys values (?, ?, ?, ?)", (key, id, signed(lease), checksum))
+        if lease:
+            self._attach(signed(lease))
+
+    def end_load(self, revision: int) -> None:
+        """Let the history begin at a revision above those of the loaded pairs."""
+        self.revision, self._position = revision - 1, 0
+        self.add_empty_revision()
+        self.index_history()
+        self.db.execute("update meta set compacted = ?, swept = ?", (revision, revision))
+
     def compact(self, revision: int) -> None:
         """Make the revisions below this one unreadable. A sweep deletes them later."""
         self.compacted = revision

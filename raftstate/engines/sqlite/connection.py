@@ -29,7 +29,7 @@ from raftstate.errors import (
     WrongClusterError,
 )
 
-RESTORE = "restore a backup into a new file"
+RESTORE = "run `raftstate recover FILE`, or restore a backup into a new file"
 WAL_BYTES_MAX = 64 << 20
 _PRAGMAS = ("synchronous = full", "fullfsync = on", "cell_size_check = on", "temp_store = memory")
 """Readers need these, too: the last connection that closes makes a checkpoint. A container may have no folder

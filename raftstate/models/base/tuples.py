@@ -45,6 +45,14 @@ def unpack(key: bytes) -> tuple[Element, ...]:
     return tuple(elements)
 
 
+def format_key(key: bytes) -> str:
+    """Return a key for a message: as its tuple if it is one, and else as text."""
+    try:
+        return repr(unpack(key))
+    except InvalidArgumentError:
+        return repr(key.decode(errors="backslashreplace"))
+
+
 def prefix_range(elements: tuple[Element, ...]) -> tuple[bytes, bytes]:
     """Return [start, end) for the keys of all tuples that begin with `elements`, without `elements`
     itself.

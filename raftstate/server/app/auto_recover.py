@@ -1,7 +1,10 @@
 """The setting `auto_recover`: a lone node checks all its data before it starts, and recovers it if damaged.
 
-The recovery is the command `raftstate recover`, in a process of its own. It needs the models, of which a node
+The recovery is that of `raftstate recover`, in a process of its own. It needs the models, of which a node
 knows nothing, and much memory, which the user's program should not keep.
+
+Without that setting, a start still finishes a recovery that has not repaired the models, as for lack of keys.
+Otherwise a job that has lost a part would run.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import os
 import subprocess
 import sys
 from contextlib import closing
+from typing import Protocol
 
 from raftstate._util.logs import get_logger
 from raftstate.config.folder import locked_folder
@@ -22,14 +26,43 @@ from raftstate.server.storage.directory import RECOVERING, DataDirectory
 
 log = get_logger("raftstate.server.opening")
 
+ASIDE = "aside-damaged-"
+"""Begins the name of a folder with damaged files. No erase is done while a name begins with "aside"."""
+UNREPAIRED = "unrepaired"
+"""While that folder has this file, the models are not repaired."""
+KEY_REQUEST = "master key wanted: "
+_UNFINISHED = "a recovery has not repaired the models"
 
-def recover_if_damaged(settings: NodeSettings) -> None:
-    """Recover a node's data if its settings ask for that. Read the settings again afterwards.
 
-    Raises `DataLossError` if the recovery fails, and the errors of a start.
+class MasterKeys(Protocol):
+    """The part of `raftstate.Keyring` that a recovery needs."""
+
+    name: str
+
+    def master(self, name: str) -> bytes:
+        """Return a master key."""
+
+
+def may_recover(settings: NodeSettings) -> bool:
+    """Return whether a start must call `recover_if_damaged`."""
+    file = settings.config_file
+    if file is None or file.parent.name.startswith(ASIDE):  # the repair's own node has such a folder
+        return False
+    return settings.auto_recover or _is_unrepaired(settings)
+
+
+def _is_unrepaired(settings: NodeSettings) -> bool:
+    return any(settings.data_path.glob(f"{ASIDE}*/{UNREPAIRED}"))
+
+
+def recover_if_damaged(settings: NodeSettings, keys: MasterKeys | None = None) -> None:
+    """Recover a node's data if its settings ask for that, or finish a recovery. Then read the settings again.
+
+    `keys`: None for those of the environment. Raises `DataLossError` if the recovery fails, and the errors of
+    a start and of the keys.
     """
     file, data = settings.config_file, settings.data_path
-    if not settings.auto_recover or file is None or not os.path.exists(data / "identity"):
+    if file is None or not os.path.exists(data / "identity"):
         return
     if settings.join or not is_sole(settings, noted_members(data, settings.cluster.cluster_id)):
         return
@@ -37,19 +70,33 @@ def recover_if_damaged(settings: NodeSettings) -> None:
         damage = _damage(settings)
         if damage is None:
             return
-        backup = ["--backup", settings.auto_recover_backup] if settings.auto_recover_backup else []
-        done = subprocess.run(
-            [sys.executable, "-P", "-m", "raftstate", "recover", str(file.parent), "--accept-loss", *backup],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
-            check=False,
+        task = "recover" if settings.auto_recover and damage != _UNFINISHED else "finish"
+        failure = _run(
+            [str(file.parent), task, settings.auto_recover_backup, keys.name if keys else ""], keys
         )
-    if done.returncode:
-        raise DataLossError(f"{damage}. The automatic recovery has failed: {done.stderr.strip()}")
+    if failure is not None:
+        raise DataLossError(f"{damage}. The automatic recovery has failed: {failure}")
     # The report names keys, and no erase reaches a log.
-    log.error("damaged data were recovered", damage=damage, report=f"{data}/aside-damaged-*/lost.txt")
+    log.error("damaged data were recovered", damage=damage, report=f"{data}/{ASIDE}*/lost.txt")
+
+
+def _run(arguments: list[str], keys: MasterKeys | None) -> str | None:
+    """Run the recovery, and give it the keys that it asks for. Return what it has said if it fails."""
+    said = []
+    with subprocess.Popen(
+        [sys.executable, "-P", "-m", "raftstate.admin.offline.at_start", *arguments],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
+    ) as child:
+        for line in child.stdout or ():
+            if keys is not None and line.startswith(KEY_REQUEST):
+                print(keys.master(line.removeprefix(KEY_REQUEST).strip()).hex(), file=child.stdin, flush=True)
+            else:
+                said.append(line)
+    return "".join(said).strip() if child.returncode else None
 
 
 def _damage(settings: NodeSettings) -> str | None:
@@ -57,11 +104,13 @@ def _damage(settings: NodeSettings) -> str | None:
     try:
         with closing(DataDirectory.open(settings.data_path, for_recovery=True)) as directory:
             if (directory.path / RECOVERING).exists():
-                return "a recovery was interrupted"
+                return "a recovery was interrupted" if settings.auto_recover else None
             directory.share()  # so that a program which has had its turn waits, as for a host
-            stores = Stores(settings, directory, suspect=True, with_reserve=False)
-            with closing(stores), stores.state.read() as tables:
-                check_state(tables)
+            if settings.auto_recover:
+                stores = Stores(settings, directory, suspect=True, with_reserve=False)
+                with closing(stores), stores.state.read() as tables:
+                    check_state(tables)
+            return _UNFINISHED if _is_unrepaired(settings) else None
     except DataLossError as error:
         return error.message
     except FailedPreconditionError as error:

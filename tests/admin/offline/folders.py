@@ -9,9 +9,10 @@ from pathlib import Path
 from unittest.mock import patch
 
 from raftstate import connect
+from raftstate.server.machine.rows.tables import Table
 from raftstate.server.node.files import checkpoints
 from raftstate.server.storage.pages.check import Walk
-from raftstate.server.storage.pages.tables import mapped
+from raftstate.server.storage.pages.tables import PageTables, mapped
 from raftstate.server.storage.state.checkpoint import CheckpointRecord
 
 KEYS = 200
@@ -47,6 +48,12 @@ def copied(running: Path, folder: Path) -> Path:
 def state_file(folder: Path) -> Path:
     """Return the data file of the state."""
     return folder / "data" / (folder / "data" / "CURRENT").read_text().strip() / "data.mdb"
+
+
+def rows_of(folder: Path, table: Table) -> dict[bytes, bytes]:
+    file = state_file(folder)
+    with mapped(file) as content:
+        return dict(PageTables(content, CheckpointRecord.read(file.with_name("checkpoint")).meta).scan(table))
 
 
 def cut_power(folder: Path) -> None:

@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftstate import Client, connect
+from raftstate import Client, Keyring, connect
 from raftstate._util.tomlfile import read_toml
 from raftstate.admin.offline.check import check, examine
 from raftstate.admin.offline.recover import look, recover
@@ -23,10 +23,8 @@ from raftstate.errors import ClosedError, DataLossError, RaftstateError
 from raftstate.server.machine.rows import layout
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.node.files import checkpoints, erase
-from raftstate.server.storage.pages.tables import PageTables, mapped
 from raftstate.server.storage.state import start
-from raftstate.server.storage.state.checkpoint import CheckpointRecord
-from tests.admin.offline.folders import copied, cut_power, image, state_file, stopped, wipe
+from tests.admin.offline.folders import copied, cut_power, image, rows_of, state_file, stopped, wipe
 from tests.compat import models
 from tests.compat.with_models import keys_of
 from tests.support.commands import Run
@@ -65,12 +63,6 @@ def until_killed(folder: Path) -> Iterator[Client]:
 def values_of(folder: Path) -> dict[bytes, bytes]:
     with opened(folder) as store:
         return {pair.key: pair.value for pair in store.scan()}
-
-
-def rows_of(folder: Path, table: Table) -> dict[bytes, bytes]:
-    file = state_file(folder)
-    with mapped(file) as content:
-        return dict(PageTables(content, CheckpointRecord.read(file.with_name("checkpoint")).meta).scan(table))
 
 
 def zero_blocks(file: Path, text: bytes) -> None:
@@ -245,6 +237,42 @@ def test_lists_that_need_the_keys_are_repaired_by_a_second_run(folder: Path) -> 
             assert [job.id for job in store.queue("mail").jobs()] == ["second"]
 
 
+@pytest.mark.parametrize("is_automatic", [True, False])
+def test_a_start_finishes_a_recovery_with_keys_given_in_code(folder: Path, is_automatic: bool) -> None:
+    url, keys = f"embedded:{folder}", Keyring({"main": b"k" * 32}.get, "main")
+    with connect(url, keys=keys) as store:
+        for id in ("first", "second"):
+            store.queue("mail").add("letter", id=id)
+    recover(folder)
+    [row] = [row for row in rows_of(folder, Table.CHANGES).values() if b"record" in row and b"first" in row]
+    wipe(state_file(folder), row)
+    if is_automatic:
+        (folder / "node.toml").write_text("auto_recover = true\n" + (folder / "node.toml").read_text())
+    else:
+        with pytest.raises(RaftstateError, match="the lists are not repaired"):
+            recover(folder)
+        with pytest.raises(DataLossError, match="start a program that has the keys"):
+            connect(url, keys=False)
+    with connect(url, keys=keys) as store:
+        assert [job.id for job in store.queue("mail").jobs(status="waiting")] == ["second"]
+    reports = [file.read_text() for file in folder.glob("data/aside-*/lost.txt")]
+    assert reports == ["job first of queue mail is lost\n"]
+
+
+def test_jobs_are_held_if_the_last_writes_are_lost(folder: Path) -> None:
+    with without_log(folder) as store:
+        store.queue("mail").add("letter", id="7")
+    with until_killed(folder) as store:
+        store.queue("mail").work(lambda job: "was sent", until_empty=True)
+    cut_power(folder)
+    shutil.rmtree(folder / "data" / "log")
+    assert recover(folder).losses[1] == (
+        "job 7 of queue mail is dead until you retry it: it may have done more in the writes that are lost"
+    )
+    with opened(folder) as store:
+        assert [job.status for job in store.queue("mail").jobs()] == ["dead"]
+
+
 def test_a_store_that_has_lost_its_users_stays_closed(folder: Path) -> None:
     with without_log(folder) as store:
         store.add_user("annabel", roles=["admin"])
@@ -372,7 +400,7 @@ def test_random_damage_costs_only_what_it_hit(
     assert check(folder).findings == []
     lost = set() if done.salvage is None else set(done.salvage[0].losses.keys)
     assert lost <= hit
-    if not lost:
+    if not lost and not any("until you retry it" in each for each in done.losses):
         assert values_of(folder) == values
         return
     saved = {key: pair.value for key, pair in done.salvage[0].pairs.items()}

@@ -137,11 +137,11 @@ def test_closing_frees_a_folder_that_was_opened_for_a_loop_that_has_ended(tmp_pa
     store = raftstate.connect_async(f"embedded:{tmp_path}", timeout=60)
     began, may_open, opened = threading.Event(), threading.Event(), threading.Event()
 
-    def open_late(url):
+    def open_late(url, keys):
         began.set()
         may_open.wait(60)
         try:
-            return open_node(url)
+            return open_node(url, keys)
         finally:
             opened.set()
 

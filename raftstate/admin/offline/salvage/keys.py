@@ -166,12 +166,12 @@ def from_log(keys: Index, changes: Mapping[bytes, bytes], entries: Iterable[Entr
     return found
 
 
-def from_backup(lost: Index, catalog: Catalog) -> dict[bytes, BackupRecord]:
-    """Return the lost pairs that the newest backup has at the same revision. Raises as `read_parts`."""
+def from_backup(lost: Mapping[bytes, int], catalog: Catalog) -> dict[bytes, BackupRecord]:
+    """Return the lost pairs that the newest backup has at the given revisions. Raises as `read_parts`."""
 
     def current(records: Iterable[BackupRecord]) -> dict[bytes, BackupRecord]:
         wanted = (each for each in records if each.key in lost)
-        return {each.key: each for each in wanted if each.mod_revision == lost[each.key][REVISION]}
+        return {each.key: each for each in wanted if each.mod_revision == lost[each.key]}
 
     with catalog.reading():
         selection = select(catalog)

@@ -17,9 +17,9 @@ from raftstate._util.permissions import make_folder
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import BackupRecord
 from raftstate.admin.offline.check import LogContent
-from raftstate.admin.offline.salvage import keys, replay
+from raftstate.admin.offline.salvage import keys, replay, report
 from raftstate.admin.offline.salvage.found import FoundState, commands_in, items_in, read_entries
-from raftstate.admin.offline.salvage.report import Losses, aside_folder
+from raftstate.admin.offline.salvage.repair import UNNAMED, Losses
 from raftstate.config.folder import LOG_FOLDER
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import DataLossError, FailedPreconditionError
@@ -37,6 +37,7 @@ from raftstate.server.storage.directory import raise_format
 from raftstate.server.storage.files import disk_errors, fsync_directory, remove
 from raftstate.server.storage.replacement import FOUNDING
 from raftstate.server.storage.state.generation import generations, new_generation
+from raftstate.server.storage.state.start import CLEAN_STOP
 from raftstate.server.storage.state.state import StateStore
 
 _BUILDING = "state-recovered"
@@ -83,11 +84,15 @@ def gather(
     found = {key: keys.pair_of(key, row, replayed.changes) for key, row in replayed.live.items()}
     pairs = {key: pair for key, pair in found.items() if pair is not None}
     if backup is not None and len(pairs) < len(found):
-        pairs |= keys.from_backup({key: replayed.live[key] for key in found.keys() - pairs.keys()}, backup)
+        revisions = {key: replayed.live[key][keys.REVISION] for key in found.keys() - pairs.keys()}
+        pairs |= keys.from_backup(revisions, backup)
     lost = sorted(found.keys() - pairs.keys() | (replayed.doubtful or set()))
-    losses = Losses(
-        list(_lost_writes(replayed, log, max(entries, default=0))), lost, replayed.doubtful is None
-    )
+    sentences = list(_lost_writes(replayed, log, max(entries, default=0)))
+    lacks_writes = (
+        bool(sentences) and not (data / CLEAN_STOP).exists()
+    )  # a clean stop puts all into the state
+    is_complete = replayed.doubtful is None
+    losses = Losses(sentences if is_complete else [*sentences, UNNAMED], lost, is_complete, lacks_writes)
     metas = filter(None, [*state.metas, replayed.meta])
     newest_meta = max(metas, key=lambda meta: meta.applied_index, default=None)
     saved = Salvage(pairs, replayed.revision, newest_meta, losses)
@@ -107,8 +112,6 @@ def _lost_writes(replayed: replay.Replayed, log: LogContent | None, last_found: 
         yield f"the last writes, entries {applied + 1} to {last} of the log, are lost. {advice}"
     elif log is None:
         yield f"the log can't be read: any writes after entry {applied} are lost. {advice}"
-    if replayed.doubtful is not None:
-        yield "both the index and the values are damaged, so keys may be lost that can't be named"
 
 
 def _apply_deletes(saved: Salvage, entries: Iterable[Entry]) -> None:
@@ -166,7 +169,7 @@ def install(
     saved: Salvage, data: Path, cluster_id: int, member: Member, settings: NodeSettings | None
 ) -> None:
     """Make the saved data the state of a new cluster. Until the last step, the damaged files stay in use."""
-    building, aside = data / _BUILDING, aside_folder(data, cluster_id)
+    building, aside = data / _BUILDING, report.aside_folder(data, cluster_id)
     map_bytes = (
         NodeSettings.model_fields["state_map_bytes"].default if settings is None else settings.state_map_bytes
     )
@@ -178,7 +181,7 @@ def install(
             if folder.exists():
                 shutil.copytree(folder, aside / folder.name, copy_function=_link_or_copy)
                 fsync_directory(aside / folder.name)
-        saved.losses.note(aside)
+        report.note(aside, saved.losses)
         state = StateStore.create(building, map_bytes)
         try:
             _fill(state, saved, cluster_id, member)

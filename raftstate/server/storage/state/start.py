@@ -53,7 +53,7 @@ MAX_READERS = 512
 WALKED_ROWS_MAX = 100_000
 """A start looks at this many rows in some tenths of a second. Of more, it checks only the pages' headers."""
 
-_CLEAN_STOP = "clean-stop"
+CLEAN_STOP = "clean-stop"
 _BAD_COPY = "the copy of the state made after a failed sync can't be trusted"
 _REPLACE = "replace this node, or recover it if it is the only one"
 
@@ -140,7 +140,7 @@ def refuse_orphan(generation: Generation) -> None:
 
 def mark_clean_stop(data_directory: Path) -> None:
     """Record that the last checkpoint has all commits and the environment is closed."""
-    durable_write(data_directory / _CLEAN_STOP, b"")
+    durable_write(data_directory / CLEAN_STOP, b"")
 
 
 def distrust_state(data_directory: Path) -> None:
@@ -173,8 +173,8 @@ def prepare_for_opening(data_directory: Path) -> tuple[Generation, CheckpointRec
         for orphan in generations(data_directory):
             refuse_orphan(orphan)
         raise FailedPreconditionError(f"{data_directory} holds no state: create it first")
-    stopped_cleanly = (data_directory / _CLEAN_STOP).exists()
-    durable_remove(data_directory / _CLEAN_STOP)
+    stopped_cleanly = (data_directory / CLEAN_STOP).exists()
+    durable_remove(data_directory / CLEAN_STOP)
     record = CheckpointRecord.read(generation.checkpoint_file)
     failed_to_sync = generation.eio_marker.exists()
     if stopped_cleanly and not failed_to_sync and _ends_with(generation, record.meta):

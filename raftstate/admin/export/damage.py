@@ -1,0 +1,82 @@
+"""Finds the damaged things of a store, and hides them from an export.
+
+A *thing* is damaged if one of its rows can't be read, or is missing. A row of a list can be rebuilt, so its
+damage costs nothing.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NoReturn
+
+from msgspec.structs import replace
+
+from raftstate.errors import DataLossError
+from raftstate.models.base.middleware import MiddlewareStore
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row, Store
+from raftstate.models.base.tuples import format_key, unpack
+from raftstate.models.things.model import Thing
+from raftstate.models.things.things import Things
+from raftstate.protocol.limits import ALL_KEYS
+from raftstate.protocol.types import RangeResult
+
+
+class WithoutDamage(MiddlewareStore):
+    """A snapshot of a store, without its damaged things. Call `find_damage` first."""
+
+    def __init__(self, snapshot: Store) -> None:
+        super().__init__(snapshot, _refuse_write)
+        self._things = Things(self)
+        self._hidden: set[Thing] = set()
+        self._hidden_keys: set[bytes] = set()
+
+    async def find_damage(self) -> list[str]:
+        """Read the whole store, and return the names of the things and keys that are hidden from now on.
+
+        Raises DataLossError if a key can't be read. Then nobody can tell which thing has lost it.
+        """
+        things = self._things
+        async for _ in scan(self, b"\x00", ALL_KEYS):
+            pass  # `range` notes the damaged rows
+        # Rows without a root are no sign of damage: an unfinished delete leaves them, too.
+        broken = [each for each in await things.broken() if await self._has_root(each)]
+        self._hidden = {*broken, *filter(None, map(things.thing_of, self._hidden_keys))}
+        keys = (f"key {format_key(key)}" for key in self._hidden_keys if things.stands_alone(key))
+        return sorted([*map(str, self._hidden), *keys])
+
+    async def _has_root(self, thing: Thing) -> bool:
+        return await self._things.models[thing.kind].exists(thing.path)
+
+    def _is_hidden(self, key: bytes) -> bool:
+        return key in self._hidden_keys or (bool(self._hidden) and self._things.thing_of(key) in self._hidden)
+
+    async def get(self, key: bytes, /, **named: Any) -> Row | None:
+        """See `Store.get`."""
+        return None if self._is_hidden(key) else await self.inner.get(key, **named)
+
+    async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
+        """See `Store.range`."""
+        while True:
+            try:
+                page = await self.inner.range(start, end, **named)
+            except DataLossError:
+                page = await self.inner.range(start, end, **named | {"keys_only": True})
+                page = replace(page, kvs=tuple([await self._with_value(row) for row in page.kvs]))
+            rows = tuple(row for row in page.kvs if not self._is_hidden(row.key))
+            if rows or not page.more:
+                return replace(page, kvs=rows)
+            start = page.kvs[-1].key + b"\x00"
+
+    async def _with_value(self, row: Row) -> Any:
+        try:
+            return await self.inner.get(row.key)
+        except DataLossError:
+            thing = self._things.thing_of(row.key)
+            # If a row of a list has no value, its reader turns to the thing itself.
+            if thing is None or not self._things.models[thing.kind].is_list_row(unpack(row.key)):
+                self._hidden_keys.add(row.key)
+            return row
+
+
+def _refuse_write(*_: object) -> NoReturn:
+    raise AssertionError("an export only reads")

@@ -1,0 +1,132 @@
+"""Repairs the models of a store that has lost rows, and names the losses in the user's terms.
+
+It works through a client, so it is the same for a folder and for a SQLite file.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+
+import msgspec
+
+from raftstate._connect import connect_async
+from raftstate.encryption.keyring import Keyring
+from raftstate.models.base.names import as_async, map_in_batches
+from raftstate.models.base.store import Store
+from raftstate.models.base.tuples import format_key
+from raftstate.models.queue.stored.wait_record import JobLink
+from raftstate.models.things import held_jobs
+from raftstate.models.things.jobs import Jobs
+from raftstate.models.things.model import Thing
+from raftstate.models.things.things import Things
+from raftstate.protocol.wrapped_keys import PREFIX
+
+NO_LOSS = "no key and no value: the damage is repaired in full"
+UNNAMED = "both the index and the values are damaged, so keys may be lost that can't be named"
+_USELESS_IN_PART = ("job", "file")
+_TIMEOUT_S = 60
+
+
+class Losses(msgspec.Struct):
+    """The losses of a damaged store.
+
+    `is_complete`: no other keys than `keys` are missing. `lacks_writes`: the last writes may be undone.
+    """
+
+    sentences: list[str]
+    keys: list[bytes]
+    is_complete: bool
+    lacks_writes: bool = False
+
+    def preview(self, url: str) -> Iterator[str]:
+        """Yield the losses, as far as keys name their things."""
+        yield from self.sentences
+        things = Things(connect_async(url, keys=False))  # it is never opened
+        named = {key: things.thing_of(key) for key in self.keys}
+        yield from sorted({f"{thing} is damaged" for thing in named.values() if thing is not None})
+        yield from _describe_keys(things, [key for key, thing in named.items() if thing is None])
+
+    async def repair(self, url: str, keys: Keyring | None = None) -> list[str]:
+        """Repair the store that has the saved rows, and return the report. Nobody else may use the store."""
+        if not self.keys and self.is_complete and not self.lacks_writes:
+            return self.sentences or [NO_LOSS]
+        async with connect_async(url, timeout=_TIMEOUT_S, keys=keys) as store:
+            return [*self.sentences, *await _repair(store, self)]
+
+
+async def _repair(store: Store, losses: Losses) -> list[str]:
+    things = Things(store)
+    holders = await things.holders(losses.keys)
+    lost = defaultdict[Thing, list[bytes]](list)
+    for key, thing in holders.items():
+        lost[thing].append(key)
+    affected = {*lost, *(() if losses.is_complete else await things.broken())}
+    await things.repair_lists()  # this also rebuilds some rows of the things themselves
+    # Find all flaws before anything is deleted, because forks share their losses.
+    flaws = {thing: await things.flaw(thing) for thing in affected}
+    told = {thing: await _keep_or_delete(things, thing, flaw) for thing, flaw in flaws.items()}
+    told |= await _hold_jobs(
+        Jobs(store), [each for each in await things.all() if each.kind == "job"], lost, losses
+    )
+    await things.repair_lists()
+    others = [key for key in losses.keys if key not in holders and things.thing_of(key) is None]
+    return [*sorted(told.values()), *_describe_keys(things, others)]
+
+
+async def _keep_or_delete(things: Things, thing: Thing, flaw: str | None) -> str:
+    """Delete the rest of a damaged thing, such as a job, if it is useless. Return a sentence for the user."""
+    model = things.models[thing.kind]
+    if flaw is None:
+        return f"{thing} has lost a part, and may show an earlier state"
+    if thing.kind not in _USELESS_IN_PART and await model.exists(thing.path):
+        await model.accept_loss(thing.path)
+        return f"{thing} has lost a part: {flaw}"
+    await things.delete(thing)
+    return f"{thing} is lost"
+
+
+async def _hold_jobs(
+    model: Jobs, all_jobs: list[Thing], lost: dict[Thing, list[bytes]], losses: Losses
+) -> dict[Thing, str]:
+    """Stop the jobs that could repeat a step. Return a sentence for each."""
+    records = map_in_batches(as_async(all_jobs), lambda thing: model.record(thing.path))
+    jobs = {thing: job async for thing, job in records if job is not None}
+    children = defaultdict[tuple[object, ...], list[JobLink]](list)
+    for thing, job in sorted(jobs.items(), key=lambda pair: pair[1].created_ms):
+        if (parent := job.parent) is not None:
+            link = JobLink(str(thing.path[0]), job.id, parent.name)
+            children[parent.queue, parent.id, parent.generation].append(link)
+    told = {}
+    for thing, job in jobs.items():
+        if thing in lost:
+            why = f"it has lost {held_jobs.describe_parts(lost[thing])}"
+        elif job.is_under_way and losses.lacks_writes:
+            why = "it may have done more in the writes that are lost"
+        elif job.is_under_way and not losses.is_complete and (job.started_ms or job.attempts):
+            why = "it may have lost a part that can't be named"
+        else:
+            continue
+        rows = model.records(thing.path)
+        await held_jobs.rebuild_identity(rows, job, children[rows.name, job.id, job.generation])
+        if job.is_under_way:
+            # Read it again, because the end of another job may have moved it.
+            await held_jobs.hold(rows, await model.record(thing.path), why)
+            told[thing] = f"{thing} is dead until you retry it: {why}"
+        else:
+            told[thing] = f"{thing} stays {job.status}, but {why}"
+    return told
+
+
+def _describe_keys(things: Things, keys: list[bytes]) -> Iterator[str]:
+    user_keys = list(filter(things.stands_alone, keys))
+    for key in user_keys:
+        if key.startswith(PREFIX):
+            yield (
+                f"the row of encryption keys {key.removeprefix(PREFIX)!r} is lost, and with it all that it"
+                " opens. Only a backup has it"
+            )
+        else:
+            yield f"key {format_key(key)} is lost"
+    if len(user_keys) < len(keys):
+        yield f"{len(keys) - len(user_keys):,} rows are lost that name no thing: of lists, messages or files"

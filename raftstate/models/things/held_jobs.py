@@ -1,0 +1,85 @@
+"""Stops the jobs that have lost a part, for the tools that repair a store.
+
+A replay takes a missing result for a step that never ran. Only a person can tell whether it may run again. So
+the job becomes dead, and waits for a retry. Its idempotency keys depend on its record, on the ids of its
+children, and on the marks of dropped steps. The last two are rebuilt, so the retry uses the same keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from secrets import token_hex
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.models.base.change import Change, commit_all
+from raftstate.models.base.failures import Failure
+from raftstate.models.base.scan import scan
+from raftstate.models.base.tuples import unpack
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.stored.record import JobRecord
+from raftstate.models.queue.stored.rows import JobRows
+from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_record import JobLink
+from raftstate.models.queue.timeline.events import TimelineRow
+from raftstate.protocol.operations import Put
+
+_KEEP_S = 30 * 86_400
+"""The default of `keep_dead`. Only workers know a queue's own."""
+_PARTS_SHOWN = 5
+_NAMED_PARTS: dict[object, str] = {
+    "step": "the result of step",
+    "step caught": "an error of",
+    "step wait": "the wait",
+    "step child": "the link to child",
+    "step outcome": "the outcome of child",
+    "message": "a message on",
+}
+
+
+def describe_parts(keys: Iterable[bytes]) -> str:
+    """Return some of a job's own rows in a user's terms."""
+    parts = set()
+    for key in keys:
+        names = unpack(key)[4:]
+        kind, *rest = names[2:] if names[0] == "run" else names
+        parts.add(f"{_NAMED_PARTS[kind]} {rest[0]!r:.80}" if kind in _NAMED_PARTS else f"a row {kind!r}")
+    shown = sorted(parts, key=lambda part: (part.startswith("a row"), part))[:_PARTS_SHOWN]
+    return ", ".join(shown) + (f", and {len(parts) - len(shown):,} more" if len(parts) > len(shown) else "")
+
+
+async def hold(rows: JobRows, job: JobRecord, why: str) -> None:
+    """Make a job dead that waits or runs. Nobody else may write meanwhile."""
+    failure = Failure(f"recover has stopped this job, because {why}. Check what it has done, then retry it")
+    stopped = job.with_outcome("lost") if job.status == "running" else job
+    await rows.move(job, replace(stopped, failure=failure).ended("dead", _KEEP_S))
+
+
+async def rebuild_identity(rows: JobRows, job: JobRecord, children: Collection[JobLink]) -> None:
+    """Write the missing links to a job's children, and the missing marks of its dropped steps.
+
+    `children`: the jobs that name it as their parent, the oldest first.
+    """
+    keys, wanted, dropped = rows.keys_of(job), dict[bytes, object](), set[JobLink]()
+    async for row in scan(rows.store, *below(keys.of_run("step outcome")), keys_only=True):
+        # This child has ended, and may have expired. Any link keeps a replay from starting it anew.
+        name = unpack(row.key)[-1]
+        wanted[keys.of_run("step child", name)] = JobLink(str(rows.name), token_hex(8), str(name))
+    links = []
+    async for row in scan(rows.store, *below(keys.of_run("timeline"))):
+        entry = decode_row(row.value, TimelineRow, "the timeline of a job")
+        if entry.child is not None and entry.dropped_by:
+            dropped.add(entry.child)
+        elif entry.child is not None:
+            links.append(entry.child)
+        elif entry.dropped_by and entry.kind in ("step", "attempt"):
+            wanted[keys.named("step dropped", entry.name)] = entry.dropped_by
+    wanted |= {
+        keys.named("step child", link.name): link for link in (*links, *children) if link not in dropped
+    }
+    puts = [Put(key, msgspec.msgpack.encode(value)) for key, value in wanted.items()]
+    missing = [
+        Change((), (put,)).owned_by(job.sealed_for) for put in puts if not await rows.store.get(put.key)
+    ]
+    await commit_all(rows.store, missing)

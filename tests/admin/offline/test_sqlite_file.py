@@ -1,0 +1,235 @@
+"""`recover` saves what is whole in a SQLite file, and stops the jobs that have lost a part."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from itertools import count
+from unittest.mock import patch
+
+import pytest
+
+from raftstate import Put, connect
+from raftstate.admin.doctor.sqlite import diagnose
+from raftstate.admin.offline import sqlite_file
+from raftstate.admin.offline.salvage.repair import NO_LOSS, UNNAMED
+from raftstate.errors import DataLossError, FailedPreconditionError
+from raftstate.models.base.tuples import pack
+from tests.admin.offline.damages import BLOCK, effects, order, payment, ship, work
+from tests.admin.offline.folders import wipe
+from tests.compat.with_models import keys_of
+
+pytestmark = [pytest.mark.sqlite, pytest.mark.in_clear]
+
+
+@pytest.fixture
+def file(tmp_path):
+    effects.clear()
+    return tmp_path / "state.db"
+
+
+def opened(file):
+    return connect(f"sqlite:///{file}", timeout=60)
+
+
+def recover(file):
+    return sqlite_file.recover_file(file, None, accepts_loss=True)[:-2]
+
+
+def values_of(file):
+    with opened(file) as store:
+        return {pair.key: pair.value for pair in store.scan()}
+
+
+def sql(file, query, *values):
+    with closing(sqlite3.connect(file)) as db, db:
+        return db.execute(query, values).fetchall()
+
+
+def damage_rows(file, *names):
+    prefix = pack(names)
+    assert sql(
+        file, "update log set value = x'ff' where key >= ? and key < ? returning 1", prefix, prefix + b"\xff"
+    )
+
+
+def zero_root(file, table):
+    [(page,)] = sql(file, "select rootpage from sqlite_master where name = ?", table)
+    with file.open("r+b") as opened_file:
+        os.pwrite(opened_file.fileno(), bytes(BLOCK), (page - 1) * BLOCK)
+
+
+def test_the_command_names_a_lost_job_and_saves_the_others(file, run):
+    with opened(file) as store:
+        for id in "789":
+            store.queue("mail").add(f"letter-{id}", id=id, group="ann")
+        revision = store.put("motto", b"whole").revision
+    wipe(file, b"letter-7")
+    damaged = file.read_bytes()
+    looked = run("recover", file)
+    assert (looked.code, file.read_bytes()) == (1, damaged)
+    assert b"job 7 of queue mail is damaged" in looked.out
+    done = run("recover", file, "--accept-loss", "--json")
+    assert (done.code, json.loads(done.out)["losses"][0]) == (0, "job 7 of queue mail is lost")
+    [aside] = file.parent.glob("state.db-damaged-*")
+    assert (aside / "state.db").read_bytes() == damaged
+    assert (aside / "lost.txt").read_text() == "job 7 of queue mail is lost\n"
+    assert diagnose(str(file), verifies=True)[0].check == "checksums"
+    with opened(file) as store:
+        assert store.get("motto").mod_revision == revision
+        assert store.put("motto", b"new").revision > revision + 1_000_000
+        sent = []
+        store.queue("mail").work(lambda job: sent.append(job.data), until_empty=True)
+        assert sent == ["letter-8", "letter-9"]
+
+
+@pytest.mark.parametrize("table", ["log", "keys", "replaced"])
+def test_the_root_page_of_a_table_costs_nothing(file, table):
+    with opened(file) as store:
+        store.txn().then(*(Put(f"key {at}", b"x" * 50 * at) for at in range(120))).commit()
+        store.delete("key 7")
+    before = values_of(file)
+    zero_root(file, table)
+    assert recover(file) == [NO_LOSS]
+    assert values_of(file) == before
+
+
+@pytest.mark.parametrize("size", [16, BLOCK])
+def test_a_file_without_its_header_keeps_the_commits_of_its_wal(file, tmp_path, size):
+    running = tmp_path / "running.db"
+    with opened(running) as store:
+        store.put("early", b"1")
+    with opened(running) as store:
+        store.put("late", b"2")
+        for suffix in ("", "-wal"):  # this process must not open the files
+            subprocess.run(["cp", f"{running}{suffix}", f"{file}{suffix}"], check=True)
+    file.write_bytes(bytes(size) + file.read_bytes()[size:])
+    recover(file)
+    assert values_of(file) == {b"early": b"1", b"late": b"2"}
+
+
+def test_no_old_value_comes_back_if_both_tables_are_damaged(file):
+    with opened(file) as store:
+        store.put("replaced", b"old")
+        revision = store.put("replaced", b"new").revision
+    sql(file, "update log set sum = 0 where id >> 24 = ?", revision)
+    zero_root(file, "keys")
+    assert recover(file) == [UNNAMED, "key 'replaced' is lost"]
+    assert values_of(file) == {}
+
+
+@pytest.mark.gate
+def test_a_backup_gives_only_current_values(file, tmp_path, run):
+    with opened(file) as store:
+        store.put("same", b"hit here")
+        store.put("replaced", b"old")
+    assert run("backup", tmp_path / "backup", "--url", f"sqlite:///{file}").code == 0
+    with opened(file) as store:
+        store.put("replaced", b"hit here")
+    wipe(file, b"hit here")
+    assert (
+        b"key 'replaced' is lost"
+        in run("recover", file, "--accept-loss", "--backup", tmp_path / "backup").out
+    )
+    assert {key: value for key, value in values_of(file).items() if key.isalpha()} == {b"same": b"hit here"}
+
+
+def test_a_file_that_is_in_use_or_no_store_stays_as_it_is(file):
+    sql(file, "create table mine as select 1")
+    with pytest.raises(DataLossError, match="no row of a store"):
+        recover(file)
+    assert sql(file, "select * from mine") == [(1,)]
+    sql(file, "pragma journal_mode = wal")
+    holding = "import sqlite3, sys; print(*(db := sqlite3.connect(sys.argv[1])).execute('select * from mine'))"
+    with subprocess.Popen([sys.executable, "-uc", f"{holding}; input()", file], stdin=-1, stdout=-1) as program:
+        program.stdout.readline()
+        with pytest.raises(FailedPreconditionError, match="stop it first"):
+            recover(file)
+        program.communicate(b"\n")
+
+
+def test_an_interrupted_recovery_can_be_repeated(file, tmp_path):
+    with opened(file) as store:
+        store.put("key", b"value")
+    for syncs in count():
+        copy = tmp_path / f"copy-{syncs}.db"
+        shutil.copy(file, copy)
+        with patch.object(sqlite_file, "sync_file", side_effect=[*[None] * syncs, SystemExit]):
+            try:
+                recover(copy)
+                break
+            except SystemExit:
+                pass
+        recover(copy)
+        assert values_of(copy) == {b"key": b"value"}
+    assert syncs == 3
+
+
+def test_an_encrypted_file_stays_as_it_is_without_its_keys(file):
+    with keys_of("encrypted"), opened(file) as store:
+        store.queue(order).add("7", id="7", owner="ann")
+        work(store)
+    damage_rows(file, "queue", "order", "of", "7", "step child")
+    damaged = file.read_bytes()
+    with pytest.raises(FailedPreconditionError, match="nothing was changed"):
+        recover(file)
+    assert file.read_bytes() == damaged
+    with keys_of("encrypted"):
+        assert recover(file) == [
+            "job 7 of queue order is dead until you retry it: it has lost the link to child 'pay'"
+        ]
+        with opened(file) as store:
+            store.queue(order).job("7").retry()
+            ship(store)
+    assert [what for what, _ in effects] == ["reserve 7", "charge 7", "thank 7"]
+
+
+@pytest.mark.parametrize(
+    ("kinds", "missing", "again"),
+    [
+        (["step"], "the result of step 'reserve'", ["reserve 7"]),
+        (["step child"], "the link to child 'pay'", []),
+        (["step child", "step outcome", "timeline"], "the outcome of child 'pay', a row 'timeline'", []),
+    ],
+)
+def test_a_job_that_has_lost_a_part_waits_for_a_retry_and_keeps_its_keys(file, kinds, missing, again):
+    with opened(file) as store:
+        store.queue(order).add("7", id="7")
+        work(store)
+    before = dict(effects)
+    effects.clear()
+    for kind in kinds:
+        damage_rows(file, "queue", "order", "of", "7", kind)
+    recover(file)
+    with opened(file) as store:
+        ship(store)
+        job = store.queue(order).job("7")
+        assert (job.status, effects) == ("dead", [])
+        assert missing in job.error
+        job.retry()
+        ship(store)
+        assert store.queue(order).job("7").status == "done"
+        assert len(list(store.queue(payment).jobs())) == 1
+    assert effects[:-1] == [(what, before[what]) for what in again]
+
+
+def test_a_step_that_a_retry_has_dropped_keeps_its_newer_key(file):
+    with opened(file) as store:
+        store.queue(payment).add("7", id="7")
+        work(store)
+        store.queue(payment).job("7").retry(from_step="charge")
+        work(store)
+    for kind in ("step", "step dropped"):
+        damage_rows(file, "queue", "payment", "of", "7", kind)
+    assert recover(file)[0].startswith(
+        "job 7 of queue payment stays done, but it has lost the result of step"
+    )
+    with opened(file) as store:
+        store.queue(payment).job("7").retry()
+        work(store)
+    assert effects[0] != effects[1] == effects[2]
