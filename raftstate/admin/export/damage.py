@@ -6,14 +6,14 @@ damage costs nothing.
 
 from __future__ import annotations
 
-from typing import Any, NoReturn
+from typing import Any
 
 from msgspec.structs import replace
 
 from raftstate.errors import DataLossError
 from raftstate.models.base.middleware import MiddlewareStore
 from raftstate.models.base.scan import scan
-from raftstate.models.base.store import Row, Store
+from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import format_key, unpack
 from raftstate.models.things.model import Thing
 from raftstate.models.things.things import Things
@@ -24,8 +24,8 @@ from raftstate.protocol.types import RangeResult
 class WithoutDamage(MiddlewareStore):
     """A snapshot of a store, without its damaged things. Call `find_damage` first."""
 
-    def __init__(self, snapshot: Store) -> None:
-        super().__init__(snapshot, _refuse_write)
+    def __init__(self, snapshot: MiddlewareStore) -> None:
+        super().__init__(snapshot, snapshot._middleware)
         self._things = Things(self)
         self._hidden: set[Thing] = set()
         self._hidden_keys: set[bytes] = set()
@@ -39,13 +39,10 @@ class WithoutDamage(MiddlewareStore):
         async for _ in scan(self, b"\x00", ALL_KEYS):
             pass  # `range` notes the damaged rows
         # Rows without a root are no sign of damage: an unfinished delete leaves them, too.
-        broken = [each for each in await things.broken() if await self._has_root(each)]
+        broken = [each for each in await things.broken() if await things.models[each.kind].exists(each.path)]
         self._hidden = {*broken, *filter(None, map(things.thing_of, self._hidden_keys))}
         keys = (f"key {format_key(key)}" for key in self._hidden_keys if things.stands_alone(key))
         return sorted([*map(str, self._hidden), *keys])
-
-    async def _has_root(self, thing: Thing) -> bool:
-        return await self._things.models[thing.kind].exists(thing.path)
 
     def _is_hidden(self, key: bytes) -> bool:
         return key in self._hidden_keys or (bool(self._hidden) and self._things.thing_of(key) in self._hidden)
@@ -76,7 +73,3 @@ class WithoutDamage(MiddlewareStore):
             if thing is None or not self._things.models[thing.kind].is_list_row(unpack(row.key)):
                 self._hidden_keys.add(row.key)
             return row
-
-
-def _refuse_write(*_: object) -> NoReturn:
-    raise AssertionError("an export only reads")

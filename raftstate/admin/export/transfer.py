@@ -76,7 +76,7 @@ async def export(
         owner_component(wanted.owner, "export")
     await refuse_missing_keys(store, None)
     await load_keys(store, None)
-    snapshot: Store = _Snapshot(store)
+    snapshot: MiddlewareStore = _Snapshot(store)
     if skipped is not None:
         snapshot = whole = WithoutDamage(snapshot)
         skipped += await whole.find_damage()

@@ -7,14 +7,15 @@ children, and on the marks of dropped steps. The last two are rebuilt, so the re
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from secrets import token_hex
 
 import msgspec
 from msgspec.structs import replace
 
-from raftstate.models.base.change import Change, commit_all
+from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.failures import Failure
+from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec.codec import decode_row
@@ -56,30 +57,27 @@ async def hold(rows: JobRows, job: JobRecord, why: str) -> None:
     await rows.move(job, replace(stopped, failure=failure).ended("dead", _KEEP_S))
 
 
-async def rebuild_identity(rows: JobRows, job: JobRecord, children: Collection[JobLink]) -> None:
+async def rebuild_identity(
+    rows: JobRows, job: JobRecord, lost: Iterable[bytes], children: Iterable[JobLink]
+) -> None:
     """Write the missing links to a job's children, and the missing marks of its dropped steps.
 
-    `children`: the jobs that name it as their parent, the oldest first.
+    `lost`: the keys of its lost rows. `children`: the jobs that name it as their parent, the oldest first.
     """
-    keys, wanted, dropped = rows.keys_of(job), dict[bytes, object](), set[JobLink]()
-    async for row in scan(rows.store, *below(keys.of_run("step outcome")), keys_only=True):
-        # This child has ended, and may have expired. Any link keeps a replay from starting it anew.
-        name = unpack(row.key)[-1]
-        wanted[keys.of_run("step child", name)] = JobLink(str(rows.name), token_hex(8), str(name))
-    links = []
+    keys, wanted, noted = rows.keys_of(job), dict[bytes, object](), dict[JobLink, int]()
     async for row in scan(rows.store, *below(keys.of_run("timeline"))):
         entry = decode_row(row.value, TimelineRow, "the timeline of a job")
-        if entry.child is not None and entry.dropped_by:
-            dropped.add(entry.child)
-        elif entry.child is not None:
-            links.append(entry.child)
+        if entry.child is not None:
+            noted[entry.child] = entry.dropped_by
         elif entry.dropped_by and entry.kind in ("step", "attempt"):
             wanted[keys.named("step dropped", entry.name)] = entry.dropped_by
-    wanted |= {
-        keys.named("step child", link.name): link for link in (*links, *children) if link not in dropped
-    }
-    puts = [Put(key, msgspec.msgpack.encode(value)) for key, value in wanted.items()]
-    missing = [
-        Change((), (put,)).owned_by(job.sealed_for) for put in puts if not await rows.store.get(put.key)
-    ]
-    await commit_all(rows.store, missing)
+    # If nothing else names a child, it counts as deleted. A new one would have new idempotency keys.
+    names = (unpack(key)[-1] for key in lost if key.startswith(keys.of_run("step child")))
+    known = (*(JobLink(str(rows.name), token_hex(8), str(name)) for name in names), *noted, *children)
+    for number, link in enumerate({each.name: each for each in known if not noted.get(each)}.values()):
+        wanted[keys.named("step child", link.name)] = link
+        if link not in noted:  # `retry(from_step=)` finds a child by its entry
+            wanted[keys.of_run("timeline", now_ms(), 0, number)] = TimelineRow("child", link.name, child=link)
+    for key, value in wanted.items():
+        put = Put(key, msgspec.msgpack.encode(value), owner=job.sealed_for)
+        await rows.commit(Change((unmoved(key, None),), (put,)))

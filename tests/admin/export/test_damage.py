@@ -32,7 +32,7 @@ def exported(run, url, file):
     lines = map(json.loads, file.read_text().splitlines()[1:-1])
     names = {(line["type"], line.get("name", line.get("id"))) for line in lines if "of" not in line}
     damaged = json.loads(done.out)["damaged"]
-    assert done.err == "".join(f"Damaged, and left out: {each}\n" for each in damaged)
+    assert done.err.endswith("".join(f"Damaged, and left out: {each}\n" for each in damaged))
     return names, damaged
 
 

@@ -145,8 +145,12 @@ def test_a_file_that_is_in_use_or_no_store_stays_as_it_is(file):
         recover(file)
     assert sql(file, "select * from mine") == [(1,)]
     sql(file, "pragma journal_mode = wal")
-    holding = "import sqlite3, sys; print(*(db := sqlite3.connect(sys.argv[1])).execute('select * from mine'))"
-    with subprocess.Popen([sys.executable, "-uc", f"{holding}; input()", file], stdin=-1, stdout=-1) as program:
+    holding = (
+        "import sqlite3, sys; print(*(db := sqlite3.connect(sys.argv[1])).execute('select * from mine'))"
+    )
+    with subprocess.Popen(
+        [sys.executable, "-uc", f"{holding}; input()", file], stdin=-1, stdout=-1
+    ) as program:
         program.stdout.readline()
         with pytest.raises(FailedPreconditionError, match="stop it first"):
             recover(file)
@@ -216,6 +220,25 @@ def test_a_job_that_has_lost_a_part_waits_for_a_retry_and_keeps_its_keys(file, k
         assert store.queue(order).job("7").status == "done"
         assert len(list(store.queue(payment).jobs())) == 1
     assert effects[:-1] == [(what, before[what]) for what in again]
+
+
+def test_only_a_retry_from_its_name_replaces_a_child_that_is_lost_without_a_trace(file):
+    with opened(file) as store:
+        store.queue(order).add("7", id="7")
+        work(store)
+    damage_rows(file, "queue", "payment", "record")
+    for kind in ("step child", "step outcome", "timeline"):
+        damage_rows(file, "queue", "order", "of", "7", kind)
+    recover(file)
+    effects.clear()
+    with opened(file) as store:
+        store.queue(order).job("7").retry()
+        ship(store)
+        assert "was deleted" in store.queue(order).job("7").error
+        assert effects == []
+        store.queue(order).job("7").retry(from_step="pay")
+        ship(store)
+    assert [what for what, _ in effects] == ["charge 7", "thank 7"]
 
 
 def test_a_step_that_a_retry_has_dropped_keeps_its_newer_key(file):

@@ -108,7 +108,9 @@ async def _hold_jobs(
         else:
             continue
         rows = model.records(thing.path)
-        await held_jobs.rebuild_identity(rows, job, children[rows.name, job.id, job.generation])
+        await held_jobs.rebuild_identity(
+            rows, job, lost.get(thing, ()), children[rows.name, job.id, job.generation]
+        )
         if job.is_under_way:
             # Read it again, because the end of another job may have moved it.
             await held_jobs.hold(rows, await model.record(thing.path), why)
