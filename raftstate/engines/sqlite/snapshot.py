@@ -175,7 +175,7 @@ class Snapshot:
     def between(self, key: bytes, range_end: bytes, with_values: bool, revision: int = 0) -> Rows:
         """Return a range in the order of its keys. `revision`: 0 for the present. Raises `RefusedError`."""
         query, values = self._range_query(key, range_end, with_values, revision)
-        return closing(self._rows(f"{query} order by 1", values))
+        return closing(self._ascending_rows(f"{query} order by 1", values))
 
     def select(
         self,
@@ -223,6 +223,16 @@ class Snapshot:
     def _rows(self, query: str, values: Sequence[object]) -> Generator[Row, None, None]:
         with closing(self.db.execute(query, values)) as cursor:
             yield from starmap(Row, cursor)
+
+    def _ascending_rows(self, query: str, values: Sequence[object]) -> Generator[Row, None, None]:
+        """A damaged page can show a whole row twice, or in another's place."""
+        last = b""
+        with closing(self.db.execute(query, values)) as cursor:
+            for row in starmap(Row, cursor):
+                if row.key <= last:
+                    raise DataLossError(f"the keys after {last!r:.120} are out of order; {RESTORE}")
+                last = row.key
+                yield row
 
     def _range_query(
         self, key: bytes, range_end: bytes, with_values: bool, revision: int

@@ -113,6 +113,20 @@ def test_a_file_without_its_header_keeps_the_commits_of_its_wal(file, tmp_path, 
     assert values_of(file) == {b"early": b"1", b"late": b"2"}
 
 
+def test_a_page_that_shows_a_key_twice_fails_a_read_and_costs_nothing(file):
+    with opened(file) as store:
+        for key in "ab":
+            store.put(key, b"value")
+    [(page,)] = sql(file, "select rootpage from sqlite_master where name = 'keys'")
+    content, at = bytearray(file.read_bytes()), (page - 1) * BLOCK + 8
+    content[at + 2 : at + 4] = content[at : at + 2]
+    file.write_bytes(content)
+    with pytest.raises(DataLossError, match="out of order"):
+        values_of(file)
+    assert recover(file) == [NO_LOSS]
+    assert values_of(file) == {b"a": b"value", b"b": b"value"}
+
+
 def test_no_old_value_comes_back_if_both_tables_are_damaged(file):
     with opened(file) as store:
         store.put("replaced", b"old")
