@@ -17,6 +17,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO
 
+from msgspec.structs import astuple
+
 from raftstate._util.fsync import sync_file
 from raftstate._util.permissions import inherit_owner, make_folder
 from raftstate.admin.backup.catalog import Catalog
@@ -97,23 +99,25 @@ def _gather(found: Found, backup: Catalog | None) -> Losses:
             raise WrongClusterError(
                 "the backup is of another store, or the file has lost its id; leave it out"
             )
-        found.pairs.extend(keys.from_backup(found.lost, backup).values())
+        found.pairs.update(keys.from_backup(found.lost, backup))
     sentences = [] if found.is_complete else [UNNAMED]
     if found.retention_s is None:
         sentences.append("the setting retention_s is lost, and has its default again")
-    if count := sum(bool(pair.lease) and signed(pair.lease) not in found.ttls_ms for pair in found.pairs):
+    leases = (signed(pair.lease) for pair in found.pairs.values() if pair.lease)
+    if count := sum(lease not in found.ttls_ms for lease in leases):
         sentences.append(
             f"the leases of {count:,} keys are lost: these keys expire in {LEASE_TTL_MS_UNKNOWN // 1_000} s"
         )
-    return Losses(
-        sentences, sorted(found.lost.keys() - {pair.key for pair in found.pairs}), found.is_complete
-    )
+    losses = Losses(sentences, sorted(found.lost.keys() - found.pairs.keys()), found.is_complete)
+    losses.add_unreadable(found.pairs)
+    return losses
 
 
 def _build(new: Path, store: int, found: Found, losses: Losses) -> list[str]:
     """Write a new store with the saved pairs, and repair its models. Return the report."""
     make_folder(new.parent)
-    ttls_ms = {signed(pair.lease): LEASE_TTL_MS_UNKNOWN for pair in found.pairs if pair.lease} | found.ttls_ms
+    pairs = sorted(found.pairs.values(), key=lambda pair: pair.mod_revision)
+    ttls_ms = {signed(pair.lease): LEASE_TTL_MS_UNKNOWN for pair in pairs if pair.lease} | found.ttls_ms
     try:
         with closing(sqlite3.connect(new, isolation_level=None)) as db:
             db.executescript(f"pragma page_size = {schema.PAGE_BYTES}; pragma secure_delete = on; begin")
@@ -122,10 +126,8 @@ def _build(new: Path, store: int, found: Found, losses: Losses) -> list[str]:
             leases = ((id, ttl_ms, clock_ms() + ttl_ms) for id, ttl_ms in ttls_ms.items())
             db.executemany("insert into leases (id, ttl_ms, due_ms) values (?, ?, ?)", leases)
             machine = Machine(db)
-            for pair in sorted(found.pairs, key=lambda pair: pair.mod_revision):
-                machine.load(
-                    pair.key, pair.value, pair.create_revision, pair.mod_revision, pair.version, pair.lease
-                )
+            for pair in pairs:
+                machine.load(*astuple(pair))
             machine.end_load(found.revision + _REVISION_STEP)
             db.execute("commit")
             db.execute("pragma journal_mode = wal").fetchall()

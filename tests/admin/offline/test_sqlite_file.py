@@ -207,6 +207,29 @@ def test_an_encrypted_file_stays_as_it_is_without_its_keys(file):
     assert [what for what, _ in effects] == ["reserve 7", "charge 7", "thank 7"]
 
 
+def test_the_lost_key_of_an_owner_costs_only_that_owners_things(file):
+    with keys_of("encrypted"):
+        with opened(file) as store:
+            for owner in ("ann", "bob"):
+                store.queue("mail").add("letter", id=owner, owner=owner)
+        newest_key = "select max(id) from log where key between ? and ?", b"\x07keys\0key/", b"\x07keys\0key0"
+        sql(file, "update log set value = x'ff' where id = ?", *sql(file, *newest_key)[0])
+        assert recover(file)[0] == "job bob of queue mail is lost"
+        with opened(file) as store:
+            assert [job.id for job in store.queue("mail").jobs()] == ["ann"]
+
+
+def test_leases_and_the_setting_of_the_history_stay(file):
+    with opened(file) as store, store.lease(600) as lease:
+        store.put("held", b"", lease=lease.id)
+        sql(file, "vacuum into ?", str(copy := file.with_name("copy.db")))
+    sql(copy, "update meta set retention_s = 600")
+    assert recover(copy) == [NO_LOSS]
+    assert sql(copy, "select ttl_ms, attached, retention_s from leases, meta") == [(600_000, 1, 600)]
+    with opened(copy) as store:
+        assert store.get("held").lease == lease.id
+
+
 @pytest.mark.parametrize(
     ("kinds", "missing", "again"),
     [

@@ -93,6 +93,7 @@ def gather(
     )  # a clean stop puts all into the state
     is_complete = replayed.doubtful is None
     losses = Losses(sentences if is_complete else [*sentences, UNNAMED], lost, is_complete, lacks_writes)
+    losses.add_unreadable(pairs)
     metas = filter(None, [*state.metas, replayed.meta])
     newest_meta = max(metas, key=lambda meta: meta.applied_index, default=None)
     saved = Salvage(pairs, replayed.revision, newest_meta, losses)

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import msgspec
 
 from raftstate._connect import connect_async
+from raftstate.admin.backup.layout import BackupRecord
 from raftstate.encryption.keyring import Keyring
 from raftstate.models.base.names import as_async, map_in_batches
 from raftstate.models.base.store import Store
@@ -38,6 +39,16 @@ class Losses(msgspec.Struct):
     keys: list[bytes]
     is_complete: bool
     lacks_writes: bool = False
+
+    def add_unreadable(self, pairs: dict[bytes, BackupRecord]) -> None:
+        """Move the pairs whose encryption key is lost to the losses. They would stop every read of a list."""
+        if lost := {key for key in self.keys if key.startswith(PREFIX)}:
+            from raftstate.encryption.key_rows import KEYS  # these need an extra
+            from raftstate.encryption.sealing import ID, is_sealed
+
+            for key, pair in list(pairs.items()):
+                if is_sealed(pair.value) and KEYS + pair.value[ID] in lost:
+                    self.keys.append(pairs.pop(key).key)
 
     def preview(self, url: str) -> Iterator[str]:
         """Yield the losses, as far as keys name their things."""

@@ -24,7 +24,7 @@ _LOG_COLUMNS, _KEYS_COLUMNS = 12, 4
 class Found(NamedTuple):
     """What a damaged file still has."""
 
-    pairs: list[BackupRecord]
+    pairs: dict[bytes, BackupRecord]
     lost: dict[bytes, int]
     """The keys without a value, each with the revision of its last put; 0: that is not known."""
     is_complete: bool
@@ -61,7 +61,7 @@ def read_file(copy: Path) -> Found:
         else:
             lost[key] = id >> POSITION_BITS
     is_log_whole, is_index_whole = log_count == len(changes), keys_count == len(index)
-    pairs = []
+    pairs = {}
     for row in newest.values():
         if not row.version or row.key in lost:
             continue
@@ -70,7 +70,7 @@ def read_file(copy: Path) -> Found:
                 lost[row.key] = row.mod_revision
             else:
                 numbers = row.create_revision, row.mod_revision, row.version, row.lease
-                pairs.append(BackupRecord(row.key, row.value, *numbers))
+                pairs[row.key] = BackupRecord(row.key, row.value, *numbers)
         elif not is_index_whole:  # a lost change may have replaced or deleted it
             lost[row.key] = 0
     is_complete = is_log_whole or is_index_whole or (not lost and len(pairs) == key_count)
