@@ -20,6 +20,7 @@ from pydantic_ai.messages import (
     TextPart,
     UserContent,
     UserPromptPart,
+    repair_messages,
 )
 from pydantic_ai.output import OutputSpec
 from pydantic_core import to_jsonable_python
@@ -117,7 +118,14 @@ async def run_agent(
     ]
     async with run:
         if history := await run.history(_text_of(prompt), message_id):
-            options["message_history"] = [message for each in history for message in _messages(each)]
+            messages = [message for each in history for message in _messages(each)]
+            if isinstance(history[0], PlainMessage):  # Pydantic AI adds a system prompt only to a first turn
+                given = {key: options[key] for key in options.keys() & {"deps", "model"}}
+                if parts := await agent.system_prompt_parts(prompt=prompt, **given):
+                    messages.insert(0, ModelRequest(parts))
+            # The last turn may have ended with external calls, and without results it refuses a new prompt.
+            is_over = options.get("deferred_tool_results") is None
+            options["message_history"] = repair_messages(messages, repair_last_response=is_over)
         with replay_scope():
             result = await agent.run(prompt, capabilities=capabilities, **options)
         if chat is not None:

@@ -33,6 +33,7 @@ from pydantic_ai.models import CompletedStreamedResponse
 from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.toolsets import WrapperToolset
 from pydantic_ai.usage import RunUsage
+from pydantic_core import PydanticSerializationError
 
 from raftstate.integrations._shared.agents.run import AgentRun, Write
 from raftstate.models.queue.run.raised import note_task
@@ -194,7 +195,12 @@ class _Toolset(WrapperToolset[Any]):
             outcome, text = await _outcome_of(name, self.wrapped.call_tool(name, tool_args, own, tool))
             outcome.usage = None if own.usage == before else own.usage - before
             outcome.enqueued = tuple((each.messages, each.priority) for each in own.pending_messages)
-            return ToolResult(text=text, native=_OUTCOME.dump_json([outcome]).decode())
+            try:
+                text = text if outcome.returned is None else outcome.returned.parts[0].model_response_str()
+                return ToolResult(text=text, native=_OUTCOME.dump_json([outcome]).decode())
+            except PydanticSerializationError:
+                # After an error, the tool would run again. A step that can't store its result prevents that.
+                return ToolResult(text="", native=outcome.returned or outcome.signal)  # type: ignore[arg-type]
 
         result = await self.run.tool(ToolCall(name, ctx.tool_call_id or "", ""), call)
         record_durable_unit(executed=has_run)
@@ -202,7 +208,7 @@ class _Toolset(WrapperToolset[Any]):
 
 
 async def _outcome_of(name: str, call: Awaitable[Any]) -> tuple[_Outcome, str]:
-    """Await a tool, and return its outcome with the text to show."""
+    """Await a tool, and return its outcome. For a signal, also return the text to show."""
     try:
         value = await call
     except (ModelRetry, ToolFailed) as signal:
@@ -216,7 +222,7 @@ async def _outcome_of(name: str, call: Awaitable[Any]) -> tuple[_Outcome, str]:
     whole = value if isinstance(value, ToolReturn) else ToolReturn(value)
     part = ToolReturnPart(name, whole.return_value, metadata=whole.metadata)
     content = [] if whole.content is None else [UserPromptPart(whole.content)]
-    return _Outcome(ModelRequest([part, *content]), whole.tools), part.model_response_str()
+    return _Outcome(ModelRequest([part, *content]), whole.tools), ""
 
 
 def _apply(outcome: _Outcome, ctx: Any) -> Any:

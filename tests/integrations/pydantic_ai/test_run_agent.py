@@ -15,7 +15,17 @@ from raftstate.testing import JobDriver
 pytest.importorskip("pydantic_ai", reason="pip install '.[pydantic-ai]'")
 
 from pydantic import BaseModel
-from pydantic_ai import Agent, ApprovalRequired, BinaryContent, ModelRetry, RunContext, Tool, ToolReturn
+from pydantic_ai import (
+    Agent,
+    ApprovalRequired,
+    BinaryContent,
+    CallDeferred,
+    DeferredToolRequests,
+    ModelRetry,
+    RunContext,
+    Tool,
+    ToolReturn,
+)
 from pydantic_ai.capabilities import Capability, HandleDeferredToolCalls
 from pydantic_ai.exceptions import ModelHTTPError
 from pydantic_ai.messages import (
@@ -149,6 +159,49 @@ async def test_a_second_yes_approves_no_other_call(async_store):
         await job.send(job.waiting_for[0].topic, True)
     await work(async_store, reply, job)
     assert (effects["credit"], job.waiting_for[0].question["arguments"]) == (1, {"cents": 999})
+
+
+@pytest.mark.parametrize("how", ["again", "retry"])
+async def test_a_late_yes_approves_no_call_of_a_dialogue_that_began_anew(async_store, how):
+    effects, script = Counter(), Script([("credit", '{"cents": 1}', "0")], ["Done."])
+
+    @raftstate.job(retries=0)
+    async def reply(job: raftstate.AsyncJobContext, how: str) -> None:
+        await run_agent(job, desk(effects, script), "help")
+        if how == "again":
+            await job.again("retry")
+        raise OSError("busy")
+
+    job = await async_store.queue(reply).add(how)
+    await work(async_store, reply, job)
+    await job.send(topic := job.waiting_for[0].topic, True)
+    await work(async_store, reply, job)
+    if how == "retry":
+        await job.retry(from_step="model 1")
+    await job.send(topic, True)
+    await work(async_store, reply, job)
+    assert (job.status, effects["credit"]) == ("waiting", 1)
+
+
+async def test_a_deploy_that_removes_an_approval_does_not_run_a_denied_call(async_store):
+    effects, script = Counter(), Script([("credit", "{}", "1")], ["Done."])
+    asks, runs = (
+        job_of(
+            Agent(
+                script.model, tools=[Tool(lambda: effects.update("c"), name="credit", requires_approval=it)]
+            )
+        )
+        for it in (True, False)
+    )
+    job = await async_store.queue(asks).add("help")
+    await work(async_store, asks, job)
+    await job.send(job.waiting_for[0].topic, False)
+    await work(async_store, runs, job)
+    assert (job.status, effects) == ("dead", Counter())
+    assert "from_step='approve credit 1'" in job.error
+    await job.retry(from_step="approve credit 1")
+    await work(async_store, runs, job)
+    assert (job.status, effects) == ("done", Counter("c"))
 
 
 async def test_more_approvals_than_a_job_has_waits(async_store):
@@ -289,6 +342,27 @@ async def test_a_failed_tool_lets_its_sibling_finish_and_runs_again_in_the_next_
     assert (job.status, effects, len(script.requests)) == ("done", Counter(begun=1, flaky=2), 2)
 
 
+@pytest.mark.parametrize("value", [object(), "\udc80", ToolReturn("sent", metadata=object())])
+async def test_a_result_that_can_not_be_stored_repeats_no_tool_and_cuts_off_the_draft(async_store, value):
+    effects = Counter()
+
+    async def slow() -> None:
+        await asyncio.sleep(0.1)
+        effects["slow"] += 1
+
+    async def mail() -> object:
+        effects["mail"] += 1
+        return value
+
+    script = Script([("slow", "{}", "1"), ("mail", "{}", "2")], ["Done."])
+    reply = job_of(Agent(script.model, tools=[slow, mail]), retries=2, chat=True)
+    job = await async_store.queue(reply).add("go")
+    await work(async_store, reply, job)
+    assert (job.status, effects) == ("dead", Counter(slow=1, mail=1))
+    assert "'mail 2' has done its work" in job.error
+    assert [each.is_cut_off for each in await async_store.conversation("chat").unfinished()] == [True]
+
+
 async def test_a_passing_error_of_the_model_follows_retry_after_and_a_final_one_fails_the_try(async_store):
     busy = ModelHTTPError(429, "m", headers={"retry-after": "3600"})
     script = Script(["Done."], failures={1: [busy, ModelHTTPError(400, "m")]})
@@ -382,6 +456,52 @@ async def test_the_draft_drops_a_failed_attempt_and_is_cut_off_when_the_try_fail
     await job.retry()
     await work(async_store, reply, job)
     assert [each.content["content"] for each in await chat.messages()] == ["help", "Done."]
+
+
+async def test_a_cancel_of_a_running_job_cuts_off_the_draft(async_store):
+    has_begun = asyncio.Event()
+
+    async def hang() -> None:
+        has_begun.set()
+        await asyncio.Event().wait()
+
+    reply = job_of(Agent(Script(["Wait.", ("hang", "{}", "1")]).model, tools=[hang]), chat=True)
+    job, chat = await async_store.queue(reply).add("help"), async_store.conversation("chat")
+    async with async_store.worker(reply):
+        await has_begun.wait()
+        await job.cancel()
+    assert [(each.text, each.is_cut_off) for each in await chat.unfinished()] == [("Wait.", True)]
+
+
+async def test_a_retry_from_the_first_step_appends_the_question_once(async_store):
+    reply = job_of(Agent(Script(["Done."], failures={1: [ModelHTTPError(400, "m")]}).model), chat=True)
+    job, chat = await async_store.queue(reply).add("help"), async_store.conversation("chat")
+    await work(async_store, reply, job)
+    await job.retry(from_step="chat question")
+    await work(async_store, reply, job)
+    assert [each.content["content"] for each in await chat.messages()] == ["help", "Done."]
+
+
+async def test_a_chat_that_begins_with_a_greeting_keeps_the_system_prompt(async_store):
+    script = Script(["Noted."])
+    reply = job_of(Agent(script.model, system_prompt="Be kind."), chat=True)
+    await async_store.conversation("chat").append({"role": "assistant", "content": "Welcome."})
+    for text in ("one", "two"):
+        await work(async_store, reply, await async_store.queue(reply).add(text))
+    said = [part["content"] for message in script.requests[-1] for part in message["parts"]]
+    assert said == ["Be kind.", "Welcome.", "one", "Noted.", "two"]
+
+
+async def test_a_chat_goes_on_after_a_turn_that_ended_with_an_external_call(async_store):
+    async def locate() -> str:
+        raise CallDeferred
+
+    agent = Agent(
+        Script([("locate", "{}", "1")]).model, tools=[locate], output_type=[str, DeferredToolRequests]
+    )
+    for reply in (job_of(agent, chat=True), job_of(Agent(Script(["Fine."]).model), chat=True)):
+        await work(async_store, reply, job := await async_store.queue(reply).add("go"))
+    assert await job.result(0) == "Fine."
 
 
 async def test_later_turns_get_the_framework_s_messages_and_leave_out_questions_that_wait(async_store):

@@ -45,9 +45,14 @@ class Start(msgspec.Struct, frozen=True):
 
 
 class Chat:
-    """A conversation of a job's owner. Its requests wait out an outage, as the job's calls do."""
+    """A conversation of a job's owner. Its requests wait out an outage, as the job's calls do.
 
-    def __init__(self, job: AsyncJobContext, conversation: AsyncConversation, framework: str) -> None:
+    `id`: for a question that it appends. A retry from a step must not change it.
+    """
+
+    def __init__(
+        self, job: AsyncJobContext, conversation: AsyncConversation, framework: str, id: str
+    ) -> None:
         if not isinstance(conversation, AsyncConversation):
             expected = "chat must be a conversation, as `job.store.conversation(name)` returns it"
             raise job._misuse(f"{expected}; got {conversation!r:.80}", "chat")
@@ -55,8 +60,7 @@ class Chat:
         self.conversation = AsyncConversation(
             store, conversation.name, job.owner or conversation._owner, **conversation._options
         )
-        self._job = job
-        self._framework = framework
+        self._job, self._framework, self._id = job, framework, id
 
     async def begin(self, text: str, message_id: str | None) -> Start:
         """Find the question, or append it. This is the function of a step."""
@@ -73,7 +77,7 @@ class Chat:
             ) from error
         # A job's id is unique only in its queue, so it names the question only while that is pending.
         is_asked = job.id in await chat._pending_ids(None, None) and not await chat._index.has_expired(None)
-        id = message_id or (job.id if is_asked else idempotency_key())
+        id = message_id or (job.id if is_asked else self._id)
         await chat.append({"role": "user", "content": text}, id=id, pending=True)
         head, revision = await chat._log.head_now()
         return Start(id, head.length if head else 0, sorted(await chat._pending_ids(revision, None) - {id}))

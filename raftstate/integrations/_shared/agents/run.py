@@ -26,16 +26,16 @@ from typing import Any, Self, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from raftstate.errors import InvalidArgumentError, RaftstateError
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError, RaftstateError
 from raftstate.integrations._shared.agents.chat import Chat, PlainMessage, Start
 from raftstate.integrations._shared.agents.model_errors import is_passing, retry_after_s
 from raftstate.models import AsyncConversation
-from raftstate.models.base.steps.running import FINISH_S, log
+from raftstate.models.base.steps.running import FINISH_S, idempotency_key, log
 from raftstate.models.base.tuples import pack
 from raftstate.models.conversation.drafts import Draft
 from raftstate.models.queue.definition import Topic
 from raftstate.models.queue.run.calls import QUESTION_BYTES_MAX, Time
-from raftstate.models.queue.run.escaping import JobCancelled
+from raftstate.models.queue.run.escaping import Escaping
 from raftstate.models.queue.run.raised import note_task
 from raftstate.models.queue.stream.tokens import Tokens
 from raftstate.models.queue.timeline.dialogue import (
@@ -84,7 +84,7 @@ class AgentRun:
                 field="job",
             )
         steps = job._job._steps
-        self.job = job
+        self.job, self._job_run = job, job._job._run
         self.prefix = "".join(f"{_short(each)}: " for each in (steps._running.innermost(), name) if each)
         """The beginning of its calls' names."""
         self.id = blake2b(pack((*steps._running.identity, self.prefix)), digest_size=16).hexdigest()
@@ -102,7 +102,7 @@ class AgentRun:
         self._like_this = partial(
             AgentRun, job, framework, approval_timeout=approval_timeout, model_retries=model_retries
         )
-        self._chat = None if chat is None else Chat(job, chat, framework)
+        self._chat = None if chat is None else Chat(job, chat, framework, self.id)
         self._start: Start | None = None
         self._draft: Draft | None = None
         self._text = ""
@@ -120,7 +120,9 @@ class AgentRun:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._draft is not None and isinstance(error, Exception | JobCancelled):
+        # The job's timeout and a hard cancel come as a CancelledError. So does a wait of another task.
+        is_cut = isinstance(error, asyncio.CancelledError) and self._job_run.ending is None
+        if self._draft is not None and (is_cut or isinstance(error, Exception | Escaping)):
             try:
                 await self._draft.resume(self._text)
                 await self._draft.cut_off()
@@ -189,8 +191,11 @@ class AgentRun:
             await tokens.finish()
         finally:
             await tokens.abandon()
-        # Some models begin the ids anew in each turn.
+        # Some models begin the ids anew in each turn. And after `again` or a retry from a step, an answer to
+        # an earlier call with this id may still come.
         again = dict.fromkeys(self._steps, f" in turn {number}")
+        if self._job_run.record.generation or name in self._job_run.calls.steps.dropped_by:
+            again = {(it.tool, it.id): f" ({idempotency_key()[:8]})" for it in turn.calls}
         calls = (replace(it, step=self._name(it) + again.get((it.tool, it.id), "")) for it in turn.calls)
         return replace(turn, calls=tuple(calls))
 
@@ -209,6 +214,12 @@ class AgentRun:
         """Call a tool in a step. If it fails, let its siblings finish first: frameworks would cancel them."""
 
         async def run() -> ToolResult:
+            wait, job_run = APPROVAL + name, self._job_run
+            if not self._uses[wait] and await job_run.stored(job_run.keys.named("step wait", wait)):
+                raise FailedPreconditionError(
+                    f"a person was asked about {name!r}, and may have said no, but this code does not ask."
+                    f" Let it ask again. To run the call without that, retry the job with from_step={wait!r}"
+                )
             result = await function()
             return replace(result, text=result.text[:SHOWN_CHARACTERS_MAX])
 
@@ -220,7 +231,7 @@ class AgentRun:
             finally:
                 self._open_tools.remove(ended)
                 ended.set_result(None)
-        except (Exception, JobCancelled):
+        except (Exception, Escaping):
             self._uses[name] -= 1  # a hook may call it again, and a replay then finds the result at once
             if self._open_tools:
                 await asyncio.wait(self._open_tools.copy(), timeout=FINISH_S)
