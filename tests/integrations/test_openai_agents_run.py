@@ -21,7 +21,7 @@ from agents import Agent, ModelSettings, RunConfig, RunContextWrapper, Runner, U
 from agents.mcp import MCPServer
 from agents.testing import ScriptedModel, assistant_message, function_call
 from mcp import types as mcp_types
-from openai import AsyncOpenAI
+from openai import APIError, AsyncOpenAI
 from openai.types.responses.response_output_item import McpApprovalRequest
 from pydantic import BaseModel
 
@@ -557,6 +557,13 @@ async def test_a_stream_that_breaks_is_asked_for_again_if_that_may_help(async_st
     await JobDriver().run_async(async_store, reply)
     await job.refresh()
     assert (job.status, effects) == (status, Counter(mail=1))
+
+
+async def test_an_error_within_a_stream_may_have_only_a_type(async_store):
+    error = APIError("oops", httpx2.Request("POST", "http://127.0.0.1"), body={"type": "server_error"})
+    error.retry_after = 0
+    job = await work(async_store, job_of(Agent("desk", model=Script(error, ["Done."]))))
+    assert await job.result(0) == "Done."
 
 
 @pytest.mark.gate

@@ -20,17 +20,17 @@ _PASSING_CLASSES = frozenset(
         "ModelRequestTimeout",
     }
 )
-_PASSING_CODES = "server_error", "rate_limit_exceeded", "overloaded_error"
-"""A stream that has begun has the status 200, so only the code of its error tells."""
+_PASSING_CODES = frozenset({"server_error", "rate_limit_exceeded", "overloaded_error"})
+"""A stream that has begun has the status 200, so only the code or the type of its error tells."""
 
 
 def is_passing(error: BaseException) -> bool:
     """Return whether the same request may work later."""
     for each in _chain(error):
-        code = getattr(each, "code", None) or getattr(each, "provider_error_code", None)
-        if code == "insufficient_quota":  # it comes as 429, but lasts until somebody pays
+        codes = {str(getattr(each, name, "")) for name in ("code", "provider_error_code", "type")}
+        if "insufficient_quota" in codes:  # it comes as 429, but lasts until somebody pays
             return False
-        if code in _PASSING_CODES or _PASSING_CLASSES & {kind.__name__ for kind in type(each).__mro__}:
+        if codes & _PASSING_CODES or _PASSING_CLASSES & {kind.__name__ for kind in type(each).__mro__}:
             return True
         if isinstance(each, BaseExceptionGroup):  # all fallback models have failed
             return any(map(is_passing, each.exceptions))
