@@ -123,7 +123,8 @@ def test_an_approval_says_how_it_has_ended_and_who_has_answered(store, server):
 
     jobs["yes"].retry(from_step="model 1")
     JobDriver().run(store, reply, skip=0)
-    jobs["yes"].send("approve credit c10", False)
+    jobs["yes"].refresh()
+    jobs["yes"].send(jobs["yes"].waiting_for[0].topic, False)
     assert approvals(server, "yes") == [("denied", None, "denied", None)]
     assert "3,000 in, 60 out, with 2 dropped turns" in server.ask("/job", queue="desk", id="yes").text
 

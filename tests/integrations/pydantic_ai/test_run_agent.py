@@ -183,6 +183,7 @@ async def test_a_late_yes_approves_no_call_of_a_dialogue_that_began_anew(async_s
     assert (job.status, effects["credit"]) == ("waiting", 1)
 
 
+@pytest.mark.slow  # the replay waits ten seconds for the missing call
 async def test_a_deploy_that_removes_an_approval_does_not_run_a_denied_call(async_store):
     effects, script = Counter(), Script([("credit", "{}", "1")], ["Done."])
     asks, runs = (
