@@ -69,7 +69,7 @@ class Connection:
         self._inodes: list[tuple[str, int]] = []
         self.pin: pins.Pin | None = None
         self._stays_open = True
-        with _forking:
+        with _listing:
             # All connections of a process to one file share the WAL's index, even if the WAL is gone.
             for other in _connections:
                 inodes = other._inodes
@@ -233,14 +233,18 @@ def error_of(error: sqlite3.Error | OSError, path: str) -> RaftstateError:
 
 
 _connections: WeakSet[Connection] = WeakSet()
-_forking = threading.RLock()
+_forking, _listing = threading.RLock(), threading.RLock()
 _held = ExitStack()
 
 
 def _before_fork() -> None:
     _held.enter_context(_forking)
-    # A writer may take long, and reads must go on meanwhile.
-    for connection in sorted(_connections, key=lambda each: not each._writes):
+    with _listing:
+        writers = [each for each in _connections if each._writes]
+    for writer in writers:  # it may take long, and reads and new clients must go on meanwhile
+        _held.enter_context(writer.mutex)
+    _held.enter_context(_listing)
+    for connection in list(_connections):
         _held.enter_context(connection.mutex)
         connection.close()
 

@@ -36,23 +36,29 @@ class File:
     may_make_store: bool = True
 
 
-class _LostLockError(Exception):
+class _OvertakenError(Exception):
     """A read must be repeated, whatever its result or error was."""
 
 
-@dataclass(slots=True)
-class _ReadLock:
-    """Notices that another thread has dropped SQLite's locks during a read; see `pins`."""
+class _ReadCheck:
+    """Notices that a checkpoint or a restart of the WAL may have changed the pages of a read.
 
-    pin: Pin | None
+    SQLite's locks prevent that, but any thread can drop them; see `pins`. Later reads may then lack them,
+    too, because the connections of a process share a lock.
+    """
+
+    def __init__(self, pin: Pin | None) -> None:
+        self._pin = pin
 
     def __enter__(self) -> None:
-        if self.pin:
-            self.pin.watch_locks()
+        if self._pin:
+            self._frames, self._salt, _, _ = self._pin.overwrites.read_index()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if self.pin and isinstance(error, Exception | None) and self.pin.has_lost_locks():
-            raise _LostLockError
+        if self._pin and isinstance(error, Exception | None):
+            _, salt, _, begun = self._pin.overwrites.read_index()
+            if salt != self._salt or begun > self._frames:
+                raise _OvertakenError
 
 
 class Database:
@@ -80,16 +86,16 @@ class Database:
                     await self._make_store(timeout_s)
                     continue
                 try:
-                    with self.reading as db, _ReadLock(self.reading.pin):
+                    with self.reading as db, _ReadCheck(self.reading.pin):
                         db.execute("begin")
                         state = Snapshot(db)
                         self.check(state)
                         is_due = ends_leases and upkeep.are_leases_due(state)
                         if not is_due or rewrite.is_running(self.file.path):
                             return work(state)
-                except _LostLockError:
+                except _OvertakenError:
                     if loop.time() > deadline:
-                        raise NoLeaderError("this program keeps opening the store's files") from None
+                        raise NoLeaderError("checkpoints keep overtaking this read") from None
                     await asyncio.sleep(0)
                     continue
                 outcome = self.begin_upkeep()

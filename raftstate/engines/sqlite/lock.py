@@ -12,17 +12,19 @@ import time
 from contextlib import suppress
 from io import FileIO
 
-from raftstate._util.permissions import data_opener, is_root, opener
+from raftstate._util.permissions import FILE_MODE, data_opener, is_root, opener
 
 _RETRY_S = 0.0005
 
 
 def open_file(path: str, suffix: str = "-lock") -> FileIO:
-    """Open a lock of a database. If root makes it, it belongs to the database's owner. Raises `OSError`."""
-    if sys.platform != "win32" and is_root() and os.path.exists(path):
+    """Open a lock of a database. A new one is for the database's owner and group. Raises `OSError`."""
+    if sys.platform != "win32" and os.path.exists(path):
         # In a container, root may lack the right to give files away.
         with suppress(FileExistsError, PermissionError), FileIO(path + suffix, "x", opener=opener) as new:
-            os.fchown(new.fileno(), os.stat(path).st_uid, os.stat(path).st_gid)
+            found = os.stat(path)
+            os.fchown(new.fileno(), found.st_uid if is_root() else -1, found.st_gid)
+            os.fchmod(new.fileno(), FILE_MODE | found.st_mode & 0o060)
     return FileIO(path + suffix, "a", opener=data_opener)
 
 

@@ -75,10 +75,13 @@ class OverwriteCheck:
                 log.debug("the file's stamp is not up to date", reason=str(error))
             return self._is_overwritten
 
+    def read_index(self) -> tuple[int, int, int, int]:
+        """Return the fields of `_INDEX`."""
+        return _INDEX.unpack(os.pread(self.index, _INDEX.size, 0).ljust(_INDEX.size, b"\0"))
+
     def _phase(self) -> tuple[int, int | None]:
         """Return the salt and the copied frames. None: a checkpoint or a restart of the WAL is under way."""
-        index = os.pread(self.index, _INDEX.size, 0).ljust(_INDEX.size, b"\0")
-        frames, salt, copied, begun = _INDEX.unpack(index)
+        frames, salt, copied, begun = self.read_index()
         return salt, copied if begun == copied <= frames else None
 
     def _compare(self, found: os.stat_result) -> None:

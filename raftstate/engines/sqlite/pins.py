@@ -16,7 +16,7 @@ import struct
 import sys
 import threading
 from contextlib import suppress
-from secrets import randbits
+from pathlib import Path
 from weakref import WeakKeyDictionary
 
 from raftstate.engines.sqlite.overwrites import OverwriteCheck
@@ -24,8 +24,8 @@ from raftstate.engines.sqlite.overwrites import OverwriteCheck
 if sys.platform != "win32":
     import fcntl
 
-_F_OFD_GETLK, _F_OFD_SETLK = 36, 37
-"""From Linux's fcntl.h. Some builds of Python lack these names."""
+_F_OFD_SETLK = 37
+"""From Linux's fcntl.h. Some builds of Python lack this name."""
 _FLOCK = struct.Struct("hhqqi0q")
 _SHARED_RANGE, _INDEX_IN_USE = (0x4000_0002, 510), (128, 1)
 """The start and length of the bytes that each of SQLite's users locks, in the database and in `-shm`."""
@@ -36,30 +36,17 @@ class Pin:
 
     def __init__(self, overwrites: OverwriteCheck) -> None:
         self.overwrites = overwrites
-        self._probe = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, (1 << 32) + randbits(60), 1, 0)
-        """A byte that nobody else locks. Its POSIX lock is dropped together with SQLite's."""
-
-    def watch_locks(self) -> None:
-        """Begin the time for which `has_lost_locks` answers."""
-        fcntl.fcntl(self.overwrites.index, fcntl.F_SETLK, self._probe)
-
-    def has_lost_locks(self) -> bool:
-        """Return whether SQLite's locks were dropped. Then a checkpoint may have changed a read's pages."""
-        found = fcntl.fcntl(self.overwrites.index, _F_OFD_GETLK, self._probe)
-        return bool(_FLOCK.unpack(found)[0] == fcntl.F_UNLCK)
 
     def release(self) -> None:
         """Call this before the connection closes. The last one unpins both files, so that SQLite can move the
         WAL into the database. An overwritten file must not get that WAL.
         """
-        _, _, start, length, _ = _FLOCK.unpack(self._probe)
-        _lock(self.overwrites.index, fcntl.F_SETLK, fcntl.F_UNLCK, start, length)
         with _mutex:
             del _pins[self]
             is_last = all(other.overwrites is not self.overwrites for other in _pins)
             if is_last and not self.overwrites.is_overwritten():
-                _lock(self.overwrites.database, _F_OFD_SETLK, fcntl.F_UNLCK, *_SHARED_RANGE)
-                _lock(self.overwrites.index, _F_OFD_SETLK, fcntl.F_UNLCK, *_INDEX_IN_USE)
+                _lock(self.overwrites.database, fcntl.F_UNLCK, *_SHARED_RANGE)
+                _lock(self.overwrites.index, fcntl.F_UNLCK, *_INDEX_IN_USE)
 
 
 _pins: WeakKeyDictionary[Pin, tuple[int, int]] = WeakKeyDictionary()
@@ -80,8 +67,8 @@ def pin(path: str) -> Pin | None:
             if database is None or index is None:  # it was replaced just now
                 return None
             try:
-                _lock(index, _F_OFD_SETLK, fcntl.F_RDLCK, *_INDEX_IN_USE)
-                _lock(database, _F_OFD_SETLK, fcntl.F_RDLCK, *_SHARED_RANGE)
+                _lock(index, fcntl.F_RDLCK, *_INDEX_IN_USE)
+                _lock(database, fcntl.F_RDLCK, *_SHARED_RANGE)
             except OSError as error:
                 if error.errno == errno.EINVAL:  # some sandboxes lack them
                     return None
@@ -92,15 +79,17 @@ def pin(path: str) -> Pin | None:
         return made
 
 
-def _lock(descriptor: int, command: int, kind: int, start: int, length: int) -> None:
-    fcntl.fcntl(descriptor, command, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0))
+def _lock(descriptor: int, kind: int, start: int, length: int) -> None:
+    fcntl.fcntl(descriptor, _F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0))
 
 
 def _sqlites_descriptor(name: str) -> int | None:
-    """Only SQLite opens the file for both reading and writing."""
+    """The program may have the file open, too. SQLite's descriptor has a lock, unless that was dropped."""
+    is_locked = {}
     for descriptor in map(int, os.listdir("/proc/self/fd")):
         with suppress(OSError):  # it was closed meanwhile
             is_both = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDWR
             if is_both and os.path.samestat(os.fstat(descriptor), os.stat(name)):
-                return descriptor
-    return None
+                is_locked[descriptor] = False  # also if the next line fails
+                is_locked[descriptor] = b"POSIX" in Path(f"/proc/self/fdinfo/{descriptor}").read_bytes()
+    return max(is_locked, key=is_locked.__getitem__, default=None)

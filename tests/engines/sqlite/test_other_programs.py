@@ -72,6 +72,35 @@ def test_a_read_that_has_lost_its_lock_is_repeated(url, path, monkeypatch):
 
 
 @on_linux
+def test_a_read_that_shares_a_lost_lock_with_an_earlier_one_is_repeated(url, path, monkeypatch):
+    find, value = Snapshot.find, b"v" * 50_000
+
+    def find_in_a_new_wal(*arguments, **options):
+        monkeypatch.undo()
+        sql_elsewhere(path, "pragma wal_checkpoint(truncate); update log set padding = zeroblob(200000)")
+        return find(*arguments, **options)
+
+    with raftstate.connect(url, timeout=60) as store, closing(sqlite3.connect(path)) as earlier:
+        store.put("a", value)
+        earlier.executescript("begin; select * from meta")
+        read_files(path)
+        monkeypatch.setattr(Snapshot, "find", find_in_a_new_wal)
+        assert store.get("a").value == value
+
+
+@on_linux
+def test_a_descriptor_that_the_program_has_closed_is_no_overwrite(url, path):
+    keys(url)
+    with path.open("r+b") as own, raftstate.connect(url, timeout=60) as store:
+        store.put("a", b"")
+        with path.with_name("other").open("w+b") as other:
+            os.dup2(other.fileno(), own.fileno())  # another file gets its number
+            os.utime(other.name, (0, 0))
+        store.put("b", b"")
+    assert keys(url) == [b"a", b"b"]
+
+
+@on_linux
 def test_a_client_that_closes_leaves_the_locks_of_the_programs_own_connection(url, path):
     store = raftstate.connect(url, timeout=60)
     store.put("a", b"")

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+import stat
 import threading
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
+from pathlib import Path
 
 import pytest
 
 import raftstate
-from raftstate.engines.sqlite import rewrite, writer
+from raftstate.engines.sqlite import connection, rewrite, writer
 from raftstate.engines.sqlite.commands import clock_ms
 from tests.support.sqlite_file import locked, sql
 
@@ -62,6 +64,40 @@ async def test_during_a_rewrite_leases_are_renewed_and_writes_wait_or_learn_why(
         await asyncio.gather(*waiting)
         assert [(row.key, row.value) for row in (await store.range()).kvs] == [(b"b", b"2")]
         assert sql(path, "select due_ms from leases")[0][0] >= sent_ms + 600_000
+
+
+def test_a_fork_that_waits_for_a_rewrite_holds_up_no_new_client(url, path):
+    is_waiting, may_end = threading.Event(), threading.Event()
+
+    class Busy(ExitStack):
+        def __enter__(self):
+            is_waiting.set()
+            may_end.wait(60)
+
+    def fork():
+        connection._before_fork()
+        connection._after_fork()
+
+    rewriter = connection.Connection(str(path), 0, writes=True)
+    rewriter.mutex = Busy()
+    forking = threading.Thread(target=fork)
+    forking.start()
+    try:
+        assert is_waiting.wait(60)
+        connecting = threading.Thread(target=connection.Connection, args=(str(path), 0))
+        connecting.start()
+        connecting.join(20)
+        assert not connecting.is_alive()
+    finally:
+        may_end.set()
+        forking.join()
+
+
+async def test_a_group_that_shares_the_file_may_renew_during_a_rewrite(store, path):
+    await store.put("a", b"")
+    path.chmod(0o664)
+    with rewriting(path):
+        assert stat.S_IMODE(Path(f"{path}-renewals").stat().st_mode) == 0o660
 
 
 async def test_a_rewrite_changes_no_lease_that_nobody_has_renewed(store, path):
