@@ -11,7 +11,6 @@ import os
 from bisect import bisect_right
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 
 from raftstate.engines.sql.changes import POSITION_BITS, Change, Pairs
 from raftstate.engines.sql.watches import Changes, LogWatches
@@ -44,6 +43,7 @@ class WatchStream(LogWatches[Snapshot]):
         self._database = database
         self._bounds: Sequence[bytes] = ()
         self._seen_version: int | None = None
+        self._are_leases_due = False
         self._poll_s = POLL_S_MAX
         self._timer: asyncio.TimerHandle = self._loop.call_later(self._poll_s, self._poll)
         self._events: int | None = None
@@ -95,7 +95,11 @@ class WatchStream(LogWatches[Snapshot]):
 
     async def _changes(self, since: int | None, bounds: list[bytes], prev_kv: bool) -> Changes[Snapshot]:
         self._bounds, self._seen_version = bounds, self._database.reading.data_version()
-        work = partial(_read_changes, since, bounds, prev_kv)
+
+        def work(state: Snapshot) -> Changes[Snapshot]:
+            self._are_leases_due = upkeep.are_leases_due(state)  # later, the connection may be closed
+            return _read_changes(since, bounds, prev_kv, state)
+
         changes = await self._database.read(work, TIMEOUT_S_DEFAULT, ends_leases=False)
         if changes.ids:
             self._poll_s = POLL_S_MIN
@@ -103,7 +107,7 @@ class WatchStream(LogWatches[Snapshot]):
 
     def _schedule_fetch(self, head: Snapshot) -> None:
         self._revision, self._wait_s = head.revision, LOOK_S
-        if upkeep.are_leases_due(head):
+        if self._are_leases_due:
             self._database.begin_upkeep()
         elif head.due_ms is not None:
             self._wait_s = min(LOOK_S, (head.due_ms - clock_ms() + 1) / 1_000)

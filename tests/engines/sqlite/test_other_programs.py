@@ -240,3 +240,11 @@ def test_a_copy_by_dump_opens_and_takes_writes(url, path):
     with raftstate.connect(f"sqlite:///{copy}", timeout=60) as store:
         assert (store.get("a").value, store.put("b", b"").revision, store.range().count) == (b"1", 3, 2)
     assert findings(copy)["checksums"] == "ok"
+
+
+def test_a_watch_on_a_copy_from_another_machine_gets_its_events(url, path):
+    with raftstate.connect(url, timeout=60) as store:
+        revision = store.put("a", b"", lease=store.lease(600).grant()).revision
+    sql_elsewhere(path, "update meta set boot = 1; pragma journal_mode = delete")
+    with raftstate.connect(url, timeout=60) as store, store.watch("a", start_revision=revision) as watch:
+        assert watch.next(20).kv.key == b"a"
