@@ -108,6 +108,8 @@ all-integrations: $(VENV)/.all
 MINUTES ?= 60
 prove: $(VENV)/.dev  ## Run the long proofs, and then a random walk over real nodes for MINUTES (60).
 	@$(PY) -m pytest -q -m prove
+	@$(PY) -m tests.proofs.prove.moves --seeds 100
+	@$(PY) -m tests.admin.offline.damages --count 300
 	@$(PY) -m tests.proofs.prove --minutes $(MINUTES)
 
 coverage: $(VENV)/.dev  ## Show that the tests of the core reach every branch of it.

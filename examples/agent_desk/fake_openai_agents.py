@@ -19,12 +19,12 @@ class StandIn(Model):
         raise RuntimeError("this model only streams")
 
     async def stream_response(  # type: ignore[override]
-        self, system_instructions: str | None, input: Any, *args: Any, **kwargs: Any
+        self, instructions: str | None, items: Any, *args: Any, **kwargs: Any
     ) -> AsyncIterator[Any]:
         """Yield the words, and then the whole answer."""
         prompts: list[str] = []
         results: list[str] = []
-        for item in input:
+        for item in items:
             if item.get("role") == "user":
                 prompts, results = [*prompts, item["content"]], []
             elif item.get("type") == "function_call_output":
@@ -32,7 +32,7 @@ class StandIn(Model):
         text, call = world.decide(prompts, results)
         async for word in world.words(text):
             yield ResponseTextDeltaEvent.model_construct(type="response.output_text.delta", delta=word)
-        calls = [] if call is None else [function_call(*call, call_id=f"call_{len(input)}")]
+        calls = [] if call is None else [function_call(*call, call_id=f"call_{len(items)}")]
         response = Response.model_construct(id="stand-in", output=[assistant_message(text), *calls])
         yield ResponseCompletedEvent.model_construct(type="response.completed", response=response)
 

@@ -20,6 +20,8 @@ def json_argument(data: str) -> Any:
     except ValueError:
         if data.lstrip().startswith(("{", "[")):
             advice = """names and texts need double quotes, as in '{"to": "ann"}'"""
+        elif data.lower() in ("yes", "no", "true", "false"):
+            advice = f"write true or false, or for a text '\"{data}\"'"
         else:
             advice = f"a text needs its quotes, as in '\"{data[:40]}\"'"
         raise typer.BadParameter(f"DATA must be JSON; {advice}") from None

@@ -16,6 +16,16 @@ from raftstate.integrations._shared.agents.run import Write
 from raftstate.models.queue.timeline.dialogue import ModelTurn, ToolCall
 
 _CALLS = "function_call", "mcp_approval_request"
+_POSITIONAL = (
+    "system_instructions",
+    "input",
+    "model_settings",
+    "tools",
+    "output_schema",
+    "handoffs",
+    "tracing",
+)
+"""The SDK gives these to `stream_response` by position, so a model may call them otherwise."""
 
 
 @Model.register
@@ -37,8 +47,7 @@ class ModelProxy:
 
     async def stream_response(self, *args: Any, **request: Any) -> AsyncIterator[Any]:
         """Give the `on_stream` of an agent that is a tool the whole answer at once."""
-        names = "system_instructions input model_settings tools output_schema handoffs tracing"
-        answer = await self.get_response(**dict(zip(names.split(), args, strict=False)), **request)
+        answer = await self.get_response(**dict(zip(_POSITIONAL, args, strict=False)), **request)
         usage = vars(answer.usage) if answer.usage.requests else None
         response = Response.model_construct(id=answer.response_id, output=answer.output, usage=usage)
         yield ResponseCompletedEvent(type="response.completed", response=response, sequence_number=0)
@@ -70,8 +79,8 @@ def response_of(turn: ModelTurn) -> Any:
 
 
 async def _streamed(model: Any, request: dict[str, Any], write: Write) -> Any:
-    items, response = [], None
-    async with aclosing(model.stream_response(**request)) as events:
+    items, response, named = [], None, dict(request)
+    async with aclosing(model.stream_response(*[named.pop(each) for each in _POSITIONAL], **named)) as events:
         async for event in events:
             if event.type == "response.output_text.delta":
                 await write(event.delta)

@@ -82,6 +82,8 @@ async def run_agent(
         approval_timeout=approval_timeout,
         model_retries=model_retries,
     )
+    if not isinstance(agent, Agent):
+        raise job._misuse(f"this run_agent is for the OpenAI Agents SDK, and got a {type(agent)}", "agent")
     given = options.pop("run_config", None) or {}
     config = RunConfig(**given) if isinstance(given, dict) else given
     for each in ("session", "conversation_id", "sandbox"):

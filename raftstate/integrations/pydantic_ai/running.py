@@ -109,6 +109,8 @@ async def run_agent(
         approval_timeout=approval_timeout,
         model_retries=model_retries,
     )
+    if not isinstance(agent, AbstractAgent):
+        raise job._misuse(f"this run_agent is for Pydantic AI, and got a {type(agent)}", "agent")
     if chat is not None and (prompt is None or options.keys() & {"message_history", "conversation"}):
         raise job._misuse("with a chat, give a prompt and no other history", "chat")
     capabilities = [

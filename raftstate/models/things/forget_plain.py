@@ -39,7 +39,7 @@ async def forget_plain(store: Store, owner: str, timeout: float | None) -> int:
             )
     log.warning(
         "deleted %d things of an owner. This store is not encrypted, so its history and its backups still"
-        " have them",
+        " have them. The frameworks' own data, such as LangGraph's threads, have no owner here, and stay",
         count,
     )
     return count

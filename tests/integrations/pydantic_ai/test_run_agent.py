@@ -573,3 +573,10 @@ async def test_the_chat_is_the_owner_s_and_an_export_has_its_history(async_store
 async def test_random_dialogues_with_kills_and_deploys(async_store):
     figures, problems = await play(async_store, "pydantic_ai", range(4), 0)
     assert (problems, figures["kills"] > 0) == ([], True)
+
+
+async def test_an_agent_of_another_framework_is_refused(async_store):
+    reply = job_of(object())
+    job = await async_store.queue(reply).add("go")
+    await work(async_store, reply, job)
+    assert "this run_agent is for Pydantic AI" in job.error
