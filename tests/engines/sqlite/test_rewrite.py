@@ -93,8 +93,9 @@ def test_a_fork_that_waits_for_a_rewrite_holds_up_no_new_client(url, path):
         forking.join()
 
 
-async def test_a_group_that_shares_the_file_may_renew_during_a_rewrite(store, path):
-    await store.put("a", b"")
+def test_a_group_that_shares_the_file_may_renew_during_a_rewrite(url, path):
+    with raftstate.connect(url, timeout=60) as store:
+        store.put("a", b"")
     path.chmod(0o664)
     with rewriting(path):
         assert stat.S_IMODE(Path(f"{path}-renewals").stat().st_mode) == 0o660
