@@ -99,7 +99,7 @@ def _gather(found: Found, backup: Catalog | None) -> Losses:
             raise WrongClusterError(
                 "the backup is of another store, or the file has lost its id; leave it out"
             )
-        found.pairs.update(keys.from_backup(found.lost, backup))
+        found.pairs.update(keys.from_backup(found.lost, found.pairs, backup))
     sentences = [] if found.is_complete else [UNNAMED]
     if found.retention_s is None:
         sentences.append("the setting retention_s is lost, and has its default again")

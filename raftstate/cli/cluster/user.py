@@ -163,7 +163,7 @@ def set_roles(
 @app.command("list")
 def list_users(options: UserOptions) -> None:
     """List the users and their roles."""
-    with options.reader() as client:
+    with options.managing() if options.data else options.reader() as client:
         users = client.users().users
     table = new_table("user", "roles", "valid tokens")
     for user in users:
@@ -199,7 +199,7 @@ def remove_role(options: UserOptions, name: RoleArgument) -> None:
 @roles.command("list")
 def list_roles(options: UserOptions) -> None:
     """List the roles and their rights, without `admin`, which always exists and has every right."""
-    with options.reader() as client:
+    with options.managing() if options.data else options.reader() as client:
         found = client.users().roles
     table = new_table("role", "rights")
     for name, rights in found.items():

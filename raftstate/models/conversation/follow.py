@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from msgspec.structs import replace
 
-from raftstate.models.base.follow import AsyncFollower, FoundUpdate, News, numbers_in, position_of
+from raftstate.models.base.follow import (
+    AsyncFollower,
+    FoundUpdate,
+    News,
+    checksum_of,
+    numbers_in,
+    position_of,
+)
 from raftstate.models.base.log.follow import DELETED, PAGE, entries_after, is_gone, mark_of
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.codec.codec import encode_row
@@ -38,6 +45,7 @@ class _Position(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unkn
         details: the checksum of the details; 0: none.
         answers: for each unfinished answer its attempt, how many characters, and whether it was cut off.
         edited_us: the latest time among those edits. It shows whether `edits` is a revision of another store.
+        last: the checksum of the last message's id; see `is_gone`.
     """
 
     messages: _Count = 0
@@ -46,6 +54,7 @@ class _Position(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unkn
     details: _Count = 0
     answers: dict[str, tuple[_Count, _Count, bool]] = {}
     edited_us: _Count = 0
+    last: _Count = 0
 
 
 def _decode(text: str) -> _Position:
@@ -121,7 +130,7 @@ class _Poll:
         """Emit the next messages. Return whether there are more."""
         entries, more = await entries_after(self._chat._log, self._head, self._position.messages)
         for entry in entries:
-            self._position.messages = entry.position
+            self._position.messages, self._position.last = entry.position, checksum_of(entry.id)
             for question in versions_of(entry)[0].answers if self._position.answers else ():
                 self._position.answers.pop(question, None)
             self._emit("message", partial(message_of, entry, self._chat._migrations))
@@ -158,7 +167,8 @@ def follow(chat: AsyncConversation, after: str | int | None) -> AsyncFollower:
         position = _decode(at)
         has_expired = await chat._index.copy().has_expired(None)
         head = None if has_expired else await chat._log.head(revision=revision)
-        if is_gone(head, position.messages, position.mark):
+        last = position.last if at == after else 0
+        if await is_gone(chat._log, head, position.messages, position.mark, last):
             return DELETED
         return News() if head is None else await _Poll(chat, head, position, revision).news()
 

@@ -153,6 +153,26 @@ def test_a_backup_gives_only_current_values(file, tmp_path, run):
     assert {key: value for key, value in values_of(file).items() if key.isalpha()} == {b"same": b"hit here"}
 
 
+@pytest.mark.gate
+def test_a_backup_gives_no_value_of_a_lost_past(file, tmp_path, run):
+    def put_and_back_up(key, value):
+        with opened(file) as store:
+            revision = store.put(key, value).revision
+        assert run("backup", tmp_path / "backup", "--url", f"sqlite:///{file}").code == 0
+        return revision
+
+    put_and_back_up("same", b"hit here")
+    old = file.read_bytes()
+    revision = put_and_back_up("other", b"of the lost past")
+    file.write_bytes(old)
+    with opened(file) as store:
+        assert store.put("other", b"hit here").revision == revision
+    wipe(file, b"hit here")
+    done = run("recover", file, "--accept-loss", "--backup", tmp_path / "backup")
+    assert {key: value for key, value in values_of(file).items() if key.isalpha()} == {b"same": b"hit here"}
+    assert b"key 'other' is lost" in done.out
+
+
 def test_a_file_that_is_in_use_or_no_store_stays_as_it_is(file):
     sql(file, "create table mine as select 1")
     with pytest.raises(DataLossError, match="no row of a store"):

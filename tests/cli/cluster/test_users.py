@@ -113,5 +113,7 @@ def test_data_and_the_url_of_another_store_are_refused(
     with raftstate.connect(f"embedded:{elsewhere}?listen={address}"):
         monkeypatch.setenv("RAFTSTATE_URL", urls[other])
         refused = run("user", "add", "alice", "--role", "admin", "--data", node[1])
+        listed = run("user", "list", "--data", node[1])
+    assert listed.err == refused.err
     assert (refused.code, refused.out) == (1 if other == "node" else 2, b"")
     assert "the store that --url or RAFTSTATE_URL names" in refused.err

@@ -17,6 +17,7 @@ from tests.proofs.prove import moves
 from tests.proofs.prove.moves import WAYS, take
 
 pytestmark = pytest.mark.gate
+WORD = raftstate.Topic("word", str)
 each_way = pytest.mark.parametrize("way", WAYS)
 
 
@@ -175,6 +176,39 @@ def test_a_stream_s_reader_starts_over_if_a_restore_took_the_stream_back(stores)
     assert kinds(earlier.queue(moves.supplier).job("j").events(after=last.id)) == ["deleted"]
 
 
+@raftstate.job
+def say(job: raftstate.JobContext) -> None:
+    for name in "abc":
+        job.emit("said", job.receive(WORD, name=name))
+
+
+def grow(store, kind, word):
+    """Add a word to a thing. Return the function that follows the thing."""
+    if kind == "stream":
+        job = store.queue(say).add(id="j")
+        job.send(WORD, word)
+        JobDriver().run(store, say)
+        return job.events
+    if kind == "agent":
+        agent = store.agent("a", states={"idle": {"say": "idle"}})
+        agent.send("say", word)
+        return agent.follow
+    log = store.conversation("c") if kind == "chat" else store.workflow("w").events
+    log.append(word)
+    return log.follow
+
+
+@pytest.mark.parametrize("kind", ["stream", "chat", "events", "agent"])
+def test_a_reader_starts_over_if_a_restored_thing_has_grown_past_it(stores, kind):
+    grow(stores.first, kind, "old")
+    old = take(grow(stores.first, kind, "old")())[-1].id
+    earlier = stores.copy("restore")
+    lost = take(grow(stores.first, kind, "lost")())[-1].id
+    follow = grow(earlier, kind, "new")
+    assert kinds(follow(after=lost)) == ["deleted", *kinds(follow())]
+    assert kinds(follow(after=old))[0] != "deleted"
+
+
 def test_a_conversation_s_reader_gets_an_edit_although_a_copy_repeats_the_revisions(stores):
     chat = stores.first.conversation("c")
     chat.edit(chat.append(1, id="m").id, 2)
@@ -210,7 +244,7 @@ def test_ids_of_earlier_releases_resume_in_their_store_and_start_over_in_another
     job.send("approval", True)
     work(store, q=report)
     assert kinds(job.follow(after=waiting)) == ["log", "status"]
-    ended = f"{take(job.events())[-1].id.rpartition('-')[0]}-{store.get(record).mod_revision}"
+    ended = f"{take(job.events())[-1].id.rsplit('-', 2)[0]}-{store.get(record).mod_revision}"
     assert kinds(job.events(after=ended)) == []
     saved = f"{store.workflow('w').checkpoint(1).revision}-1"
     store.workflow("w").checkpoint(2)

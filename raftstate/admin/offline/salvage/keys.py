@@ -18,6 +18,7 @@ from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import BackupRecord
 from raftstate.admin.backup.reader import read_parts, select
 from raftstate.admin.offline.salvage.found import FoundState, commands_in
+from raftstate.protocol.backup_note import LAST_KEY
 from raftstate.server.machine.digest import BUCKET_MASK, BUCKETS, SUM_MASK
 from raftstate.server.machine.rows import layout
 from raftstate.server.machine.rows.hot_rows import SUMS_BODY, SUMS_KEY
@@ -166,8 +167,15 @@ def from_log(keys: Index, changes: Mapping[bytes, bytes], entries: Iterable[Entr
     return found
 
 
-def from_backup(lost: Mapping[bytes, int], catalog: Catalog) -> dict[bytes, BackupRecord]:
-    """Return the lost pairs that the newest backup has at the given revisions. Raises as `read_parts`."""
+def from_backup(
+    lost: Mapping[bytes, int], saved: Mapping[bytes, BackupRecord], catalog: Catalog
+) -> dict[bytes, BackupRecord]:
+    """Return the lost pairs that the newest backup has at the given revisions. Raises as `read_parts`.
+
+    Each backup leaves a note in its store. A store without the note of the last one went back, and has given
+    out the same revisions again. Then the backup counts only up to the note that the store has.
+    """
+    noted = saved[LAST_KEY].mod_revision if LAST_KEY in saved else lost.get(LAST_KEY, 0)
 
     def current(records: Iterable[BackupRecord]) -> dict[bytes, BackupRecord]:
         wanted = (each for each in records if each.key in lost)
@@ -175,5 +183,7 @@ def from_backup(lost: Mapping[bytes, int], catalog: Catalog) -> dict[bytes, Back
 
     with catalog.reading():
         selection = select(catalog)
+        if any(point.revision >= noted for point in selection.chain.points):
+            lost = {key: revision for key, revision in lost.items() if revision <= noted}
         found = current(record for part in read_parts(catalog, selection) for record in part.records)
     return found if selection.keys is None else found | current(selection.keys.records)

@@ -85,7 +85,7 @@ def gather(
     pairs = {key: pair for key, pair in found.items() if pair is not None}
     if backup is not None and len(pairs) < len(found):
         revisions = {key: replayed.live[key][keys.REVISION] for key in found.keys() - pairs.keys()}
-        pairs |= keys.from_backup(revisions, backup)
+        pairs |= keys.from_backup(revisions, pairs, backup)
     lost = sorted(found.keys() - pairs.keys() | (replayed.doubtful or set()))
     sentences = list(_lost_writes(replayed, log, max(entries, default=0)))
     lacks_writes = (

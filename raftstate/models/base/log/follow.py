@@ -1,7 +1,8 @@
 """Yields the entries of a log as they are appended; see `base.follow`.
 
 A reader's position has the number of an entry, and a *mark* of the log's branch. The mark shows whether the
-log was deleted and created again since.
+log was deleted and created again since. A restore may take a log back, and keeps its branch. So the position
+also has a checksum of that entry's id; earlier releases gave out none.
 """
 
 from __future__ import annotations
@@ -10,7 +11,14 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from raftstate.models.base.follow import AsyncFollower, FoundUpdate, News, numbers_in, position_of
+from raftstate.models.base.follow import (
+    AsyncFollower,
+    FoundUpdate,
+    News,
+    checksum_of,
+    numbers_in,
+    position_of,
+)
 from raftstate.models.base.log.log import Log, LogEntry
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.store import Store
@@ -25,11 +33,18 @@ def mark_of(branch: bytes) -> int:
     return int.from_bytes(branch[:4]) + 1
 
 
-def is_gone(head: LogHead | None, position: int, mark: int) -> bool:
-    """Return whether a reader has seen another log than this one. `mark` 0: unknown."""
+async def is_gone(log: Log, head: LogHead | None, position: int, mark: int, last: int) -> bool:
+    """Return whether a reader has seen another log than this one. `mark` 0: unknown.
+
+    `last`: the checksum of its last entry's id; 0: don't check it. That takes a read, so only the position
+    that a reader comes back with is checked.
+    """
     if head is None:
         return bool(position or mark)
-    return position > head.length or mark not in (0, mark_of(head.branch))
+    if position > head.length or mark not in (0, mark_of(head.branch)):
+        return True
+    entries = await log.read(head, position, position, None) if last and position >= head.first else []
+    return any(checksum_of(each.id) != last for each in entries)
 
 
 async def entries_after(log: Log, head: LogHead, position: int) -> tuple[list[LogEntry], bool]:
@@ -65,17 +80,15 @@ def follow_log(
     """
 
     async def read_news(at: str, revision: int) -> News:
-        position, mark = numbers_in(at, 2)
+        position, mark, last = numbers_in(at, 3)
         head = None if await has_expired() else await log.head()
-        if is_gone(head, position, mark):
+        if await is_gone(log, head, position, mark, last if at == after else 0):
             return DELETED
         if head is None:
             return News()
         entries, more = await entries_after(log, head, position)
-        mark = mark_of(head.branch)
-        return News(
-            [FoundUpdate(f"{each.position}-{mark}", kind, partial(to_data, each)) for each in entries], more
-        )
+        ids = {f"{each.position}-{mark_of(head.branch)}-{checksum_of(each.id)}": each for each in entries}
+        return News([FoundUpdate(id, kind, partial(to_data, each)) for id, each in ids.items()], more)
 
-    position = position_of(after, partial(numbers_in, count=2))
+    position = position_of(after, partial(numbers_in, count=3))
     return AsyncFollower(store, [log.head_key], read_news, position, owner)

@@ -6,7 +6,15 @@ from collections.abc import AsyncIterator
 from functools import partial
 from typing import cast
 
-from raftstate.models.base.follow import AsyncFollower, FoundUpdate, News, Update, numbers_in, position_of
+from raftstate.models.base.follow import (
+    AsyncFollower,
+    FoundUpdate,
+    News,
+    Update,
+    checksum_of,
+    numbers_in,
+    position_of,
+)
 from raftstate.models.base.log.follow import PAGE
 from raftstate.models.base.scan import scan_pages
 from raftstate.models.base.store import Row
@@ -40,36 +48,40 @@ class StreamEvent(Update, frozen=True):
 def events(rows: JobRows, id: str, after: str | None) -> AsyncFollower[StreamEvent]:
     """Return a follower of a job's stream.
 
-    A position has the time at which the stream's job was added, the number of the last event, and a checksum
-    of the job's end, once the reader has got that. Earlier releases gave out the end's revision instead.
+    A position has the time at which the stream's job was added, the number of the last event, a checksum of
+    the job's end, once the reader has got that, and a checksum of the last event. Earlier releases gave out
+    the end's revision instead of the two.
     """
 
     async def read_news(position: str, revision: int) -> News:
-        created_ms, number, end = numbers_in(position, 3)
+        created_ms, number, end, seen = numbers_in(position, 4)
         # The job is read first, so all events before its end are in the rows that are read next.
         if (job := await rows.get(id)) is None:
             return News([FoundUpdate("0", "deleted", make=StreamEvent)], is_over=True)
         stream = await stream_of(rows, job)
-        # A restore may have taken the stream back.
-        is_ahead = number > 0 and await rows.store.get(stream.key_of(number)) is None
+        # A restore may have taken the stream back, and it may have grown again since.
+        last = await rows.store.get(stream.key_of(number)) if number else None
+        is_ahead = number > 0 and (last is None or seen not in (0, checksum_of(last.value)))
         if is_ahead or created_ms not in (0, stream.top.created_ms):
             return News([FoundUpdate("0", "deleted", make=StreamEvent)], more=True)
         found: list[FoundUpdate] = []
         async for row, event in _own_events(rows, stream, number):
-            number = cast(int, unpack(row.key)[-1])
+            number, seen = cast(int, unpack(row.key)[-1]), checksum_of(row.value)
             make = partial(StreamEvent, source="/".join(event.calls[len(stream.calls) :]))
             load = partial(codec.decode, bytes(event.data))
-            found.append(FoundUpdate(f"{stream.top.created_ms}-{number}-{end}", event.kind, load, make))
+            found.append(
+                FoundUpdate(f"{stream.top.created_ms}-{number}-{end}-{seen}", event.kind, load, make)
+            )
             if len(found) == PAGE:
                 return News(found, more=True)
         if job.status not in ENDED:
             return News(found, again_s=_POLL_S if stream.jobs else None)
         if end not in (state_checksum(job), job.revision):
-            last = f"{stream.top.created_ms}-{number}-{state_checksum(job)}"
-            found.append(FoundUpdate(last, "end", partial(status_of, job), StreamEvent))
+            at_end = f"{stream.top.created_ms}-{number}-{state_checksum(job)}-{seen}"
+            found.append(FoundUpdate(at_end, "end", partial(status_of, job), StreamEvent))
         return News(found, is_over=True)
 
-    position = position_of(after or None, partial(numbers_in, count=3))
+    position = position_of(after or None, partial(numbers_in, count=4))
     prefixes = [rows.key_of(id), rows.key_in(id, "stream")]
     return AsyncFollower(rows.store, prefixes, read_news, position, "stream")
 
