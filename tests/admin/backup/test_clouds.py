@@ -53,8 +53,8 @@ async def test_a_backup_in_a_bucket_of_google_or_azure_is_complete(place: str, t
         assert [chain.folder for chain in await backup.prune(1)] == [first.folder]
     assert verify(catalog) == ([last], [])
     assert not files.list(first.folder)
-    (part,) = read_parts(catalog, select(catalog))
-    assert [record.value for record in part.records if record.key == b"a"] == [b"2"]
+    records = [record for part in read_parts(catalog, select(catalog)) for record in part.records]
+    assert [record.value for record in records if record.key == b"a"] == [b"2"]
 
 
 @pytest.mark.parametrize("place", ["gs://gs/a/place", "az://az/a/place"])

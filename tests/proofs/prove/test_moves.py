@@ -244,7 +244,7 @@ def test_ids_of_earlier_releases_resume_in_their_store_and_start_over_in_another
     job.send("approval", True)
     work(store, q=report)
     assert kinds(job.follow(after=waiting)) == ["log", "status"]
-    ended = f"{take(job.events())[-1].id.rsplit('-', 2)[0]}-{store.get(record).mod_revision}"
+    ended = f"{take(job.events())[-1].id.rpartition('-')[0]}-{store.get(record).mod_revision}"
     assert kinds(job.events(after=ended)) == []
     saved = f"{store.workflow('w').checkpoint(1).revision}-1"
     store.workflow("w").checkpoint(2)

@@ -105,8 +105,8 @@ class Retry(NamedTuple):
         change += dropping.put_last_retry(self.rows, job, LastRetry(last.number, last.from_step))
         stream = await stream_of(self.rows, job, self.timeout)
         if length := await stream.length(self.rows, self.timeout):
-            event = stream.event("retried", codec.encode({"from_step": last.from_step}))
-            change += stream.append(length, event)
+            data = codec.encode({"from_step": last.from_step})
+            change += stream.append(length, stream.event("retried", data, writer=(0, 0, job.ended_ms)))
         return await self.rows.commit(change, self.timeout)
 
     async def _requeue(self, job: JobRecord, commit: Commit | None) -> JobRecord | None:

@@ -64,21 +64,24 @@ def events(rows: JobRows, id: str, after: str | None) -> AsyncFollower[StreamEve
         is_ahead = number > 0 and (last is None or seen not in (0, checksum_of(last.value)))
         if is_ahead or created_ms not in (0, stream.top.created_ms):
             return News([FoundUpdate("0", "deleted", make=StreamEvent)], more=True)
+
+        def id_of(end: int) -> str:
+            return f"{stream.top.created_ms}-{number}-{end}-{seen}".removesuffix("-0")
+
         found: list[FoundUpdate] = []
         async for row, event in _own_events(rows, stream, number):
-            number, seen = cast(int, unpack(row.key)[-1]), checksum_of(row.value)
+            number = cast(int, unpack(row.key)[-1])
+            # Events of earlier releases have a shorter `writer`, and keep their ids.
+            seen = checksum_of(row.value) if event.writer[2:] else 0
             make = partial(StreamEvent, source="/".join(event.calls[len(stream.calls) :]))
             load = partial(codec.decode, bytes(event.data))
-            found.append(
-                FoundUpdate(f"{stream.top.created_ms}-{number}-{end}-{seen}", event.kind, load, make)
-            )
+            found.append(FoundUpdate(id_of(end), event.kind, load, make))
             if len(found) == PAGE:
                 return News(found, more=True)
         if job.status not in ENDED:
             return News(found, again_s=_POLL_S if stream.jobs else None)
         if end not in (state_checksum(job), job.revision):
-            at_end = f"{stream.top.created_ms}-{number}-{state_checksum(job)}-{seen}"
-            found.append(FoundUpdate(at_end, "end", partial(status_of, job), StreamEvent))
+            found.append(FoundUpdate(id_of(state_checksum(job)), "end", partial(status_of, job), StreamEvent))
         return News(found, is_over=True)
 
     position = position_of(after or None, partial(numbers_in, count=4))
