@@ -398,6 +398,28 @@ async def test_an_agent_that_is_a_tool_with_its_own_config_is_one_step_without_a
     assert "an approval within 'ask'" in job.error
 
 
+async def test_a_replay_does_not_go_on_with_an_agent_that_is_a_tool_and_has_timed_out(async_store):
+    @function_tool
+    async def hang() -> str:
+        if not has_timed_out:
+            await asyncio.Event().wait()
+        return "late"
+
+    effects, has_timed_out = Counter(), False
+    inner = desk(effects, Script([("hang", "{}", "h")], [("mail", "{}", "m")], ["Sent."]))
+    inner.tools.append(hang)
+    script = Script([("help", '{"input": "x"}', "c1")], [("credit", '{"cents": 5}', "c2")], ["Done."])
+    agent, tool = desk(effects, script), inner.as_tool("help", "Helps.")
+    tool.timeout_seconds = 0.1
+    agent.tools.append(tool)
+    job = await work(async_store, reply := job_of(agent))
+    has_timed_out = True
+    await job.send(job.waiting_for[0].topic, True)
+    await work(async_store, reply, job)
+    assert (await job.result(0), effects) == ("Done.", Counter(credit=1))
+    assert "timed out" in script.told[0]
+
+
 async def test_a_guardrail_runs_in_each_replay_and_its_tripwire_fails_the_try(async_store):
     verdicts = [False, True]
     guardrail = agents.input_guardrail(run_in_parallel=False)(

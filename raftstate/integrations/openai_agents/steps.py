@@ -109,16 +109,18 @@ class Steps:
         """Run the agent outside a step, because the SDK must see its open approvals in each replay.
 
         Only the `RunConfig` leads into that run, and `as_tool` may have one of its own. So a first step tries
-        which one is used. If it is not ours, then that step is the whole run.
+        which one is used. If it is not ours, then that step is the whole run. So it is with a timeout,
+        because a replay is quicker, and would go on where the first run has stopped.
         """
 
         async def probe() -> ToolResult:
+            config = object.__new__(_Probe) if tool.timeout_seconds is None else self._given
             try:
-                output, result = await tools.call_and_keep(tool, ctx, arguments, object.__new__(_Probe))
+                output, result = await tools.call_and_keep(tool, ctx, arguments, config)
             except _ConfigIsUsed:
                 return _NO_OUTPUT
             if output is None:
-                self._refuse(f"an approval within {tool.name!r}", "call as_tool without run_config=")
+                self._refuse(f"an approval within {tool.name!r}", "give it no run_config= and no timeout")
             return result
 
         async def keep() -> ToolResult:

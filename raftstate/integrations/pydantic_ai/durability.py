@@ -130,7 +130,8 @@ class _Journal:
             name = self._failed.pop(purpose)
         else:
             number = self._count(name)
-            name = await self._stored_names.find(self.job_or_run, f"{name} #{number}" if number > 1 else name)
+            name = f"{name} #{number}" if number > 1 else name
+            name = await self._stored_names.find(self.job_or_run, name, scope)
         run = copy(self.run)
         prompt = None
         # A run whose id the user has chosen is not compared.
@@ -254,6 +255,7 @@ def durable(
     the job, so True or False can answer it, besides the token. In a new job, prefer `run_agent`.
 
     A deploy may turn streaming on or off, and move tools between toolsets. It must keep the agent's name.
+    A run fails if a tool has moved into or out of a list that it has stored, as that of an MCP server.
 
     The code in the block runs again after a crash, and must do the same each time. This includes output
     functions, validators and hooks of agents. The code may also use other steps of the workflow.

@@ -11,6 +11,7 @@ import asyncio
 import re
 from collections import defaultdict
 
+from raftstate.errors import FailedPreconditionError
 from raftstate.models import AsyncJob, AsyncWorkflowRun
 from raftstate.models.queue.timeline.history import History
 
@@ -29,8 +30,8 @@ class StoredNames:
         self._unused: dict[str, list[str]] | None = None
         """Their names in order, by what a deploy doesn't change."""
 
-    async def find(self, run: AsyncWorkflowRun | AsyncJob, name: str) -> str:
-        """Return the name under which a step is stored, or else this one."""
+    async def find(self, run: AsyncWorkflowRun | AsyncJob, name: str, scope: str) -> str:
+        """Return the name under which a step is stored, or else this one. `scope`: the name's end."""
         lasting, tool = _parts(name)
         if lasting is None:
             return name
@@ -49,6 +50,13 @@ class StoredNames:
         found = name if name in unused else next(renamed, name)
         if found in unused:
             unused.remove(found)
+        elif "__model.request" in lasting:  # the model would miss the call's result, and might call again
+            calls = f"{lasting.partition('__model.request')[0]} tool{scope} for "
+            if left := [it[0] for key, it in self._unused.items() if it and key.startswith(calls)]:
+                raise FailedPreconditionError(
+                    f"an earlier run has made the call {left[0]!r}, and this code has skipped it. Put the"
+                    " tool back where it was: the list of a dynamic toolset or an MCP server is stored"
+                )
         return found
 
 

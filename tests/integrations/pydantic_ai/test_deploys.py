@@ -16,7 +16,7 @@ pytest.importorskip("pydantic_ai", reason="pip install '.[pydantic-ai]'")
 from pydantic_ai import Agent, Tool
 from pydantic_ai.capabilities import HandleDeferredToolCalls
 from pydantic_ai.models.fallback import FallbackModel
-from pydantic_ai.toolsets import FunctionToolset
+from pydantic_ai.toolsets import DynamicToolset, FunctionToolset
 
 from raftstate.integrations.pydantic_ai import RaftDurability, durable
 from tests.integrations.pydantic_ai.test_run_agent import Script
@@ -94,6 +94,24 @@ async def test_a_workflow_repeats_nothing_after_each_of_several_deploys(async_st
             with durable(run):
                 assert (await release(form, script, effects, before=[allow]).run("help")).output == "Done."
     assert (effects, len(script.requests)) == (Counter(mail=2, credit=1), 4)
+
+
+async def test_a_stored_list_of_tools_never_hides_a_finished_call_from_the_model(async_store):
+    script = Script([("mail", "{}", "0")], ["Done."], failures={2: [OSError("down")]})
+    mail = Tool(lambda: "sent", name="mail")
+
+    async def run(own, listed):
+        toolset = DynamicToolset(lambda ctx: FunctionToolset(listed), id="listed")
+        agent = Agent(script.model, name="a", tools=own, toolsets=[toolset], capabilities=[RaftDurability()])
+        async with async_store.workflow("ticket").claim() as claim:
+            with durable(claim):
+                return (await agent.run("help")).output
+
+    with pytest.raises(OSError, match="down"):
+        await run([mail], [])
+    with pytest.raises(raftstate.FailedPreconditionError, match="call_tool:mail for 0"):
+        await run([], [mail])
+    assert (await run([mail], []), len(script.requests)) == ("Done.", 3)
 
 
 async def test_the_question_has_only_the_calls_that_other_handlers_have_left_open(async_store):
