@@ -11,6 +11,7 @@ from decimal import Decimal
 import pytest
 
 import raftstate
+from raftstate.models.queue.run import journal
 from raftstate.testing import JobDriver
 
 pytest.importorskip("agents", reason="pip install '.[openai-agents]'")
@@ -398,7 +399,10 @@ async def test_an_agent_that_is_a_tool_with_its_own_config_is_one_step_without_a
     assert "an approval within 'ask'" in job.error
 
 
-async def test_a_replay_does_not_go_on_with_an_agent_that_is_a_tool_and_has_timed_out(async_store):
+@pytest.mark.gate
+async def test_a_replay_leaves_an_agent_that_is_a_tool_where_it_has_timed_out(async_store, monkeypatch):
+    monkeypatch.setattr(journal, "CALL_TIMEOUT_S", 0.1)
+
     @function_tool
     async def hang() -> str:
         if not has_timed_out:
@@ -413,7 +417,7 @@ async def test_a_replay_does_not_go_on_with_an_agent_that_is_a_tool_and_has_time
     tool.timeout_seconds = 0.1
     agent.tools.append(tool)
     job = await work(async_store, reply := job_of(agent))
-    has_timed_out = True
+    has_timed_out, tool.timeout_seconds = True, 30  # the replay has time to go on
     await job.send(job.waiting_for[0].topic, True)
     await work(async_store, reply, job)
     assert (await job.result(0), effects) == ("Done.", Counter(credit=1))
