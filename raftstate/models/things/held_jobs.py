@@ -50,9 +50,19 @@ def describe_parts(keys: Iterable[bytes]) -> str:
     return ", ".join(shown) + (f", and {len(parts) - len(shown):,} more" if len(parts) > len(shown) else "")
 
 
+async def fire_if_due(rows: JobRows, job: JobRecord | None) -> None:
+    """Add the job of a schedule that is due, so that it can be held. It may have run in the lost writes."""
+    if job is not None and job.status == "scheduled" and job.due_ms <= now_ms():
+        await rows.read_limits()
+        await rows.fire(job)
+
+
 async def hold(rows: JobRows, job: JobRecord, why: str) -> None:
     """Make a job dead that waits or runs. Nobody else may write meanwhile."""
-    failure = Failure(f"recover has stopped this job, because {why}. Check what it has done, then retry it")
+    failure = Failure(
+        f"recover has stopped this job, because {why}. Check what it has done, then retry it. If some of its"
+        " children are stopped too, retry those first, or it gets their errors"
+    )
     stopped = job.with_outcome("lost") if job.status == "running" else job
     await rows.move(job, replace(stopped, failure=failure).ended("dead", _KEEP_S))
 

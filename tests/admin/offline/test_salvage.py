@@ -20,10 +20,12 @@ from raftstate._util.tomlfile import read_toml
 from raftstate.admin.offline.check import check, examine
 from raftstate.admin.offline.recover import look, recover
 from raftstate.errors import ClosedError, DataLossError, RaftstateError
+from raftstate.models.queue.stored import adding
 from raftstate.server.machine.rows import layout
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.node.files import checkpoints, erase
 from raftstate.server.storage.state import start
+from tests.admin.offline import damages
 from tests.admin.offline.folders import copied, cut_power, image, rows_of, state_file, stopped, wipe
 from tests.compat import models
 from tests.compat.with_models import keys_of
@@ -271,6 +273,46 @@ def test_jobs_are_held_if_the_last_writes_are_lost(folder: Path) -> None:
     )
     with opened(folder) as store:
         assert [job.status for job in store.queue("mail").jobs()] == ["dead"]
+
+
+def test_a_schedule_does_not_repeat_a_job_of_the_lost_writes(folder: Path) -> None:
+    ran: list[str] = []
+    with without_log(folder) as store:
+        store.queue("bills").set_limits(limit=1)
+        store.queue("bills").add("later", id="later", cron="@yearly")
+        with patch.object(adding, "now_ms", return_value=0):
+            store.queue("bills").add("due", id="due", cron="@yearly")
+    with until_killed(folder) as store:
+        store.queue("bills").work(lambda job: ran.append(job.id), until_empty=True)
+    cut_power(folder)
+    shutil.rmtree(folder / "data" / "log")
+    losses = recover(folder).losses
+    with opened(folder) as store:
+        store.queue("bills").work(lambda job: ran.append(job.id), until_empty=True)
+        assert ran == ["due@1971-01-01T00:00:00Z"]
+        assert [job.id for job in store.queue("bills").jobs(status="dead")] == ran
+        assert len(list(store.queue("bills").jobs(status="scheduled"))) == 2
+    assert losses[1].startswith(f"job {ran[0]} of queue bills is dead until you retry it")
+
+
+def test_a_held_parent_says_that_its_held_children_come_first(folder: Path) -> None:
+    damages.effects.clear()
+    with without_log(folder) as store:
+        store.queue(damages.order).add("7", id="7")
+        store.work(damages.order, until_empty=True)
+    with until_killed(folder) as store:
+        store.put("last", b"")
+    cut_power(folder)
+    shutil.rmtree(folder / "data" / "log")
+    recover(folder)
+    with opened(folder) as store:
+        [child], [parent] = store.queue(damages.payment).jobs(), store.queue(damages.order).jobs()
+        assert "retry those first" in parent.error
+        child.retry()
+        parent.retry()
+        damages.work(store)
+        damages.ship(store)
+    assert [what for what, _ in damages.effects] == ["reserve 7", "charge 7", "thank 7"]
 
 
 def test_a_store_that_has_lost_its_users_stays_closed(folder: Path) -> None:

@@ -77,9 +77,10 @@ async def _repair(store: Store, losses: Losses) -> list[str]:
     # Find all flaws before anything is deleted, because forks share their losses.
     flaws = {thing: await things.flaw(thing) for thing in affected}
     told = {thing: await _keep_or_delete(things, thing, flaw) for thing, flaw in flaws.items()}
-    told |= await _hold_jobs(
-        Jobs(store), [each for each in await things.all() if each.kind == "job"], lost, losses
-    )
+    jobs = Jobs(store)
+    for thing in await things.all([jobs.KIND]) if losses.lacks_writes else ():
+        await held_jobs.fire_if_due(jobs.records(thing.path), await jobs.record(thing.path))
+    told |= await _hold_jobs(jobs, [*await things.all([jobs.KIND])], lost, losses)
     await things.repair_lists()
     others = [key for key in losses.keys if key not in holders and things.thing_of(key) is None]
     return [*sorted(told.values()), *_describe_keys(things, others)]
