@@ -307,7 +307,7 @@ def test_keep_and_lists_take_no_other_rights(closed: Closed, monkeypatch: pytest
             assert store.conversation("kept", owner="ann", keep=60).append("hi").position == 1
             assert [each.name for each in store.recent_conversations("ann")] == ["kept"]
             clock.tick(60)
-        with pytest.raises(PermissionDeniedError, match="workflow"):
+        with pytest.raises(PermissionDeniedError, match="keeper lacks the right"):
             store.upkeep()
     cleared = closed.root.upkeep()
     assert (cleared["workflows"], cleared["conversations"]) == (1, 1)

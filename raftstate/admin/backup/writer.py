@@ -265,7 +265,7 @@ class Backup:
             raise FailedPreconditionError(
                 f"the cluster is at revision {revision:,}, but {self._catalog.files.name} already holds its"
                 f" revision {max(chain.last, chain.writer):,}: the cluster went back to an old copy of its"
-                " data. Give another place"
+                " data. Give another place, or bring the newer data back with `raftstate restore`"
             )
         if chain is not None and chain.writer != writer:
             chain = replace(chain, writer=writer)

@@ -31,7 +31,7 @@ def find(folder: Path) -> tuple[Path, NodeSettings | None]:
     require_access(folder, write=False)
     if not folder.is_dir():
         raise FailedPreconditionError(
-            f"there is no directory {folder}; give a node's folder, or its data folder"
+            f"there is no directory {folder}; give the path of a node's folder or its data folder, not a URL"
         )
     if (folder / "node.toml").exists():
         settings = offline_settings(folder / "node.toml", NO_LISTENER)

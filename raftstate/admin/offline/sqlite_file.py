@@ -97,7 +97,8 @@ def _gather(found: Found, backup: Catalog | None) -> Losses:
     if backup is not None:
         if backup.cluster_id() != found.store:
             raise WrongClusterError(
-                "the backup is of another store, or the file has lost its id; leave it out"
+                "the backup is of another store, or the file has lost its id; leave it out. If you have"
+                " recovered this file before, recover a copy of the file in its folder *-damaged-* instead"
             )
         found.pairs.update(keys.from_backup(found.lost, found.pairs, backup))
     sentences = [] if found.is_complete else [UNNAMED]

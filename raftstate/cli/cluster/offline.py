@@ -110,7 +110,14 @@ def recover(
         else:
             _show_losses(losses, accept_loss)
             done = "Next: start your programs. Back the store up into a new place."
-            typer.echo(done if accept_loss else "Nothing was changed. To go ahead, add --accept-loss.")
+            advice = (
+                ""
+                if backup
+                else " If you have a backup, also add --backup PLACE: it may have the lost values."
+            )
+            typer.echo(
+                done if accept_loss else f"Nothing was changed. To go ahead, add --accept-loss.{advice}"
+            )
         raise typer.Exit(0 if accept_loss else 1)
     found = recover_node(folder, catalog) if accept_loss else look(folder, catalog)
     cluster_id, name = found.identity.cluster_id, found.identity.name

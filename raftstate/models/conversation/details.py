@@ -74,11 +74,11 @@ class ConversationDetails:
         migrations: Migrations | None = None,
     ) -> None:
         self.name = name
+        self._store = store = owned_conversation(store, name, owner)
         self._options: dict[str, Any] = {
             "now": now, "title": title, "metadata": metadata, "keep": keep, "migrations": migrations
         }  # fmt: skip
         """The arguments with which it can be opened again, on another store or for an owner."""
-        self._store = store = owned_conversation(store, name, owner)
         self._owner = owner = plain_owner(owner)
         self._now = now
         self._migrations = migrations
