@@ -387,6 +387,25 @@ async def test_a_long_pause_within_an_agent_that_is_a_tool_frees_the_worker(asyn
     assert (await job.result(0), effects, outer.told) == ("Done.", Counter(mail=1, slow=1), ["Sent.", "ok"])
 
 
+@pytest.mark.gate
+@pytest.mark.parametrize("on_stream", [None, lambda event: None])
+async def test_a_removed_approval_within_an_agent_tool_fails_the_try(async_store, monkeypatch, on_stream):
+    monkeypatch.setattr(journal, "CALL_TIMEOUT_S", 0.1)
+    effects = Counter()
+    inner = desk(effects, Script([("credit", '{"cents": 5}', "c")], ["Paid."]))
+    outer = Script([("ask", '{"input": "?"}', "o")], ["Done."])
+    reply = job_of(Agent("a", model=outer, tools=[inner.as_tool("ask", "", on_stream=on_stream)]))
+    job = await work(async_store, reply)
+    await job.send("approve ask o: credit c", False)
+    inner.tools[1].needs_approval = False
+    await work(async_store, reply, job)
+    assert (job.status, effects, len(outer.calls)) == ("dead", Counter(), 1)
+    assert "from_step='approve ask o: credit c'" in job.error
+    await job.retry(from_step="approve ask o: credit c")
+    await work(async_store, reply, job)
+    assert (await job.result(0), effects) == ("Done.", Counter(credit=1))
+
+
 async def test_an_agent_that_is_a_tool_with_its_own_config_is_one_step_without_approvals(async_store):
     def build(effects, inner=None):
         inner = inner or Script([("mail", "{}", "1")], ["Sent."])

@@ -14,12 +14,13 @@ pytest.importorskip("langgraph.graph")
 
 from langchain_core.language_models.fake_chat_models import GenericFakeChatModel
 from langchain_core.messages import AIMessage
+from langchain_core.tools import tool
 from langgraph.channels.transcript import TranscriptChannel
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_config
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
-from langgraph.types import Command, interrupt
+from langgraph.types import Command, Send, interrupt
 
 import raftstate
 from raftstate.client import AsyncClient
@@ -463,3 +464,34 @@ async def test_wrong_calls_are_refused(async_store, arguments, message):
             await run_graph(job, *arguments)
 
     assert message in (await start(async_store, reply)).error
+
+
+@pytest.mark.parametrize("form", ["one task", "one call", "a task each", "a review after them"])
+async def test_tools_that_share_a_task_are_refused_before_one_takes_another_s_approval(async_store, form):
+    asks, paid = Counter(), []
+
+    @tool
+    async def pay(to: str) -> str:
+        """Pay somebody. Who comes first changes after the first round."""
+        asks[to] += 1
+        for _ in range(50 * (to == ("bob" if asks[to] == 1 else "ann"))):
+            await asyncio.sleep(0)
+        paid.extend([to] if form == "a review after them" or interrupt(to) == "ANN" else [])
+        return "ok"
+
+    async def tools(state):  # as a ToolNode does
+        await asyncio.gather(*(pay.ainvoke({"to": each}) for each in state["said"][0].split()))
+        return {"said": [interrupt("fine?")] if form == "a review after them" else []}
+
+    def send(state):
+        texts = state["said"][0].split() if form == "a task each" else state["said"]
+        return [Send("tools", {"said": [each]}) for each in texts]
+
+    reply = job_of(StateGraph(State).add_node(tools).add_conditional_edges(START, send).compile(), retries=2)
+    job = await start(async_store, reply, "ann" if form == "one call" else "ann bob")
+    await answer_all(async_store, reply, job)
+    if form == "one task":
+        assert (paid, asks["ann"], job.status) == ([], 1, "dead")
+        assert "a task of its own" in job.error
+    else:
+        assert (job.status, set(paid)) == ("done", {"ann", "bob"} if "review" in form else {"ann"})

@@ -216,10 +216,11 @@ class AgentRun:
         async def run() -> ToolResult:
             wait, job_run = APPROVAL + name, self._job_run
             if not self._uses[wait] and await job_run.stored(job_run.keys.named("step wait", wait)):
-                raise FailedPreconditionError(
+                error = FailedPreconditionError(
                     f"a person was asked about {name!r}, and may have said no, but this code does not ask."
                     f" Let it ask again. To run the call without that, retry the job with from_step={wait!r}"
                 )
+                raise self.job._shared.fail(error)  # a framework may pass an Exception to the model
             result = await function()
             return replace(result, text=result.text[:SHOWN_CHARACTERS_MAX])
 

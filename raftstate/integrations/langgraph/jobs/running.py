@@ -22,8 +22,10 @@ from itertools import count
 from typing import Any, NoReturn
 
 import msgspec
+from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.serde.types import INTERRUPT, RESUME
+from langgraph.errors import GraphInterrupt
 from langgraph.types import Command
 from pydantic_core import to_json
 
@@ -103,6 +105,8 @@ async def run_graph(
     for step in (f"{name} {number}" for number in count(1)):
         if not (stop := await job.step(step, turn.advance, step, stop, input)).questions:
             break
+        if stop.shares_task:  # outside the step, so that further tries repeat no tool
+            turn.refuse("a tool has interrupted beside others; give each call a task of its own, with Send")
         await ask_all([partial(ask, step, each) for each in stop.questions])
     return await turn.end(stop)
 
@@ -131,12 +135,45 @@ class Question(msgspec.Struct, frozen=True):
 
 
 class Stop(msgspec.Struct, frozen=True):
-    """Where a step has left the thread. `result`: in the form of the saver's serializer, if it is small."""
+    """Where a step has left the thread.
+
+    `result`: in the form of the saver's serializer, if it is small. `shares_task`: see `_Tools`.
+    """
 
     checkpoint: str | None
     questions: tuple[Question, ...] = ()
     has_ended: bool = False
     result: tuple[str, bytes] | None = None
+    shares_task: bool = False
+
+
+class _Tools(BaseCallbackHandler):
+    """Notices a tool that interrupts while it shares its task with parallel ones, as in a plain `ToolNode`.
+
+    LangGraph would repeat them all, and give the answer to the one that asks first.
+    """
+
+    run_inline = True
+
+    def __init__(self) -> None:
+        self._open: dict[Any, set[Any]] = {}
+        """Each caller's tools that have not ended. In threads, one may interrupt before the next begins."""
+        self.crowded: set[Any] = set()
+        self.interrupted: set[Any] = set()
+
+    def on_tool_start(self, *_: Any, **call: Any) -> None:
+        (siblings := self._open.setdefault(call["parent_run_id"], set())).add(call["run_id"])
+        if len(siblings) > 1:
+            self.crowded.add(call["parent_run_id"])
+
+    def on_tool_end(self, output: Any, **call: Any) -> None:
+        self._open[call["parent_run_id"]].discard(call["run_id"])
+
+    def on_tool_error(self, error: BaseException, **call: Any) -> None:
+        if isinstance(error, GraphInterrupt):
+            self.interrupted.add(call["parent_run_id"])
+        else:
+            self.on_tool_end(error, **call)
 
 
 class _Nodes(RunningSteps):
@@ -165,7 +202,8 @@ class Turn:
             self._saver._threads = Threads(store, keep_ms_of(keep) if is_private else None)
         if isinstance(self._saver, AsyncRaftSaver) and job.owner is not None:
             self._names.setdefault("owner", job.owner)
-        self._graph = graph.copy({"checkpointer": self._saver})
+        self._tools = _Tools()
+        self._graph = graph.copy({"checkpointer": self._saver}).with_config(callbacks=[self._tools])
         self.answers: dict[str, Any] = {}
         """The answers so far, by the keys of their questions."""
 
@@ -198,10 +236,10 @@ class Turn:
             questions = await self._run(Command(resume=_take(questions, unused)))
         newest, _ = await self._newest(last)
         if questions:
-            return Stop(newest, questions)
+            return Stop(newest, questions, shares_task=bool(self._tools.crowded & self._tools.interrupted))
         state = await self._state(newest)
         if state.next and not may_run:
-            self._refuse("another run has gone on with its thread")
+            self.refuse("another run has gone on with its thread")
         result = self._saver.serde.dumps_typed(self._output(state))
         return Stop(newest, (), not state.next, result if len(result[1]) <= _RESULT_BYTES_MAX else None)
 
@@ -227,14 +265,15 @@ class Turn:
     async def _state(self, checkpoint: str | None) -> Any:
         state = checkpoint and await self._graph.aget_state(self._config(checkpoint_id=checkpoint))
         if not state or state.created_at is None:
-            self._refuse("its checkpoints were deleted, or have outlived `keep`")
+            self.refuse("its checkpoints were deleted, or have outlived `keep`")
         return state
 
     def _output(self, state: Any) -> Any:
         keys, values = self._graph.output_channels, state.values
         return values if isinstance(keys, str) else {key: values[key] for key in keys if key in values}
 
-    def _refuse(self, cause: str) -> NoReturn:
+    def refuse(self, cause: str) -> NoReturn:
+        """Fail the try, and say how to go on."""
         advice = f"To run the graph anew, retry the job with from_step='{self._name} begin'"
         raise FailedPreconditionError(f"the graph of {self._job._job._what} can't go on: {cause}. {advice}")
 
@@ -245,7 +284,7 @@ class Turn:
             taken = _taken(await self._saver.aget_tuple(self._config(**question.place)))
             since = [it for task, at in question.counts.items() for it in taken.get(task, ())[at : at + 1]]
             if was_dropped and any(each != unused[question.key] for each in since):
-                self._refuse("it has taken another answer before the retry")
+                self.refuse("it has taken another answer before the retry")
             if question.counts == {task: len(taken.get(task, ())) for task in question.counts}:
                 due.append(question)
         return Command(resume=_take(due, unused)) if due else None
