@@ -10,6 +10,7 @@ from decimal import Decimal
 import pytest
 
 import raftstate
+from raftstate.models.queue.run import journal
 from raftstate.testing import JobDriver
 
 pytest.importorskip("pydantic_ai", reason="pip install '.[pydantic-ai]'")
@@ -184,7 +185,8 @@ async def test_a_late_yes_approves_no_call_of_a_dialogue_that_began_anew(async_s
 
 
 @pytest.mark.slow  # the replay waits ten seconds for the missing call
-async def test_a_deploy_that_removes_an_approval_does_not_run_a_denied_call(async_store):
+async def test_a_deploy_that_removes_an_approval_does_not_run_a_denied_call(async_store, monkeypatch):
+    monkeypatch.setattr(journal, "CALL_TIMEOUT_S", 0.1)
     effects, script = Counter(), Script([("credit", "{}", "1")], ["Done."])
     asks, runs = (
         job_of(
