@@ -11,7 +11,7 @@ import msgspec
 from raftstate.admin.doctor.finding import Finding, failed, note, ok, warning
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.postgres_url import PostgresUrl
-from raftstate.engines.postgres import schema
+from raftstate.engines.postgres import restores, schema
 from raftstate.engines.postgres.database import REPLICA_ADVICE, Database, rights_advice
 from raftstate.engines.postgres.statements import LONG_ANSWER_S, StatementError, select
 
@@ -26,6 +26,13 @@ _MAY_CREATE = (
     " or exists (select from pg_namespace where nspname = '{}')"
 )
 """Whether the schema is there, or can be made."""
+_MAY_READ_PENDING = """select 1 where has_table_privilege('"{}".pending', 'select')"""
+_STUCK = """
+    select count(*) || ', of the transactions '
+        || array_to_string((array_agg(distinct transaction_id::text))[:10], ', ')
+    from "{}".pending having count(*) > 0
+"""
+"""A commit deletes its own rows, so nobody else should ever see one."""
 
 
 class Snapshot(msgspec.Struct):
@@ -59,7 +66,7 @@ def diagnose(url: PostgresUrl) -> list[Finding]:
     Raises a `RaftstateError` if the server refuses the connection.
     """
     try:
-        with closing(Database(url).connect(prepares=False)) as connection:
+        with closing(Database(url).connect()) as connection:
             return list(_findings(connection, url))
     except RpcFailure as failure:
         return [failed("postgres", str(failure), "start the server, or correct the URL")]
@@ -75,6 +82,9 @@ def _findings(connection: Any, url: PostgresUrl) -> Iterator[Finding]:
     if not select(connection, _MAY_CREATE.format(name), LONG_ANSWER_S):
         yield failed("postgres", f"{where} has no store, and this role may not make one", rights_advice(name))
         return
+    if int(select(connection, restores.mark_sql(name), LONG_ANSWER_S)) == restores.HALF_RESTORED:
+        yield failed("postgres", f"{where}: {restores.HALF_RESTORED_TEXT}", restores.HALF_RESTORED_ADVICE)
+        return
     version = schema.version_of(connection, name)
     if not version:
         yield note("postgres", f"{where} has no store yet", "a program's first call makes it")
@@ -83,6 +93,13 @@ def _findings(connection: Any, url: PostgresUrl) -> Iterator[Finding]:
         yield note("postgres", f"{where} is a logical replica", REPLICA_ADVICE)
     health = select(connection, schema.sql_of("health", name), LONG_ANSWER_S)
     yield from judge(msgspec.json.decode(health, type=Health))
+    may_read = select(connection, _MAY_READ_PENDING.format(name), LONG_ANSWER_S)
+    if stuck := may_read and select(connection, _STUCK.format(name), LONG_ANSWER_S):
+        yield failed(
+            "pending",
+            f"rows of together(connection=...) were committed without triggers, and never applied: {stuck}",
+            f"read them with `table {name}.pending`, add the missing jobs again, and delete the rows",
+        )
     if version < schema.VERSION:
         yield warning("schema", f"it has version {version} of {schema.VERSION}", schema.upgrade_advice(name))
     if right := schema.missing_right(connection, name, version):

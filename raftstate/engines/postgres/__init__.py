@@ -6,8 +6,9 @@ The client library is unchanged. This package answers its messages with calls of
     login       libpq's options, and the choice of a host
     statements  blocking statements with a time limit
     schema      makes and upgrades the tables and functions in `sql/`
+    restores    tells a whole store from a half-restored one
     connection  one connection on an event loop; errors
-    stalls      notices writes that will never be answered
+    stalls      notices writes that will never be answered, and readers that are paused
     messages    converts requests to JSON, and replies back
     transport   dispatches the client's methods
     reads       gets and ranges, many in one call

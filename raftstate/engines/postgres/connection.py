@@ -15,7 +15,8 @@ import msgspec
 from raftstate._util.inherited import leave_to_parent
 from raftstate._util.threads import to_thread
 from raftstate.client.connection.errors import RpcFailure
-from raftstate.engines.postgres.database import ON_STANDBY, Database, Seen
+from raftstate.engines.postgres import restores
+from raftstate.engines.postgres.database import ON_STANDBY, TRANSIENT, Database, Seen
 from raftstate.engines.postgres.messages import Reply, unpack
 from raftstate.engines.postgres.statements import StatementError, select
 from raftstate.engines.sql.changes import Pairs
@@ -25,6 +26,8 @@ R = TypeVar("R", bound=Reply)
 
 _SQLSTATE, _MESSAGE, _FUNCTION = b"CMR"
 """libpq's codes for the fields of an error."""
+_WRITING = ("write", "session")
+"""The routines that change tables. The others show nothing of a restored store until a write has confirmed it."""
 _BINARY = 1
 _FLUSH_S = 0.001
 """The pause while the socket takes no more of a large request."""
@@ -76,6 +79,8 @@ class Connection:
         self._opening: asyncio.Future[Any] | None = None
         self._psycopg: Any = None
         self._socket = -1
+        self._mark = 0
+        """The store's mark when this connection was opened; see `restores`."""
         self._busy_since: float | None = None
         self._warning = ""
         self._is_closed = False
@@ -83,7 +88,7 @@ class Connection:
         """Whether notifications arrive. They don't through a pooler."""
 
     async def open(self) -> None:
-        """Connect, if necessary. Raises `ClosedError`, and the errors of `Database.connect`."""
+        """Connect, if necessary. Raises `ClosedError`, and errors as `Database.connect` does."""
         self._database.check()
         if self._psycopg is None and not self._is_closed:
             if self._opening is None:
@@ -110,16 +115,31 @@ class Connection:
                 {"seen": {"epoch": seen.epoch, "revision": seen.revision}, **request}
             )
             verb = "call" if routine == "write" else "select * from"
-            self._send(f'{verb} "{database.url.schema}".{routine}($1)'.encode(), message)
+            argument = restores.guarded_argument_sql(self._mark) if routine in _WRITING else "$1"
+            self._send(f'{verb} "{database.url.schema}".{routine}({argument})'.encode(), message)
             result = await self._result()
-        if not result.ntuples:
-            raise self._error_of(StatementError.of(result), seen)
-        if self._warning:
-            raise database.unavailable(self._warning)
-        reply = msgspec.json.decode(result.get_value(0, 0), type=kind)
+            if not result.ntuples:
+                error = StatementError.of(result)
+                if error.sqlstate and not error.sqlstate.startswith(TRANSIENT):
+                    await self._require_mark()
+                raise self._error_of(error, seen)
+            if self._warning:
+                raise database.unavailable(self._warning)
+            try:
+                reply = msgspec.json.decode(result.get_value(0, 0), type=kind)
+            except msgspec.ValidationError:  # empty tables give nulls
+                await self._require_mark()
+                raise
         if not database.note(reply.head, seen):
             raise database.unavailable("the server has restarted")
         return reply, unpack(result.get_value(0, 1) or b"")
+
+    async def _require_mark(self) -> None:
+        """Raise `RpcFailure` if a restore has begun, which may cause any error. The next login tells more."""
+        self._send(f"select where {restores.has_mark_sql(self._mark)}".encode())
+        if not (await self._result()).ntuples:
+            self._disconnect()
+            raise self._database.unavailable("the store was dropped, or is being restored")
 
     def drop_if_silent(self, seconds: float) -> None:
         """Disconnect if a statement has run for this long. The next call connects again."""
@@ -140,10 +160,13 @@ class Connection:
         """Runs on a thread."""
         connection = self._database.connect()
         try:
+            self._mark = self._database.prepare(connection)
             self._set_up(connection)
-        except StatementError as error:
+        except BaseException as error:
             connection.close()
-            raise self._database.error_of(error.sqlstate, error.text) from None
+            if isinstance(error, StatementError):
+                raise self._database.error_of(error.sqlstate, error.text) from None
+            raise
         if self._is_closed:  # the event loop may have ended, too
             connection.close()
         return connection
@@ -204,14 +227,14 @@ class Connection:
             for text in texts:
                 self._on_notify(text)
 
-    def _send(self, statement: bytes, message: bytes) -> None:
+    def _send(self, statement: bytes, *arguments: bytes) -> None:
         import psycopg
 
         if self._psycopg is None:
             raise self._database.unavailable("the connection broke")
         self._warning, self._busy_since = "", self._loop.time()
         try:
-            self._psycopg.pgconn.send_query_params(statement, [message], result_format=_BINARY)
+            self._psycopg.pgconn.send_query_params(statement, arguments, result_format=_BINARY)
         except psycopg.Error:
             self._disconnect()  # `_result` reports it
 

@@ -13,10 +13,10 @@ import grpc
 
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.postgres_url import PostgresUrl
-from raftstate.engines.postgres import schema
+from raftstate.engines.postgres import restores, schema
 from raftstate.engines.postgres.login import LoginLimit, log_in
 from raftstate.engines.postgres.messages import Head
-from raftstate.engines.postgres.statements import StatementError
+from raftstate.engines.postgres.statements import StatementError, select
 from raftstate.errors import (
     ConfigError,
     FailedPreconditionError,
@@ -29,7 +29,7 @@ from raftstate.errors import (
 
 ON_STANDBY = ("25006", "0A000")
 """The SQLSTATEs with which a standby refuses a write, and a read of an unlogged table."""
-_TRANSIENT = (
+TRANSIENT = (
     *ON_STANDBY,
     "08",  # connection exception, and all errors of PgBouncer
     "25P03",  # idle_in_transaction_session_timeout
@@ -44,7 +44,7 @@ _TRANSIENT = (
     "72",  # snapshot_too_old
 )
 """The classes and codes of PostgreSQL's appendix A after which a retry may succeed. Others are final."""
-_NO_SCHEMA = ("3F000", "42883", "42P01")
+_NO_SCHEMA = ("3D000", "3F000", "42883", "42P01")
 REPLICA_ADVICE = "use its publisher; to switch, drop the subscription"
 _OPTION_ADVICE = (
     "the URL takes libpq's options, such as sslmode=require. Leave out those of other drivers, and write a"
@@ -80,19 +80,22 @@ class Database:
         self.may_make_store = True
         self.version = 0
         """The schema's version; 0: not known yet."""
+        self.mark = 0
+        """The latest mark that the store was seen with; see `restores`."""
+        self.has_had_rights = False
+        """Whether the role was once seen to have all rights for writes."""
         self.is_lost = False
         """Whether all calls fail, because the database has lost commits."""
         self.on_reconnect: Callable[[WrongClusterError], None] | None = None
         """If set, the client goes on after lost commits, and this resets it. Any thread may call it."""
         self.logins = LoginLimit()
-        self._is_prepared = False
+        self._prepared_mark = 0
         self._has_logged_in = False
 
-    def connect(self, *, prepares: bool = True) -> Any:
+    def connect(self) -> Any:
         """Return a new connection of psycopg, in autocommit. This blocks.
 
-        `prepares`: make or upgrade the schema, once. Raises `RpcFailure` if another attempt may succeed, and
-        otherwise a `RaftstateError`.
+        Raises `RpcFailure` if another attempt may succeed, and otherwise a `RaftstateError`.
         """
         import psycopg
 
@@ -105,23 +108,33 @@ class Database:
         except psycopg.Error as error:
             raise self._connect_error(_one_line(error)) from None
         self._has_logged_in = True
-        try:
-            if prepares and not self._is_prepared:
-                self._prepare(connection)
-            elif prepares and self.version < schema.VERSION:  # its owner may have upgraded it since
-                self.version = max(self.version, schema.version_of(connection, self.url.schema))
-        except BaseException as error:
-            connection.close()
-            if isinstance(error, StatementError):
-                raise self.error_of(error.sqlstate, error.text) from None
-            raise
         return connection
 
-    def _prepare(self, connection: Any) -> None:
+    def prepare(self, connection: Any) -> int:
+        """Make or upgrade the schema, once and after each restore. Return the store's mark. This blocks.
+
+        Raises `StatementError`, and errors as `connect` does.
+        """
+        name, had_store = self.url.schema, bool(self.version)  # another thread may be making it
+        mark = int(select(connection, restores.mark_sql(name)))
+        if mark == restores.HALF_RESTORED:
+            raise self.unavailable(f"{restores.HALF_RESTORED_TEXT}; {restores.HALF_RESTORED_ADVICE}")
+        if not mark and had_store:  # a new store would be in the way of a restore
+            raise StatementError("3F000", f"the schema {name} has no store")
+        if not self.may_make_store:
+            self._require_store(connection)
+        elif not mark:
+            self.version = schema.prepare(connection, name)
+            return self.prepare(connection)
+        elif mark != self._prepared_mark:  # a dump may have an older version
+            self.version, self._prepared_mark = schema.prepare(connection, name), mark
+        elif self.version < schema.VERSION:  # its owner may have upgraded it since
+            self.version = max(self.version, schema.version_of(connection, name))
+        self.mark = mark
+        return mark
+
+    def _require_store(self, connection: Any) -> None:
         name, where = self.url.schema, self.url.endpoint
-        if self.may_make_store:
-            self.version, self._is_prepared = schema.prepare(connection, name), True
-            return
         self.version = schema.version_of(connection, name)
         if not self.version:
             raise FailedPreconditionError(f"{where} has no store yet; a program's first call makes it")
@@ -131,8 +144,8 @@ class Database:
     def lacks_store(self) -> bool:
         """Return whether it is certain that the store was not made yet. This blocks."""
         try:
-            with closing(self.connect(prepares=False)) as connection:
-                return not schema.version_of(connection, self.url.schema)
+            with closing(self.connect()) as connection:
+                return not int(select(connection, restores.mark_sql(self.url.schema)))
         except (RpcFailure, StatementError):  # a client retries these, and explains them
             return False
 
@@ -167,8 +180,12 @@ class Database:
     def error_of(self, sqlstate: str, text: str) -> RpcFailure | RaftstateError:
         """Return the exception for a failed statement. An empty SQLSTATE means a broken connection."""
         where = self.url.endpoint
-        if not sqlstate or sqlstate.startswith(_TRANSIENT):
+        if not sqlstate or sqlstate.startswith(TRANSIENT):
             return self.unavailable(text)
+        if sqlstate == "42501" and self.url.reconnects and self.has_had_rights:
+            return self.unavailable(text)  # a restore grants rights last
+        if sqlstate in _NO_SCHEMA and self.url.reconnects and self.version:
+            return self.unavailable(f"this client's store is gone: {text}; waiting for a restore")
         if sqlstate == "42501":
             return PermissionDeniedError(f"{where}: {text}; {rights_advice(self.url.schema)}")
         if sqlstate in _NO_SCHEMA and self.version:
@@ -193,8 +210,11 @@ class Database:
         If the server's messages are not in English, all failures count as transient, and calls time out.
         """
         message = f"{self.url.endpoint}: {text}"
-        if self._has_logged_in and not re.search('database ".*" does not exist', text):
-            return self.unavailable(text)  # the URL was right, so somebody may be rotating the password
+        if self._has_logged_in and (
+            self.url.reconnects or not re.search('database ".*" does not exist', text)
+        ):
+            # The URL was right, so somebody may be rotating the password, or restoring the database.
+            return self.unavailable(text)
         if "no password supplied" in text:
             return UnauthenticatedError(f"{message}; give it in the URL, in PGPASSWORD or in ~/.pgpass")
         if "authentication failed" in text and self.url.options.get("password") == "***":

@@ -23,7 +23,7 @@ from raftstate.client.connection.methods import GET
 from raftstate.client.runtime.borrowing import Blocking, Loan
 from raftstate.client.together import Written
 from raftstate.client.txn import TxnCommand
-from raftstate.engines.postgres import schema
+from raftstate.engines.postgres import restores, schema
 from raftstate.engines.postgres.database import Database
 from raftstate.engines.postgres.login import has_address
 from raftstate.engines.postgres.messages import (
@@ -219,7 +219,7 @@ class Joined:
 
     async def _try_to_add(self, message: str, written: Written) -> bool:
         """Add a command and remember it. False: the table is locked."""
-        _, is_added = await self._run(self._sql("add_pending", message), message)
+        _, is_added = await self._run_function("add_pending", message, lock=self._lock_sql())
         if is_added is None:  # it could overwrite the writes of that one
             raise FailedPreconditionError(
                 "this call of together() has not seen another one in the same transaction; nothing was added."
@@ -229,11 +229,34 @@ class Joined:
             self._commands.append(written)
         return bool(is_added)
 
-    def _sql(self, function: str, *message: str) -> str:
-        return f'select "{self._database.url.schema}".{function}({"%s" if message else ""})'
+    def _lock_sql(self) -> str:
+        """Return a condition that locks `pending`. A restore then waits for the end of the transaction."""
+        name = self._database.url.schema
+        if self._database.version == 1:
+            return f'not exists (select from "{name}".pending where false)'
+        return f'"{name}".lock_pending()'
 
     async def _call(self, function: str, *message: str) -> tuple[object, Any]:
-        return await self._select(self._sql(function, *message), *message)
+        return await self._run_shielded(self._run_function(function, *message))
+
+    async def _run_function(self, function: str, *message: str, lock: str = "") -> tuple[object, Any]:
+        """Call a function of a whole store. Raises `NoLeaderError` at once during a restore, because the
+        application's locks could hold that up.
+        """
+        database, mark = self._database, self._database.mark
+        call = f'"{database.url.schema}".{function}({"%s" if message else ""})'
+        while True:
+            raw_connection, value = await self._run(restores.guarded_select_sql(mark, call, lock), *message)
+            if value is not None:
+                return raw_connection, value
+            _, found = await self._run(restores.mark_sql(database.url.schema))
+            if found <= 0:
+                raise NoLeaderError(
+                    f"{database.url.endpoint}: {restores.HALF_RESTORED_TEXT}; {restores.HALF_RESTORED_ADVICE}"
+                )
+            if found == mark:
+                return raw_connection, None
+            database.mark = mark = found
 
     async def _select(self, sql: str, *arguments: str) -> tuple[object, Any]:
         """Return the real connection, and the one value that a statement returns."""

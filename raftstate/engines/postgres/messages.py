@@ -41,6 +41,7 @@ class Head(msgspec.Struct):
     compacted: int
     swept: int
     lease_due_ms: int
+    is_sweep_due: bool
     needed: int
 
     def header(self) -> common_pb2.ResponseHeader:

@@ -22,6 +22,8 @@ VERSION = max(FILES.values())
 OLDEST_CLIENT = 1
 """Clients that know this version work with the newest one. It is stored as `meta.version`."""
 _SERVER_VERSION_MIN = 140_000
+_IN_USE = "55006"
+"""The SQLSTATE object_in_use, after which clients try again."""
 _DUPLICATES = ("42P07", "42710", "42723")
 _TABLES = "meta,past_epochs,log,keys,confirmed,unconfirmed,leases,sessions,pending"
 
@@ -98,7 +100,7 @@ def version_of(connection: Any, schema: str) -> int:
     installed = f'"{schema}".store_version()' if int(functions) else "1"
     versions = select(connection, f"""select version || ' ' || {installed} from "{schema}".meta""")
     if not versions:
-        raise FailedPreconditionError(f"the schema {schema} has no data; is a restore still running?")
+        raise StatementError(_IN_USE, f"the schema {schema} has no data; is a restore still running?")
     oldest_client, version = map(int, versions.split())
     if oldest_client > VERSION:
         raise FailedPreconditionError(

@@ -1,4 +1,4 @@
-"""Notices that a write will never be answered, although its connection looks alive.
+"""Notices that a write will never be answered, although its connection looks alive. Ends paused readers.
 
 A proxy answers TCP's keepalives even if it has lost the server, and so does the host of a frozen server. A
 plain timeout won't do: a write may rightly wait for a standby, and each retry would take another connection.
@@ -14,10 +14,11 @@ from typing import Any
 from raftstate._util.logs import get_logger
 from raftstate._util.threads import to_thread
 from raftstate.client.connection.errors import RpcFailure
-from raftstate.engines.postgres.connection import Connection
+from raftstate.engines.postgres.connection import Connection, R
 from raftstate.engines.postgres.database import Database
 from raftstate.engines.postgres.schema import missing_right
 from raftstate.engines.postgres.statements import StatementError, select
+from raftstate.engines.sql.changes import Pairs
 from raftstate.errors import RaftstateError
 
 PATIENCE_S = 4.0
@@ -35,6 +36,29 @@ _SLOW_WRITES = """
 """A pooler hides which backend is ours, so any slow write counts. So does a backend whose state is hidden.
 An assumed role may not see the backends of the role that has logged in.
 """
+PAUSED_S = 10
+"""How long a backend on a Unix socket may send one reply. A network may just be slow, so it gets twelve times
+as long; there, `tcp_user_timeout` usually comes first.
+"""
+_END_PAUSED = """
+    do $$ declare each text; begin
+        set local lock_timeout = '750ms';
+        foreach each in array array['none', current_setting('role')] loop
+            perform set_config('role', each, true);
+            begin
+                perform pg_terminate_backend(pid) from pg_stat_activity
+                where datname = current_database() and state = 'active' and wait_event = 'ClientWrite'
+                    and query ~ '^(call|select [*] from) "{schema}"[.](changes|read|write)[(]'
+                    and query_start < now() - {seconds} * case client_port when -1 then interval '1 s' else '12 s' end;
+            exception when insufficient_privilege then
+                null;  -- `doctor` names the backend
+            end;
+        end loop;
+    end $$
+"""
+"""A backend keeps its snapshot while it sends a reply, which stops vacuum in the whole database. No timeout of
+the server ends that on a Unix socket, or behind a pooler. `end_paused_listeners` does the same for idle ones.
+"""
 
 log = get_logger("raftstate.client")
 
@@ -47,6 +71,31 @@ class WritingConnection(Connection):
         self._timer: asyncio.TimerHandle | None = None
         """Stays set while the server is asked."""
         self._silence_limit_s = PATIENCE_S
+        self._ending: asyncio.Task[None] | None = None
+
+    async def call(self, routine: str, request: dict[str, Any], kind: type[R]) -> tuple[R, Pairs]:
+        """See `Connection.call`. The writer that has swept also ends paused readers, in the background."""
+        reply, pairs = await super().call(routine, request, kind)
+        if reply.head.is_sweep_due and (self._ending is None or self._ending.done()):
+            self._ending = asyncio.create_task(self._end_paused_readers(), name="raftstate-paused-readers")
+        return reply, pairs
+
+    async def wait_closed(self) -> None:
+        """See `Connection.wait_closed`."""
+        await super().wait_closed()
+        if self._ending is not None and self._loop is asyncio.get_running_loop():
+            await asyncio.wait([self._ending])
+
+    async def _end_paused_readers(self) -> None:
+        try:
+            async with self._turn:
+                if self._busy_since is None:
+                    self._send(
+                        _END_PAUSED.format(schema=self._database.url.schema, seconds=PAUSED_S).encode()
+                    )
+                    await self._result()
+        except (RpcFailure, RaftstateError) as error:  # the next sweep tries again
+            log.debug("could not look for paused readers", reason=str(error))
 
     def close(self) -> None:
         """See `Connection.close`."""
@@ -57,9 +106,10 @@ class WritingConnection(Connection):
     def _set_up(self, connection: Any) -> None:
         if right := missing_right(connection, self._database.url.schema, self._database.version):
             raise StatementError("42501", f"nothing was written, because this role lacks {right}")
+        self._database.has_had_rights = True
 
-    def _send(self, statement: bytes, message: bytes) -> None:
-        super()._send(statement, message)
+    def _send(self, statement: bytes, *arguments: bytes) -> None:
+        super()._send(statement, *arguments)
         if self._timer is None:
             self._schedule_check(self._silence_limit_s)
 
@@ -80,7 +130,7 @@ class WritingConnection(Connection):
         """Runs on a thread."""
         query = _SLOW_WRITES.format(schema=self._database.url.schema, seconds=PATIENCE_S / 2)
         try:
-            with closing(self._database.connect(prepares=False)) as connection:
+            with closing(self._database.connect()) as connection:
                 return bool(select(connection, query))
         except (StatementError, RpcFailure, RaftstateError) as error:
             log.debug("could not ask about a silent write", reason=str(error))

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import signal
+import subprocess
+import sys
 from contextlib import closing
 from typing import Any
 
 import pytest
 
 import raftstate
-from raftstate.engines.postgres import joining, statements, watches
+from raftstate.engines.postgres import joining, stalls, statements, watches
 from tests.engines.postgres.test_engine import fill
 from tests.engines.postgres.test_settings import assuming_app
 from tests.support.postgres_server import ON_POSTGRES, PostgresServer, needs_pgbouncer
@@ -69,6 +73,46 @@ def test_a_paused_listener_loses_its_backend_and_no_event(
 
     with raftstate.connect(url, timeout=60) as writer:
         asyncio.run(listen(writer))
+
+
+_PAUSED_WATCHER = """
+import os, signal, raftstate
+from raftstate.engines.postgres.connection import Connection
+
+def send_and_pause(connection, statement, *arguments, send=Connection._send):
+    send(connection, statement, *arguments)
+    if b"changes" in statement and b'"since":null' not in arguments[0]:
+        Connection._send = send
+        os.kill(os.getpid(), signal.SIGSTOP)
+
+Connection._send = send_and_pause
+with raftstate.connect(input(), timeout=60) as store, store.watch("large", start_revision=1) as watch:
+    print(len(watch.next(120).value))
+"""
+
+
+def test_a_watcher_that_is_paused_during_a_reply_on_a_unix_socket_loses_its_backend_and_no_event(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(stalls, "PAUSED_S", 1)
+    blocked = "select from pg_stat_activity where wait_event = 'ClientWrite' and backend_xmin is not null"
+    command = [sys.executable, "-c", _PAUSED_WATCHER]
+    with (
+        PostgresServer(unix_socket_directories=".") as server,
+        raftstate.connect(server.database_url, timeout=60) as writer,
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as watcher,
+    ):
+        try:
+            writer.put("large", os.urandom(1_000_000))
+            url = f"postgresql://app:{server.password}@/app?host={server.folder}/data&port={server.port}"
+            print(url, file=watcher.stdin, flush=True)
+            os.waitpid(watcher.pid, os.WUNTRACED)
+            until(lambda: server.sql(blocked), "the watcher's socket is full")
+            until(lambda: writer.put("a", b"") and not server.sql(blocked), "its backend has ended")
+            watcher.send_signal(signal.SIGCONT)
+            assert watcher.communicate(timeout=120)[0] == "1000000\n"
+        finally:
+            watcher.kill()
 
 
 @needs_pgbouncer

@@ -1,6 +1,7 @@
 """Orders and their jobs under faults that are drawn together: locked tables, silent connections, promotions.
 
 Half of the clients go through PgBouncer. Each order commits with its job, by `connection=`.
+`test_chaos_restores.py` draws the faults that lose commits.
 """
 
 from __future__ import annotations
@@ -35,13 +36,14 @@ _BACKENDS = """
 class Database:
     """A primary and its synchronous standby behind one address, and the faults."""
 
-    def __init__(self, servers: ExitStack, seed: int) -> None:
+    def __init__(self, servers: ExitStack, seed: int, *, has_standby: bool = True) -> None:
         self._servers = servers
         self._draw = random.Random(seed)
         self.primary = servers.enter_context(PostgresServer())
         self.primary.sql("create table orders (id int primary key)")
-        self.primary.configure("synchronous_standby_names", "*")
-        self._standby = follow(self.primary, 0, servers)
+        if has_standby:
+            self.primary.configure("synchronous_standby_names", "*")
+            self._standby = follow(self.primary, 0, servers)
         self.address = Line(self.primary.port)
         self.lines: list[Line] = []
         """The connections of the store's clients."""
@@ -76,9 +78,10 @@ class Database:
 
 
 class Shop:
-    """Takes orders, runs their jobs, and counts backends."""
+    """Takes orders, runs their jobs, and counts backends. `errors`: further ones that may fail an order."""
 
-    def __init__(self) -> None:
+    def __init__(self, *errors: type[Exception]) -> None:
+        self._errors = psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction, *OUTAGES, *errors
         self.acknowledged: set[int] = set()
         self.runs: Counter[int] = Counter()
         self.backends: Counter[str] = Counter()
@@ -87,7 +90,7 @@ class Shop:
 
     async def take_orders(self, store: raftstate.AsyncClient, url: str) -> None:
         while self.is_open:
-            with suppress(psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction, *OUTAGES):
+            with suppress(*self._errors):
                 await self._order(store, url, next(self._ids))
             await asyncio.sleep(0.2)
 
@@ -118,7 +121,9 @@ class Shop:
         await asyncio.to_thread(until, lambda: len(self.runs) >= wanted, "jobs run")
 
 
-async def start_clients(database: Database, stack: AsyncExitStack) -> list[tuple[raftstate.AsyncClient, str]]:
+async def start_clients(
+    database: Database, stack: AsyncExitStack, options: str = ""
+) -> list[tuple[raftstate.AsyncClient, str]]:
     """Return four clients, each with the URL for its application's own connections."""
     direct = int((await stack.enter_async_context(database.address.open())).rpartition(":")[2])
     pooled = await asyncio.to_thread(stack.enter_context, database.primary.pgbouncer(direct, pool_size=20))
@@ -127,7 +132,7 @@ async def start_clients(database: Database, stack: AsyncExitStack) -> list[tuple
         database.lines.append(Line(port))
         url = database.url(await stack.enter_async_context(database.lines[-1].open()))
         store = await stack.enter_async_context(
-            raftstate.connect_async(f"{url}?application_name={name}{number}")
+            raftstate.connect_async(f"{url}?application_name={name}{number}{options}")
         )
         await store.put("started", b"", timeout=60)
         clients.append((store, database.url(f"127.0.0.1:{port}") + "?application_name=shop"))

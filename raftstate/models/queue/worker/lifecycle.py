@@ -185,8 +185,7 @@ class AsyncWorker:
     async def _work(self, runners: Runners) -> None:
         while (error := await asyncio.shield(runners.over)) is not None:
             await runners.end(0)
-            is_reconnected = isinstance(error, WrongClusterError) and error.detail.get("reconnected")
-            if not isinstance(error, LeaseNotFoundError) and not is_reconnected:
+            if not _has_lost_lease(error):
                 log.error("queue %r: the worker has ended: %s", self._name, error)
                 raise error
             log.warning("queue %r: the worker has lost its lease, and its jobs: %s", self._name, error)
@@ -197,8 +196,16 @@ class AsyncWorker:
             runners = self._runners = self._new_runners()
             try:
                 await runners.begin(self._until_empty)
-            except (LeaseNotFoundError, *OUTAGES):
+            except (LeaseNotFoundError, WrongClusterError, *OUTAGES) as error:
+                if not isinstance(error, OUTAGES) and not _has_lost_lease(error):
+                    raise
                 await runners.end(0)
                 await asyncio.sleep(AGAIN_S)
             else:
                 return runners
+
+
+def _has_lost_lease(error: BaseException) -> bool:
+    """Return whether a worker may go on with a new lease."""
+    is_reconnected = isinstance(error, WrongClusterError) and error.detail.get("reconnected")
+    return bool(is_reconnected) or isinstance(error, LeaseNotFoundError)

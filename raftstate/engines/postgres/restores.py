@@ -1,0 +1,65 @@
+"""Tells a whole store from one that `pg_restore` is dropping or filling.
+
+A restore makes the functions and tables first, then loads the rows, and adds primary keys and triggers last.
+So the store answers long before it is safe to write. The catalog shows that, for every version of the schema
+and to every role.
+
+A whole store has a *mark*: the oid of the trigger that a restore drops first. No restore brings that oid
+back. So a client checks the catalog once, and each write only tests the mark, within its own statement.
+"""
+
+from __future__ import annotations
+
+HALF_RESTORED = -1
+"""Stands for the mark of a store that is not whole."""
+HALF_RESTORED_TEXT = (
+    "the store is half restored: it lacks primary keys or enabled triggers, so it accepts no write"
+)
+HALF_RESTORED_ADVICE = "wait for the restore; if it has failed, run it again"
+_KEYED_TABLES = "meta,past_epochs,log,keys,leases,sessions,pending"
+"""A parallel restore may add the triggers early, but it adds a table's primary key only after its rows."""
+
+
+def mark_sql(schema: str) -> str:
+    """Return a query for a store's mark, or `HALF_RESTORED`; 0: there is no store. It needs no rights."""
+    namespace = f"(select oid from pg_namespace where nspname = '{schema}')"
+    return f"""
+        select coalesce((
+            select max(t.oid::int8) filter (where tgname = 'run_pending_last')
+            from pg_trigger t join pg_class c on c.oid = tgrelid
+            where relnamespace = {namespace} and relname = 'pending'
+                and tgname in ('run_pending', 'run_pending_last') and tgenabled in ('A', 'O')
+            having count(*) = 2 and true = all(
+                select exists (
+                    select from pg_class k join pg_index on indrelid = k.oid
+                    where k.relnamespace = {namespace} and k.relname = wanted and indisprimary
+                ) from unnest('{{{_KEYED_TABLES}}}'::name[]) wanted
+            )
+        ), (
+            -- The types come before all tables, and go after them.
+            select {HALF_RESTORED} from pg_type where typnamespace = {namespace} and typname = 'lease_query'
+        ), 0)
+    """
+
+
+def has_mark_sql(mark: int) -> str:
+    """Return a condition that fails once a restore has begun to replace the store with this mark.
+
+    It takes no lock, has no subquery, which `call` forbids, and sees the catalog as of its evaluation.
+    """
+    return f"pg_describe_object('pg_trigger'::regclass, '{mark}', 0) is not null"
+
+
+def guarded_argument_sql(mark: int) -> str:
+    """Return `$1` as jsonb. Without the mark, the cast fails, so the routine does not run."""
+    return f"(case when {has_mark_sql(mark)} then $1 else 'replaced_by_a_restore' end)::jsonb"
+
+
+def guarded_select_sql(mark: int, call: str, lock: str = "") -> str:
+    """Return a query for a call's value. It makes no call, and gives null, if the triggers may not run.
+
+    `lock`: a condition that keeps the triggers from being dropped. If it fails, the value is false.
+    """
+    is_enabled = f"exists (select from pg_trigger where oid = '{mark}' and tgenabled in ('A', 'O'))"
+    locking = f"when not {lock} then false" if lock else ""
+    return f"select case {locking} when {has_mark_sql(mark)} and {is_enabled} then {call} end"
