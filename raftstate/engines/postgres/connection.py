@@ -27,7 +27,7 @@ R = TypeVar("R", bound=Reply)
 _SQLSTATE, _MESSAGE, _FUNCTION = b"CMR"
 """libpq's codes for the fields of an error."""
 _WRITING = ("write", "session")
-"""The routines that change tables. The others show nothing of a restored store until a write has confirmed it."""
+"""The routines that change tables. The others show a restored store only after a write has confirmed it."""
 _BINARY = 1
 _FLUSH_S = 0.001
 """The pause while the socket takes no more of a large request."""
@@ -135,11 +135,12 @@ class Connection:
         return reply, unpack(result.get_value(0, 1) or b"")
 
     async def _require_mark(self) -> None:
-        """Raise `RpcFailure` if a restore has begun, which may cause any error. The next login tells more."""
+        """If a restore has begun, which may cause any error, raise what a new login finds instead."""
         self._send(f"select where {restores.has_mark_sql(self._mark)}".encode())
         if not (await self._result()).ntuples:
             self._disconnect()
-            raise self._database.unavailable("the store was dropped, or is being restored")
+            await self.open()
+            raise self._database.unavailable("the store was restored")
 
     def drop_if_silent(self, seconds: float) -> None:
         """Disconnect if a statement has run for this long. The next call connects again."""

@@ -49,15 +49,16 @@ _END_PAUSED = """
                 perform pg_terminate_backend(pid) from pg_stat_activity
                 where datname = current_database() and state = 'active' and wait_event = 'ClientWrite'
                     and query ~ '^(call|select [*] from) "{schema}"[.](changes|read|write)[(]'
-                    and query_start < now() - {seconds} * case client_port when -1 then interval '1 s' else '12 s' end;
+                    and query_start
+                        < now() - interval '{seconds} s' * case client_port when -1 then 1 else 12 end;
             exception when insufficient_privilege then
                 null;  -- `doctor` names the backend
             end;
         end loop;
     end $$
 """
-"""A backend keeps its snapshot while it sends a reply, which stops vacuum in the whole database. No timeout of
-the server ends that on a Unix socket, or behind a pooler. `end_paused_listeners` does the same for idle ones.
+"""A backend keeps its snapshot while it sends a reply, which stops vacuum in the whole database. No timeout
+of the server ends that on a Unix socket, or behind a pooler. `end_paused_listeners` ends idle backends.
 """
 
 log = get_logger("raftstate.client")

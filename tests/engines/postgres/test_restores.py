@@ -47,14 +47,14 @@ def until_refused(call: Callable[..., object], cause: str) -> None:
 
 @pytest.mark.parametrize("is_running", [False, True])
 def test_a_half_restored_store_accepts_no_write(
-    postgres: PostgresServer, url: str, schema: str, client: raftstate.Client, is_running: bool
+    postgres: PostgresServer, url: str, schema: str, sync_store: raftstate.Client, is_running: bool
 ) -> None:
     def add(data: str) -> None:
         with psycopg.connect(postgres.database_url) as app:
             store.together(lambda t: t.queue("q").add(data), connection=app)
 
     with raftstate.connect(url, timeout=60) as store:
-        (store if is_running else client).put("a", b"")
+        (store if is_running else sync_store).put("a", b"")
         restore = dump(postgres, schema)
         postgres.sql(f"drop schema {schema} cascade")
         restore("--section=pre-data", "--section=data")
@@ -132,19 +132,19 @@ def test_a_worker_that_reconnects_waits_for_the_database_the_schema_and_its_gran
 
 
 def test_a_client_whose_store_was_dropped_makes_no_new_one(
-    postgres: PostgresServer, schema: str, client: raftstate.Client
+    postgres: PostgresServer, schema: str, sync_store: raftstate.Client
 ) -> None:
-    client.put("a", b"")
+    sync_store.put("a", b"")
     postgres.sql(f"drop schema {schema} cascade")
     with pytest.raises(raftstate.WrongClusterError, match="store is gone"):
-        client.put("a", b"")
+        sync_store.put("a", b"")
     assert postgres.sql("select from pg_namespace where nspname = %s", schema) == []
 
 
 def test_doctor_names_stuck_rows_and_leaves_them(
-    postgres: PostgresServer, url: str, schema: str, client: raftstate.Client
+    postgres: PostgresServer, url: str, schema: str, sync_store: raftstate.Client
 ) -> None:
-    client.put("a", b"")
+    sync_store.put("a", b"")
     postgres.sql(
         f"alter table {schema}.pending disable trigger user;"
         f"insert into {schema}.pending values ('7', 0, false, '{{}}'), ('7', 1, false, '{{}}');"
