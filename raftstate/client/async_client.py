@@ -266,7 +266,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             connection: for a store in PostgreSQL: a connection of psycopg, Django or SQLAlchemy to its
                 database, or a session of SQLAlchemy. The writes then commit with that connection's
                 transaction, which needs READ COMMITTED. If something that the function has read changes
-                before, that commit fails with a serialization failure. None: commit now.
+                before, that commit fails with a serialization failure, even if the function has written
+                nothing. A READ ONLY transaction is not guarded. None: commit now.
             timeout: in seconds, for the requests that begin and commit; None: the client's.
 
         Returns:

@@ -19,9 +19,11 @@ application learns the outcome as for its other writes. Reads then use its conne
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import random
 import time
+from collections import ChainMap
 from secrets import token_bytes
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Protocol, runtime_checkable
 from weakref import WeakKeyDictionary
@@ -60,6 +62,10 @@ _OUTCOME_TRIES_MAX = 5
 """How often to ask for the outcome of a commit. Each try takes up to the timeout."""
 _UNCOMMITTED = 1 << 62
 """Writes get revisions above this until the commit. No store has these, so nothing compares equal later."""
+_next_step = itertools.count(1).__next__
+"""Numbers the placeholders. So those of a call are above those of earlier calls in the same transaction."""
+_GUARDS_AT_ONCE = 500
+"""How many compares go into one command, for a function that only reads. Such a function has no limit."""
 _MARKS = b"\x07together\x00"
 _DAY_S, _DAYS_KEPT = 86_400, 3
 
@@ -77,13 +83,22 @@ Written = dict[bytes, KeyValue | None]
 class Transaction(Protocol):
     """An application's transaction in the database that holds the store."""
 
+    takes_options: bool
+    """Whether `add` takes `options`. This is known after `begin`."""
+
     async def begin(self, client: AsyncClient, timeout_s: float) -> tuple[int, Written]:
         """Lend its connection for reads. Return the revision to read at, and what earlier calls of `together`
-        have written in it. Raises if it can't be joined.
+        have written in it, which the caller must not change. Raises if it can't be joined.
         """
 
-    async def add(self, command: TxnCommand, written: Written) -> None:
-        """Run a command during its commit, which fails unless all compares hold. `written`: for `begin`."""
+    async def add(self, command: TxnCommand, written: Written, *options: TxnCommand) -> None:
+        """Run a command during its commit, which fails unless all compares hold. `written`: for `begin`.
+
+        `options` run before the command. Each is skipped unless its own compares hold.
+        """
+
+    async def can_guard(self) -> bool:
+        """Return whether it is still open, and is not READ ONLY."""
 
     async def wait_idle(self) -> None:
         """Wait until no read uses a connection for asyncio any more."""
@@ -132,13 +147,14 @@ class AsyncTogether(ModelCalls):
         self._timeout = timeout
         self._revision = 0
         self._steps = 0
-        """The number of transactions in this attempt. Each gets its own placeholder revision."""
+        """The number of the latest transaction in this attempt. Each gets its own placeholder revision."""
         self._reads: dict[bytes, KeyValue | None] = {}
         """The rows that the function has read. The commit compares them, and the ranges that it has read."""
         self._ranges: set[tuple[bytes, bytes]] = set()
-        self._written: Written = {}
-        self._earlier: Written = {}
-        """The part of `_written` that earlier calls have added to the application's transaction."""
+        self._written: ChainMap[bytes, KeyValue | None] = ChainMap()
+        """This attempt's writes. Below them lies what earlier calls have added to the same transaction."""
+        self._if_missing: dict[bytes, bytes] = {}
+        self._is_joined = False
         self._is_open = True
         self._is_committed = False
         self.is_outdated = False
@@ -195,9 +211,8 @@ class AsyncTogether(ModelCalls):
         if self._delegates(revision):
             past = _real_revision(revision)
             return await self._client.range(first, last, limit=limit, revision=past, **options)
-        buffered = {
-            key: row for key, row in self._written.items() if first <= key and (not last or key < last)
-        }
+        written = (each for layer in reversed(self._written.maps) for each in layer.items())
+        buffered = {key: row for key, row in written if first <= key and (not last or key < last)}
         try:
             # Buffered deletes may hide some rows, so read that many more.
             fetch = limit + len(buffered) if limit else limit
@@ -275,6 +290,22 @@ class AsyncTogether(ModelCalls):
             )
         return self._is_committed or _real_revision(revision) is not None
 
+    # ---- for the models; see `base.store.OneCommit`
+
+    async def _peek(self, key: bytes, timeout: float | None) -> KeyValue | None:
+        if self._is_joined and key not in self._written:
+            return await self._client.get(key, timeout=timeout)
+        return await self.get(key, timeout=timeout)
+
+    async def _put_if_missing(self, key: bytes, value: bytes, timeout: float | None) -> None:
+        if self._transaction is not None and self._transaction.takes_options and key not in self._written:
+            self._if_missing[key] = value
+        elif await self.get(key, timeout=timeout) is None:
+            await self.put(key, value, timeout=timeout)
+
+    def _may_be_pending(self, key: bytes, revision: int) -> bool:
+        return self._is_joined and bool(self._written.get(key)) and not _real_revision(revision)
+
     # ---- transactions within the attempt
 
     async def _apply(self, command: TxnCommand, timeout: float | None) -> TxnResult:
@@ -283,8 +314,8 @@ class AsyncTogether(ModelCalls):
         async with self._txn_lock:
             await self._check_needs(command)
             holds = all(await asyncio.gather(*map(self._holds, command.compares)))
-            self._steps += 1
-            before = dict(self._written)
+            self._steps = _next_step()
+            before = self._written.copy()
             try:
                 branch = command.success if holds else command.failure
                 responses = [await self._run_operation(each) for each in branch]
@@ -368,8 +399,7 @@ class AsyncTogether(ModelCalls):
 
     def continue_after(self, earlier: Written) -> None:
         """Let the function see what earlier calls have added to the application's transaction."""
-        self._earlier, self._written = earlier, dict(earlier)
-        self._steps = max((row.mod_revision - _UNCOMMITTED for row in earlier.values() if row), default=0)
+        self._written, self._steps, self._is_joined = ChainMap({}, earlier), _next_step(), True
 
     async def as_command(self) -> tuple[TxnCommand, Written] | None:
         """End the function's part. Return the arguments for `Transaction.add`; None: it has written nothing.
@@ -379,14 +409,10 @@ class AsyncTogether(ModelCalls):
         self._is_open = False
         if self.is_outdated:
             raise OutdatedError
-        self._is_committed, earlier = True, self._earlier
-        self._written = {
-            k: row for k, row in self._written.items() if k not in earlier or earlier[k] is not row
-        }
-        if not self._written:
+        self._is_committed, written = True, dict(self._written.maps[0])
+        if not written:
             return None
-        command = TxnCommand(tuple(self._compares()), tuple(self._writes()), ())
-        return await self._client._as_sent(command, self._timeout), self._written
+        return await self._as_sent(self._compares(), *self._writes()), written
 
     def end(self) -> None:
         """End the attempt."""
@@ -401,8 +427,18 @@ class AsyncTogether(ModelCalls):
         if transaction is None:
             self._is_committed = not self.is_outdated and (not self._written or await self._commit())
         elif (addition := await self.as_command()) is not None:
-            await transaction.add(*addition)
+            options = [
+                await self._as_sent([where(key).missing()], Put(key, value))
+                for key, value in self._if_missing.items()
+            ]
+            await transaction.add(*addition, *options)
+        elif (compares := self._compares()) and await transaction.can_guard():
+            for at in range(0, len(compares), _GUARDS_AT_ONCE):
+                await transaction.add(await self._as_sent(compares[at : at + _GUARDS_AT_ONCE]), {})
         return self._is_committed
+
+    async def _as_sent(self, compares: list[Compare], *writes: Put | Delete) -> TxnCommand:
+        return await self._client._as_sent(TxnCommand(tuple(compares), writes, ()), self._timeout)
 
     async def _commit(self) -> bool:
         today = int(time.time() // _DAY_S)
@@ -437,7 +473,7 @@ class AsyncTogether(ModelCalls):
         return seen + [Compare(*part, "mod_revision", txn_pb2.Compare.RESULT_LESS, newer) for part in parts]
 
     def _writes(self) -> list[Put | Delete]:
-        rows = self._written.items()
+        rows = self._written.maps[0].items()
         return [
             Delete(key) if row is None else Put(key, row.value, lease=row.lease, owner=row.owner)
             for key, row in rows

@@ -1,4 +1,4 @@
-"""A store in PostgreSQL is upgraded from schema 1 while a program of that release runs."""
+"""A store in PostgreSQL is upgraded from each earlier schema while a program of that release runs."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ PROGRAM = """
 import select, sys, psycopg, raftstate
 
 url, runs, version = input(), [], 0
+with raftstate.connect(url, timeout=60) as store:
+    store.queue("q").set_limits(limit=100)  # the release's open transaction would lose to a first job with a key
 with raftstate.connect(url, timeout=60) as store, store.queue("q").worker(lambda job: runs.append(job.data)):
     with psycopg.connect(url.partition("?")[0]) as app:  # this transaction stays open during the upgrade
         job = store.together(lambda t: t.queue("q").add("open"), connection=app)
@@ -35,11 +37,12 @@ print(*runs, sep=", ")
 """
 
 
+@pytest.mark.parametrize(("commit", "version"), [("ef8d5cf5", 1), ("99c2b6cc", 2)])
 def test_the_release_works_before_during_and_after_the_upgrade(
-    run: Run, postgres: PostgresServer, tmp_path: Path
+    run: Run, postgres: PostgresServer, tmp_path: Path, commit: str, version: int
 ) -> None:
     try:
-        env, path, python, *_ = released_command(tmp_path / "released", "ef8d5cf5")
+        env, path, python, *_ = released_command(tmp_path / "released", commit)
     except raftstate.FailedPreconditionError as error:
         pytest.skip(error.message)  # a copy without the git history
     url = postgres.new_url()
@@ -51,7 +54,9 @@ def test_the_release_works_before_during_and_after_the_upgrade(
             raftstate.connect(url, timeout=60) as store,
             psycopg.connect(url.partition("?")[0], autocommit=True) as app,
         ):
-            store.together(lambda t: t.queue("q").add(data), connection=app).result(timeout=60)
+            store.together(lambda t: t.queue("q").add(data, key="k"), connection=app).result(timeout=60)
+            with app.transaction():
+                store.together(lambda t: t.get("only read"), connection=app)
             return schemas.version_of(app, schema)
 
     command = [env, path, python, "-P", "-c", PROGRAM]
@@ -59,15 +64,16 @@ def test_the_release_works_before_during_and_after_the_upgrade(
         try:
             print(url, file=released.stdin, flush=True)
             assert released.stdout.readline().startswith(str(tmp_path))
-            assert b"it has version 1 of" in run("doctor", "--url", url, "--json").out
+            assert b"it has version %d of" % version in run("doctor", "--url", url, "--json").out
             of_guest = url.replace("//app:", f"//{postgres.new_role(schema)}:")
-            with (
-                raftstate.connect(of_guest, timeout=60) as store,
-                pytest.raises(raftstate.PermissionDeniedError, match="UPDATE on the sequence"),
-            ):
-                store.queue("q").add("refused")
-            postgres.sql(f"grant update on {schema}.flush to {schema}")
-            assert add(of_guest, "guest") == 1  # neither a look nor this role upgrades it
+            if version == 1:
+                with (
+                    raftstate.connect(of_guest, timeout=60) as store,
+                    pytest.raises(raftstate.PermissionDeniedError, match="UPDATE on the sequence"),
+                ):
+                    store.queue("q").add("refused")
+                postgres.sql(f"grant update on {schema}.flush to {schema}")
+            assert add(of_guest, "guest") == version  # neither a look nor this role upgrades it
             assert add(url, "owner") == schemas.VERSION
             assert released.communicate(timeout=120)[0] == "guest, owner, open, anew\n"
         finally:

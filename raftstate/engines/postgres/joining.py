@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -62,10 +62,32 @@ _NO_SUCH_SCHEMA = "3F000"
 _UNCONFIRMED_MAX = 1_000
 """After this many commits of applications alone, upkeep is due, because they delete no history."""
 
-_pending: WeakKeyDictionary[object, dict[int, tuple[str, list[Written]]]] = WeakKeyDictionary()
-"""For each connection and store: the id of its latest transaction, and the writes of each command in it. The
-database reports how many of them still wait, because the application may have rolled back to a savepoint.
-"""
+
+class _Added:
+    """The commands that wait for the commit of one transaction."""
+
+    def __init__(self, transaction: str) -> None:
+        self.transaction = transaction
+        self.rows: Written = {}
+        """The writes of all of them."""
+        self.commands: list[tuple[Written, Written]] = []
+        """The writes of each, and the earlier writes that these replace."""
+
+    def append(self, written: Written) -> None:
+        self.commands.append((written, {key: self.rows[key] for key in written if key in self.rows}))
+        self.rows |= written
+
+    def roll_back_to(self, count: int) -> None:
+        """Keep only so many commands. The application has undone the others with a savepoint."""
+        while len(self.commands) > count:
+            written, replaced = self.commands.pop()
+            for key in written:
+                del self.rows[key]
+            self.rows |= replaced
+
+
+_pending: WeakKeyDictionary[object, dict[int, _Added]] = WeakKeyDictionary()
+"""The latest transaction of each connection and store."""
 
 
 class _State(msgspec.Struct):
@@ -75,6 +97,7 @@ class _State(msgspec.Struct):
     isolation: str
     transaction: str
     pending: int
+    takes_options: bool = False  # since version 3
 
 
 class _Read(msgspec.Struct):
@@ -102,7 +125,10 @@ class Joined:
         self._timeout_s = 0.0
         self._is_over = False
         """Whether the attempt has ended. Reads that outlive it must leave the connection alone."""
-        self._commands: list[Written] = []
+        self.takes_options = False
+        self._is_alone = False
+        """Whether the client's own connections have failed to answer during this call."""
+        self._added = _Added("")
         self._earlier_count = 0
         """The number of earlier commands that this call has seen."""
 
@@ -114,30 +140,43 @@ class Joined:
         read_outside = partial(client._read, GET, _ANY_GET)
         if not database.store_id and not await self._find_store():
             await read_outside(timeout_s)
-        if database.version < schema.VERSION:  # this role may not upgrade it, but its owner may have since
-            _, installed = await self._installed_version()
-            database.version = max(database.version, installed)
-        if database.version == 1:  # it lacks `joined_read`
+        version = database.version
+        if version <= 1:  # this role may not upgrade it, but its owner may have since
+            _, version = await self._installed_version()
+        if version <= 1:  # it lacks `joined_read`
             raw_connection, reply = await self._call("joined")
             self._apply_state(raw_connection, msgspec.json.decode(reply, type=_State))
             self._check_store(client)
-            return (await read_outside(timeout_s)).header.revision, self._earlier_writes()
-        head, found = await self._read(get_json(_ANY_GET), timeout_s, with_state=True)
+            return (await read_outside(timeout_s)).header.revision, self._added.rows
+        head, found = await self._read(get_json(_ANY_GET), timeout_s, read_outside)
+        database.version = max(database.version, version)  # only now is it known to be the right database
         self._check_store(client)
         revision = found.shown
-        if not head.revision or head.lease_due_ms <= 0 or revision > head.revision + _UNCONFIRMED_MAX:
+        is_due = not head.revision or head.lease_due_ms <= 0 or revision > head.revision + _UNCONFIRMED_MAX
+        if is_due and not self._is_alone:
             # The upkeep goes on in the background, or with the next call.
             with suppress(DeadlineError, NoLeaderError):
                 revision = max(revision, (await read_outside(min(_UPKEEP_S, timeout_s))).header.revision)
         self._loan.begin(self._borrowed_read)
-        return revision, self._earlier_writes()
+        return revision, self._added.rows
 
-    async def add(self, command: TxnCommand, written: Written) -> None:
+    async def add(self, command: TxnCommand, written: Written, *options: TxnCommand) -> None:
         """See `together.Transaction.add`."""
-        message, deadline = self._message(command), time.monotonic() + self._timeout_s
-        while not await self._run_shielded(self._try_to_add(message, written)):
+        commands, deadline = (
+            [_as_json(each) for each in (command, *options)],
+            time.monotonic() + self._timeout_s,
+        )
+        while not await self._run_shielded(self._try_to_add(commands, written)):
             if time.monotonic() >= deadline:
                 raise self._locked_error("nothing was added", self._timeout_s)
+
+    async def can_guard(self) -> bool:
+        """See `together.Transaction.can_guard`. In autocommit, each statement has another transaction."""
+        is_writable = "current_setting('transaction_read_only') = 'off'"
+        _, transaction = await self._select(
+            f"select case when {is_writable} then pg_current_xact_id()::text end"
+        )
+        return bool(transaction == self._added.transaction)
 
     async def wait_idle(self) -> None:
         """See `together.Transaction.wait_idle`. A connection that stays silent gets a real cancel."""
@@ -191,9 +230,18 @@ class Joined:
         return kv_pb2.RangeResponse(header=header, kvs=kvs, more=result.more, count=result.count)
 
     async def _read(
-        self, operation: Json, timeout_s: float, *, with_state: bool = False
+        self,
+        operation: Json,
+        timeout_s: float,
+        read_outside: Callable[[float], Awaitable[object]] | None = None,
     ) -> tuple[Head, _Read]:
+        """Read through the application's connection. An attempt's first read has `read_outside`.
+
+        A copy of the database has the same store, but looks as if it had restarted, or had lost commits. So
+        the first read believes either only if the client's own connection agrees.
+        """
         database, deadline = self._database, time.monotonic() + timeout_s
+        with_state, has_asked = read_outside is not None, False
         while True:
             seen = database.seen
             request = {"seen": seen._asdict(), "reads": [operation], "with_state": with_state}
@@ -201,7 +249,20 @@ class Joined:
             found = msgspec.json.decode(reply, type=_Read)
             if found.state is not None:  # first, because another store would seem to have lost commits
                 self._apply_state(raw_connection, found.state)
-            if found.sqlstate == "RS001":
+            head, is_lost = found.head, found.sqlstate == "RS001"
+            is_other_epoch = head is not None and (head.is_restarted or head.epoch != seen.epoch)
+            if read_outside is not None and database.store_id and (is_lost or is_other_epoch):
+                if has_asked:
+                    raise self._other_database_error()
+                try:
+                    await read_outside(timeout_s if is_lost else min(_UPKEEP_S, timeout_s))
+                except (DeadlineError, NoLeaderError):
+                    if head is None:
+                        raise
+                    self._is_alone = True
+                    return head, found
+                has_asked = True
+            elif is_lost:
                 database.note_loss(seen)
             elif found.sqlstate == _QUERY_CANCELED:
                 raise DeadlineError(
@@ -217,16 +278,30 @@ class Joined:
         where = self._database.url.endpoint
         return DeadlineError(f"{what} within {timeout_s:g} s: somebody has locked a table of {where}")
 
-    async def _try_to_add(self, message: str, written: Written) -> bool:
-        """Add a command and remember it. False: the table is locked."""
+    def _other_database_error(self) -> InvalidArgumentError:
+        return InvalidArgumentError(
+            f"this connection leads to another database than {self._database.url.endpoint}",
+            field="connection",
+        )
+
+    async def _try_to_add(self, commands: list[Json], written: Written) -> bool:
+        """Add a command and remember it. False: the table is locked, or a call has overtaken this one."""
+        added, place = self._added, self._earlier_count
+        count = len(added.commands)
+        if not written or not any(unseen for unseen, _ in added.commands[place:]):
+            place = max(place, count)  # only calls that both write can overwrite each other
+        request = {"place": place, "timeout_ms": math.ceil(1e3 * self._timeout_s), "commands": commands}
+        message = msgspec.json.encode(request | {"seen": self._database.seen._asdict()}).decode()
         _, is_added = await self._run(self._sql("add_pending", message), message)
+        if is_added is None and len(added.commands) > count:
+            return False
         if is_added is None:  # it could overwrite the writes of that one
             raise FailedPreconditionError(
                 "this call of together() has not seen another one in the same transaction; nothing was added."
                 " Make such calls one after the other, and give them the same object as connection"
             )
         if is_added:
-            self._commands.append(written)
+            added.append(written)
         return bool(is_added)
 
     def _sql(self, function: str, *message: str) -> str:
@@ -278,29 +353,20 @@ class Joined:
     def _apply_state(self, raw_connection: object, state: _State) -> None:
         """Check the state of the transaction, and find its earlier commands."""
         if self._database.store_id not in (0, state.store):
-            raise InvalidArgumentError(
-                f"this connection leads to another database than {self._database.url.endpoint}",
-                field="connection",
-            )
+            raise self._other_database_error()
         _check_isolation(state.isolation)
         by_store = _pending.setdefault(raw_connection, {})
-        transaction, commands = by_store.get(state.store, ("", []))
-        self._commands = commands if transaction == state.transaction else []
-        by_store[state.store] = state.transaction, self._commands
-        del self._commands[state.pending :]
-        self._earlier_count = len(self._commands)
+        if state.store not in by_store or by_store[state.store].transaction != state.transaction:
+            by_store[state.store] = _Added(state.transaction)
+        self._added, self.takes_options = by_store[state.store], state.takes_options
+        self._added.roll_back_to(state.pending)
+        self._earlier_count = len(self._added.commands)
 
-    def _earlier_writes(self) -> Written:
-        return {key: row for written in self._commands[: self._earlier_count] for key, row in written.items()}
 
-    def _message(self, command: TxnCommand) -> str:
-        message = pipeline_pb2.Command()
-        command.fill(message)
-        request = {"seen": self._database.seen._asdict(), "commands": [command_json(message)]}
-        timeout_ms = math.ceil(1e3 * self._timeout_s)
-        return msgspec.json.encode(
-            {"place": self._earlier_count, "timeout_ms": timeout_ms, **request}
-        ).decode()
+def _as_json(command: TxnCommand) -> Json:
+    message = pipeline_pb2.Command()
+    command.fill(message)
+    return command_json(message)
 
 
 def _check_isolation(isolation: str) -> None:

@@ -42,6 +42,7 @@ class Head(msgspec.Struct):
     swept: int
     lease_due_ms: int
     needed: int
+    is_restarted: bool
 
     def header(self) -> common_pb2.ResponseHeader:
         """Return the header of a response."""

@@ -13,7 +13,7 @@ from typing import Any
 from raftstate.engines.postgres.statements import LONG_ANSWER_S, StatementError, select
 from raftstate.errors import ConfigError, FailedPreconditionError
 
-FILES = {"tables": 1, "reads": 2, "commands": 2, "writes": 2, "joining": 2, "triggers": 1}
+FILES = {"tables": 1, "reads": 2, "commands": 2, "writes": 2, "joining": 3, "triggers": 1}
 """The files of `sql/` in their order, each with the version that last changed it.
 
 To change tables, add a file. To change functions, edit their file, and give it the next version.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from raftstate.models.agent.rows import AgentRecord, Noted
 from raftstate.models.base.change import Change
-from raftstate.models.base.store import Store
+from raftstate.models.base.ownership import unowned
+from raftstate.models.base.store import Store, as_one_commit
 from raftstate.models.codec import codec
 from raftstate.models.queue import inbox
 from raftstate.models.queue.stored import adding
-from raftstate.models.queue.stored.limits import NO_LIMITS
 from raftstate.models.queue.stored.record import with_owner
 from raftstate.models.queue.stored.rows import JobRows
 
@@ -36,12 +36,12 @@ async def prepare_triggers(store: Store, record: AgentRecord, noted: Noted, time
 async def _prepare_add(rows: JobRows, payload: object, owner: str | None, timeout: float | None) -> Change:
     data = adding.encode_data(payload)
     job = adding.with_trace(adding.new_job(data, None, 0, 0, None, None))
-    await rows.read_limits(timeout)
+    if as_one_commit(unowned(rows.store)) is None:
+        await rows.read_limits(timeout)
     if owner is not None:
         job = await with_owner(rows.store, job, owner, timeout)
-    if job.key_hash or rows.limits != NO_LIMITS:
-        job = await adding.restrict(rows, job, timeout)
-    return rows.same_limits + rows.put_data(job, data) + await rows.prepare(None, job, timeout)
+    job, compares = await adding.under_limits(rows, job, timeout)
+    return compares + rows.put_data(job, data) + await rows.prepare(None, job, timeout)
 
 
 async def _prepare_send(rows: JobRows, id: str, topic: str, payload: object, timeout: float | None) -> Change:

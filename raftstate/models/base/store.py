@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, Literal, Protocol, Self
+from typing import Any, Literal, Protocol, Self, runtime_checkable
 
 from raftstate.errors import ConfigError, PermissionDeniedError
 from raftstate.protocol.sealed import NO_KEYS
@@ -173,6 +173,28 @@ class Store(Protocol):
 
     def lease(self, ttl: float) -> Lease:
         """Return a lease that lives for `ttl` seconds unless renewed. Nothing is sent yet."""
+
+
+@runtime_checkable
+class OneCommit(Protocol):
+    """What the store of a function of `together` offers in addition.
+
+    With `connection=`, a conflict fails the application's commit. These calls avoid needless ones.
+    """
+
+    async def _peek(self, key: bytes, timeout: float | None) -> Row | None:
+        """Read a key. An application's commit does not depend on it."""
+
+    async def _put_if_missing(self, key: bytes, value: bytes, timeout: float | None) -> None:
+        """Create a key with the function's other writes, unless it exists by then. Reads may not show it."""
+
+    def _may_be_pending(self, key: bytes, revision: int) -> bool:
+        """Return whether a row, which was last seen at this revision, may await an application's commit."""
+
+
+def as_one_commit(store: Store) -> OneCommit | None:
+    """Return the store of a running function of `together`; None for any other."""
+    return store if store.is_one_commit and isinstance(store, OneCommit) else None
 
 
 class Encryption(Protocol):

@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from raftstate.errors import FailedPreconditionError, NotFoundError
+from raftstate.errors import FailedPreconditionError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.store import Row
@@ -132,7 +132,7 @@ async def send(
             )
             what = rows.name_of(known.id)
             if job is None:
-                raise NotFoundError(f"{what} was deleted, or has outlived `keep`", field="id")
+                raise rows.missing_error(known)
             if any(row is not None for row in sent):
                 return False
             if not job.is_under_way:

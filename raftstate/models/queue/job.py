@@ -15,7 +15,6 @@ from typing import Any, Generic, TypeVar, overload
 from raftstate.errors import (
     FailedPreconditionError,
     JobFailedError,
-    NotFoundError,
     OutOfRangeError,
     WaitTimeoutError,
 )
@@ -207,7 +206,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
     async def _read(self, timeout: float | None) -> JobRecord:
         record = await self._rows.get(self.id, timeout=timeout)
         if record is None:
-            raise NotFoundError(f"{self._what} was deleted, or has outlived `keep`", field="id")
+            raise self._rows.missing_error(self._record)
         self._record = record
         return record
 

@@ -3,15 +3,19 @@
 -- The application only inserts a row into `pending`, so it holds no lock of the store while it goes on working. A
 -- deferred trigger runs the commands. From then until the end of its commit, other writers wait.
 
--- Returns what a client must know before it adds a command to this transaction.
+-- Returns what a client must know before it adds a command to this transaction. Places have no gaps, so the last one
+-- gives the number of commands. Counting them would make each call slower than the one before.
 create or replace function raftstate.joined() returns text language plpgsql
-set enable_seqscan = off set jit = off as $$
+set enable_seqscan = off set enable_sort = off set jit = off as $$
 begin
     return json_build_object(
         'store', (select store from raftstate.meta),
         'isolation', current_setting('transaction_isolation'),
         'transaction', pg_current_xact_id()::text,
-        'pending', (select count(*) from raftstate.pending where transaction_id = pg_current_xact_id())
+        'pending', coalesce((
+            select place + 1 from raftstate.pending where transaction_id = pg_current_xact_id() order by place desc limit 1
+        ), 0),
+        'takes_options', true
     );
 end $$;
 
@@ -64,7 +68,7 @@ end $$;
 -- Adds a command, and returns true. Returns null if another one has taken its `place`: it has not seen that one.
 -- Returns false if the table is locked. Clients of version 1 send no `timeout_ms`, and wait instead.
 create or replace function raftstate.add_pending(message text) returns bool language plpgsql
-set enable_seqscan = off set jit = off as $$
+set enable_seqscan = off set enable_sort = off set jit = off as $$
 declare
     given jsonb := message::jsonb;
 begin
@@ -76,7 +80,9 @@ begin
         return false;
     end if;
     insert into raftstate.pending (place, request) select (given ->> 'place')::int, given
-    where (given ->> 'place')::int = (select count(*) from raftstate.pending where transaction_id = pg_current_xact_id());
+    where (given ->> 'place')::int = coalesce((
+        select place + 1 from raftstate.pending where transaction_id = pg_current_xact_id() order by place desc limit 1
+    ), 0);
     return nullif(found, false);
 end $$;
 
@@ -138,6 +144,8 @@ end $$;
 
 -- Runs all pending commands of this transaction, or makes it fail. Each command has seen the writes of those before
 -- it. So all compares are checked first, against the store without any of these writes.
+--
+-- The further commands of a request are options. They run before its first one, and their compares only skip them.
 create or replace function raftstate.run_commands() returns void language plpgsql
 set enable_seqscan = off set enable_bitmapscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
 declare
@@ -171,11 +179,13 @@ begin
     foreach each in array requests loop
         command := each.commands[1];
         command.compares := null;
-        answer := raftstate.run_command(command, answer.revision);
-        if answer.refusal is not null then
-            raise object_not_in_prerequisite_state
-            using message = 'raftstate has refused the writes of together(): ' || answer.refusal;
-        end if;
+        foreach command in array array_append(each.commands[2:], command) loop
+            answer := raftstate.run_command(command, answer.revision);
+            if answer.refusal is not null then
+                raise object_not_in_prerequisite_state
+                using message = 'raftstate has refused the writes of together(): ' || answer.refusal;
+            end if;
+        end loop;
     end loop;
     insert into raftstate.unconfirmed values (answer.revision);
     perform raftstate.wake_watches(first_revision, answer.revision);

@@ -6,6 +6,7 @@ from datetime import timedelta
 from secrets import token_hex
 from typing import cast
 
+import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError
@@ -13,7 +14,9 @@ from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import duration_s, plain_name
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import send
+from raftstate.models.base.ownership import unowned
 from raftstate.models.base.records import ID_BYTES_MAX, id_component, now_ms
+from raftstate.models.base.store import as_one_commit
 from raftstate.models.codec.shapes import PLAIN, Shape
 from raftstate.models.queue.stored.limits import NO_LIMITS
 from raftstate.models.queue.stored.record import JobRecord, queued_us
@@ -108,6 +111,22 @@ async def restrict(rows: JobRows, job: JobRecord, timeout: float | None) -> JobR
     return replace(job, is_restricted=True)
 
 
+async def under_limits(rows: JobRows, job: JobRecord, timeout: float | None) -> tuple[JobRecord, Change]:
+    """Return a new job, restricted if it must be, and what its add compares."""
+    store = as_one_commit(unowned(rows.store))
+    if store is None:
+        if job.key_hash or rows.limits != NO_LIMITS:
+            job = await restrict(rows, job, timeout)
+        return job, rows.same_limits
+    # Other adds create the row of the limits, and workers delete it. Neither may fail an application's
+    # commit. If limits are set meanwhile, the job counts as one that was added before them.
+    no_limits = msgspec.msgpack.encode(NO_LIMITS)
+    if job.key_hash or ((row := await store._peek(rows.limits_key, timeout)) and row.value != no_limits):
+        await store._put_if_missing(rows.limits_key, no_limits, timeout)
+        job = replace(job, is_restricted=True)
+    return job, Change()
+
+
 async def add(
     rows: JobRows, job: JobRecord, data: bytes, replaces: bool, timeout: float | None
 ) -> tuple[JobRecord, bytes, bool]:
@@ -124,8 +143,8 @@ async def add(
             if await rows.stored(job.id, timeout=timeout) == old:
                 raise DataLossError(f"job {job.id!r:.80} has lost its data; add it with replace=True")
         else:
-            new = await restrict(rows, job, timeout) if job.key_hash or rows.limits != NO_LIMITS else job
-            change = rows.same_limits + rows.put_data(new, data)
+            new, change = await under_limits(rows, job, timeout)
+            change += rows.put_data(new, data)
             if old is None:
                 change += await rows.prepare(None, new, timeout)
             else:
