@@ -153,7 +153,7 @@ class AsyncTogether(ModelCalls):
         self._ranges: set[tuple[bytes, bytes]] = set()
         self._written: ChainMap[bytes, KeyValue | None] = ChainMap()
         """This attempt's writes. Below them lies what earlier calls have added to the same transaction."""
-        self._if_missing: dict[bytes, bytes] = {}
+        self._if_missing: dict[bytes, Put] = {}
         self._is_joined = False
         self._is_open = True
         self._is_committed = False
@@ -299,12 +299,13 @@ class AsyncTogether(ModelCalls):
 
     async def _put_if_missing(self, key: bytes, value: bytes, timeout: float | None) -> None:
         if self._transaction is not None and self._transaction.takes_options and key not in self._written:
-            self._if_missing[key] = value
+            self._if_missing[key] = Put(key, value)
         elif await self.get(key, timeout=timeout) is None:
             await self.put(key, value, timeout=timeout)
 
     def _may_be_pending(self, key: bytes, revision: int) -> bool:
-        return self._is_joined and bool(self._written.get(key)) and not _real_revision(revision)
+        row = self._written.get(key) if self._is_joined and not _real_revision(revision) else None
+        return row is not None and row.create_revision >= _UNCOMMITTED
 
     # ---- transactions within the attempt
 
@@ -427,10 +428,7 @@ class AsyncTogether(ModelCalls):
         if transaction is None:
             self._is_committed = not self.is_outdated and (not self._written or await self._commit())
         elif (addition := await self.as_command()) is not None:
-            options = [
-                await self._as_sent([where(key).missing()], Put(key, value))
-                for key, value in self._if_missing.items()
-            ]
+            options = [await self._as_sent([where(k).missing()], put) for k, put in self._if_missing.items()]
             await transaction.add(*addition, *options)
         elif (compares := self._compares()) and await transaction.can_guard():
             for at in range(0, len(compares), _GUARDS_AT_ONCE):

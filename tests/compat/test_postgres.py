@@ -21,7 +21,7 @@ import select, sys, psycopg, raftstate
 
 url, runs, version = input(), [], 0
 with raftstate.connect(url, timeout=60) as store:
-    store.queue("q").set_limits(limit=100)  # the release's open transaction would lose to a first job with a key
+    store.queue("q").set_limits(limit=100)  # otherwise its open transaction loses to a first job with a key
 with raftstate.connect(url, timeout=60) as store, store.queue("q").worker(lambda job: runs.append(job.data)):
     with psycopg.connect(url.partition("?")[0]) as app:  # this transaction stays open during the upgrade
         job = store.together(lambda t: t.queue("q").add("open"), connection=app)

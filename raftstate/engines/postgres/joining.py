@@ -63,19 +63,14 @@ _UNCONFIRMED_MAX = 1_000
 """After this many commits of applications alone, upkeep is due, because they delete no history."""
 
 
-class _Added:
+class _Added(msgspec.Struct):
     """The commands that wait for the commit of one transaction."""
 
-    def __init__(self, transaction: str) -> None:
-        self.transaction = transaction
-        self.rows: Written = {}
-        """The writes of all of them."""
-        self.commands: list[tuple[Written, Written]] = []
-        """The writes of each, and the earlier writes that these replace."""
-
-    def append(self, written: Written) -> None:
-        self.commands.append((written, {key: self.rows[key] for key in written if key in self.rows}))
-        self.rows |= written
+    transaction: str
+    rows: Written = {}
+    """The writes of all of them."""
+    commands: list[tuple[Written, Written]] = []
+    """The writes of each, and the earlier writes that these replace."""
 
     def roll_back_to(self, count: int) -> None:
         """Keep only so many commands. The application has undone the others with a savepoint."""
@@ -279,15 +274,12 @@ class Joined:
         return DeadlineError(f"{what} within {timeout_s:g} s: somebody has locked a table of {where}")
 
     def _other_database_error(self) -> InvalidArgumentError:
-        return InvalidArgumentError(
-            f"this connection leads to another database than {self._database.url.endpoint}",
-            field="connection",
-        )
+        message = f"this connection leads to another database than {self._database.url.endpoint}"
+        return InvalidArgumentError(message, field="connection")
 
     async def _try_to_add(self, commands: list[Json], written: Written) -> bool:
         """Add a command and remember it. False: the table is locked, or a call has overtaken this one."""
-        added, place = self._added, self._earlier_count
-        count = len(added.commands)
+        added, place, count = self._added, self._earlier_count, len(self._added.commands)
         if not written or not any(unseen for unseen, _ in added.commands[place:]):
             place = max(place, count)  # only calls that both write can overwrite each other
         request = {"place": place, "timeout_ms": math.ceil(1e3 * self._timeout_s), "commands": commands}
@@ -301,7 +293,8 @@ class Joined:
                 " Make such calls one after the other, and give them the same object as connection"
             )
         if is_added:
-            added.append(written)
+            added.commands.append((written, {key: added.rows[key] for key in written if key in added.rows}))
+            added.rows |= written
         return bool(is_added)
 
     def _sql(self, function: str, *message: str) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from raftstate.models.agent.rows import AgentRecord, Noted
 from raftstate.models.base.change import Change
-from raftstate.models.base.ownership import unowned
 from raftstate.models.base.store import Store, as_one_commit
 from raftstate.models.codec import codec
 from raftstate.models.queue import inbox
@@ -36,7 +35,7 @@ async def prepare_triggers(store: Store, record: AgentRecord, noted: Noted, time
 async def _prepare_add(rows: JobRows, payload: object, owner: str | None, timeout: float | None) -> Change:
     data = adding.encode_data(payload)
     job = adding.with_trace(adding.new_job(data, None, 0, 0, None, None))
-    if as_one_commit(unowned(rows.store)) is None:
+    if as_one_commit(rows.store) is None:
         await rows.read_limits(timeout)
     if owner is not None:
         job = await with_owner(rows.store, job, owner, timeout)

@@ -14,10 +14,10 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from raftstate.errors import FailedPreconditionError
+from raftstate.errors import FailedPreconditionError, NotFoundError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.records import now_ms
-from raftstate.models.base.store import Row
+from raftstate.models.base.store import OneCommit, Row
 from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.codec.note_bytes import apart
 from raftstate.models.queue.stored.record import JobRecord
@@ -132,7 +132,7 @@ async def send(
             )
             what = rows.name_of(known.id)
             if job is None:
-                raise rows.missing_error(known)
+                raise missing_error(rows, known)
             if any(row is not None for row in sent):
                 return False
             if not job.is_under_way:
@@ -140,6 +140,14 @@ async def send(
                 raise FailedPreconditionError(f"{what} is {job.status}, so it takes no message{hint}")
             if await deliver(job, count):
                 return True
+
+
+def missing_error(rows: JobRows, known: JobRecord) -> NotFoundError:
+    """Return the error for a job that is not stored. `known`: the job as it was last seen."""
+    store, why = rows.store, "was deleted, or has outlived `keep`"
+    if isinstance(store, OneCommit) and store._may_be_pending(rows.key_of(known.id), known.revision):
+        why = "is not there yet, or is gone again: it appears when the transaction of its connection= commits"
+    return NotFoundError(f"{rows.name_of(known.id)} {why}", field="id")
 
 
 def _waiting_for(job: JobRecord, topic: str) -> WaitRecord | None:

@@ -206,7 +206,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
     async def _read(self, timeout: float | None) -> JobRecord:
         record = await self._rows.get(self.id, timeout=timeout)
         if record is None:
-            raise self._rows.missing_error(self._record)
+            raise inbox.missing_error(self._rows, self._record)
         self._record = record
         return record
 

@@ -1,4 +1,4 @@
-"""What fails a commit with `connection=`, what must not fail it, and what a wrong connection leaves behind."""
+"""Which changes fail a commit with `connection=`, and what a wrong connection leaves behind."""
 
 from __future__ import annotations
 

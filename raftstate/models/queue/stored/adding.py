@@ -14,7 +14,6 @@ from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import duration_s, plain_name
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import send
-from raftstate.models.base.ownership import unowned
 from raftstate.models.base.records import ID_BYTES_MAX, id_component, now_ms
 from raftstate.models.base.store import as_one_commit
 from raftstate.models.codec.shapes import PLAIN, Shape
@@ -113,7 +112,7 @@ async def restrict(rows: JobRows, job: JobRecord, timeout: float | None) -> JobR
 
 async def under_limits(rows: JobRows, job: JobRecord, timeout: float | None) -> tuple[JobRecord, Change]:
     """Return a new job, restricted if it must be, and what its add compares."""
-    store = as_one_commit(unowned(rows.store))
+    store = as_one_commit(rows.store)
     if store is None:
         if job.key_hash or rows.limits != NO_LIMITS:
             job = await restrict(rows, job, timeout)

@@ -48,19 +48,13 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate._util.logs import hiding_logger
-from raftstate.errors import (
-    DataLossError,
-    InvalidArgumentError,
-    NeededKeyMissingError,
-    NotFoundError,
-    OutOfRangeError,
-)
+from raftstate.errors import DataLossError, InvalidArgumentError, NeededKeyMissingError, OutOfRangeError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.merging import Commit
 from raftstate.models.base.middleware import send
 from raftstate.models.base.records import Records, id_component, now_ms
 from raftstate.models.base.scan import DELETED_KEYS_MAX, get_with_revision, has_keys, read_keys, scan
-from raftstate.models.base.store import OneCommit, Row, Store
+from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.codec.note_bytes import apart, attach
@@ -134,18 +128,6 @@ class JobRows(Records[JobRecord]):
     def name_of(self, id: str) -> str:
         """Return a job's name in messages."""
         return f"job {id!r:.80} of queue {self.name!r:.80}"
-
-    def missing_error(self, known: JobRecord) -> NotFoundError:
-        """Return the error for a job that is not stored. `known`: the job as it was last seen."""
-        why = "was deleted, or has outlived `keep`"
-        if isinstance(self.store, OneCommit) and self.store._may_be_pending(
-            self.key_of(known.id), known.revision
-        ):
-            why = (
-                "is not there yet: it was added with connection=, so commit that transaction first. If that"
-                " has ended, it was rolled back, or the job is gone again"
-            )
-        return NotFoundError(f"{self.name_of(known.id)} {why}", field="id")
 
     @property
     def live_workers(self) -> tuple[bytes, bytes]:
