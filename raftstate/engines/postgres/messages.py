@@ -43,6 +43,7 @@ class Head(msgspec.Struct):
     lease_due_ms: int
     is_sweep_due: bool
     needed: int
+    is_restarted: bool
 
     def header(self) -> common_pb2.ResponseHeader:
         """Return the header of a response."""
