@@ -152,3 +152,12 @@ def test_doctor_names_stuck_rows_and_leaves_them(
     )
     assert failures(url)["pending"].endswith("never applied: 2, of the transactions 7")
     assert postgres.sql(f"select count(*) from {schema}.pending") == [(2,)]
+
+
+def test_an_open_connection_writes_nothing_after_the_first_step_of_a_restore(
+    postgres: PostgresServer, schema: str, sync_store: raftstate.Client
+) -> None:
+    sync_store.put("a", b"")
+    postgres.sql(f"drop trigger run_pending_last on {schema}.pending")
+    until_refused(partial(sync_store.put, "b", b""), "half restored")
+    assert postgres.sql(f"select key from {schema}.keys") == [(b"a",)]
