@@ -28,8 +28,7 @@ _MAY_CREATE = (
 """Whether the schema is there, or can be made."""
 _MAY_READ_PENDING = """select 1 where has_table_privilege('"{}".pending', 'select')"""
 _STUCK = """
-    select count(*) || ', of the transactions '
-        || array_to_string((array_agg(distinct transaction_id::text))[:10], ', ')
+    select count(*) || ', of the transactions ' || (array_agg(distinct transaction_id::text))[:10]::text
     from "{}".pending having count(*) > 0
 """
 """A commit deletes its own rows, so nobody else should ever see one."""
@@ -83,7 +82,7 @@ def _findings(connection: Any, url: PostgresUrl) -> Iterator[Finding]:
         yield failed("postgres", f"{where} has no store, and this role may not make one", rights_advice(name))
         return
     if int(select(connection, restores.mark_sql(name), LONG_ANSWER_S)) == restores.HALF_RESTORED:
-        yield failed("postgres", f"{where}: {restores.HALF_RESTORED_TEXT}", restores.HALF_RESTORED_ADVICE)
+        yield failed("postgres", f"{where}: {restores.REFUSAL}", "if the restore has failed, run it again")
         return
     version = schema.version_of(connection, name)
     if not version:
@@ -95,11 +94,8 @@ def _findings(connection: Any, url: PostgresUrl) -> Iterator[Finding]:
     yield from judge(msgspec.json.decode(health, type=Health))
     may_read = select(connection, _MAY_READ_PENDING.format(name), LONG_ANSWER_S)
     if stuck := may_read and select(connection, _STUCK.format(name), LONG_ANSWER_S):
-        yield failed(
-            "pending",
-            f"rows of together(connection=...) were committed without triggers, and never applied: {stuck}",
-            f"read them with `table {name}.pending`, add the missing jobs again, and delete the rows",
-        )
+        advice = f"read them with `table {name}.pending`, add the missing jobs again, and delete the rows"
+        yield failed("pending", f"rows of together() were committed, but never applied: {stuck}", advice)
     if version < schema.VERSION:
         yield warning("schema", f"it has version {version} of {schema.VERSION}", schema.upgrade_advice(name))
     if right := schema.missing_right(connection, name, version):

@@ -28,6 +28,8 @@ _SQLSTATE, _MESSAGE, _FUNCTION = b"CMR"
 """libpq's codes for the fields of an error."""
 _WRITING = ("write", "session")
 """The routines that change tables. The others show a restored store only after a write has confirmed it."""
+_GUARDED = "(case when {} then $1 else 'replaced_by_a_restore' end)::jsonb"
+"""Their argument. Without the store's mark, the cast fails, so the routine does not run."""
 _BINARY = 1
 _FLUSH_S = 0.001
 """The pause while the socket takes no more of a large request."""
@@ -115,7 +117,7 @@ class Connection:
                 {"seen": {"epoch": seen.epoch, "revision": seen.revision}, **request}
             )
             verb = "call" if routine == "write" else "select * from"
-            argument = restores.guarded_argument_sql(self._mark) if routine in _WRITING else "$1"
+            argument = _GUARDED.format(restores.has_mark_sql(self._mark)) if routine in _WRITING else "$1"
             self._send(f'{verb} "{database.url.schema}".{routine}({argument})'.encode(), message)
             result = await self._result()
             if not result.ntuples:

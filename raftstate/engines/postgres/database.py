@@ -118,7 +118,7 @@ class Database:
         name, had_store = self.url.schema, bool(self.version)  # another thread may be making it
         mark = int(select(connection, restores.mark_sql(name)))
         if mark == restores.HALF_RESTORED:
-            raise self.unavailable(f"{restores.HALF_RESTORED_TEXT}; {restores.HALF_RESTORED_ADVICE}")
+            raise self.unavailable(restores.REFUSAL)
         if not mark and had_store:  # a new store would be in the way of a restore
             raise StatementError("3F000", f"the schema {name} has no store")
         if not self.may_make_store:

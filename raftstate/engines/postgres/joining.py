@@ -251,9 +251,7 @@ class Joined:
                 return raw_connection, value
             _, found = await self._run(restores.mark_sql(database.url.schema))
             if found <= 0:
-                raise NoLeaderError(
-                    f"{database.url.endpoint}: {restores.HALF_RESTORED_TEXT}; {restores.HALF_RESTORED_ADVICE}"
-                )
+                raise NoLeaderError(f"{database.url.endpoint}: {restores.REFUSAL}")
             if found == mark:
                 return raw_connection, None
             database.mark = mark = found

@@ -12,16 +12,16 @@ from __future__ import annotations
 
 HALF_RESTORED = -1
 """Stands for the mark of a store that is not whole."""
-HALF_RESTORED_TEXT = (
-    "the store is half restored: it lacks primary keys or enabled triggers, so it accepts no write"
-)
-HALF_RESTORED_ADVICE = "wait for the restore; if it has failed, run it again"
-_KEYED_TABLES = "meta,past_epochs,log,keys,leases,sessions,pending"
+REFUSAL = "the store is half restored: it lacks primary keys or enabled triggers; let the restore finish"
+_KEYED_TABLES = ("meta", "past_epochs", "log", "keys", "leases", "sessions", "pending")
 """A parallel restore may add the triggers early, but it adds a table's primary key only after its rows."""
 
 
 def mark_sql(schema: str) -> str:
-    """Return a query for a store's mark, or `HALF_RESTORED`; 0: there is no store. It needs no rights."""
+    """Return a query for a store's mark, or `HALF_RESTORED`; 0: there is no store. It needs no rights.
+
+    A restore makes the types before all tables, and drops them afterwards. So it looks for a type.
+    """
     namespace = f"(select oid from pg_namespace where nspname = '{schema}')"
     return f"""
         select coalesce((
@@ -29,14 +29,11 @@ def mark_sql(schema: str) -> str:
             from pg_trigger t join pg_class c on c.oid = tgrelid
             where relnamespace = {namespace} and relname = 'pending'
                 and tgname in ('run_pending', 'run_pending_last') and tgenabled in ('A', 'O')
-            having count(*) = 2 and true = all(
-                select exists (
-                    select from pg_class k join pg_index on indrelid = k.oid
-                    where k.relnamespace = {namespace} and k.relname = wanted and indisprimary
-                ) from unnest('{{{_KEYED_TABLES}}}'::name[]) wanted
+            having count(*) = 2 and {len(_KEYED_TABLES)} = (
+                select count(*) from pg_class k join pg_index on indrelid = k.oid
+                where k.relnamespace = {namespace} and k.relname in {_KEYED_TABLES} and indisprimary
             )
         ), (
-            -- The types come before all tables, and go after them.
             select {HALF_RESTORED} from pg_type where typnamespace = {namespace} and typname = 'lease_query'
         ), 0)
     """
@@ -48,11 +45,6 @@ def has_mark_sql(mark: int) -> str:
     It takes no lock, has no subquery, which `call` forbids, and sees the catalog as of its evaluation.
     """
     return f"pg_describe_object('pg_trigger'::regclass, '{mark}', 0) is not null"
-
-
-def guarded_argument_sql(mark: int) -> str:
-    """Return `$1` as jsonb. Without the mark, the cast fails, so the routine does not run."""
-    return f"(case when {has_mark_sql(mark)} then $1 else 'replaced_by_a_restore' end)::jsonb"
 
 
 def guarded_select_sql(mark: int, call: str, lock: str = "") -> str:

@@ -37,20 +37,18 @@ _SLOW_WRITES = """
 An assumed role may not see the backends of the role that has logged in.
 """
 PAUSED_S = 10
-"""How long a backend on a Unix socket may send one reply. A network may just be slow, so it gets twelve times
-as long; there, `tcp_user_timeout` usually comes first.
+"""How long a backend on a Unix socket may send one reply. A network may just be slow, so it gets two
+minutes; there, `tcp_user_timeout` usually comes first.
 """
 _END_PAUSED = """
     do $$ declare each text; begin
-        set local lock_timeout = '750ms';
         foreach each in array array['none', current_setting('role')] loop
             perform set_config('role', each, true);
             begin
                 perform pg_terminate_backend(pid) from pg_stat_activity
                 where datname = current_database() and state = 'active' and wait_event = 'ClientWrite'
                     and query ~ '^(call|select [*] from) "{schema}"[.](changes|read|write)[(]'
-                    and query_start
-                        < now() - interval '{seconds} s' * case client_port when -1 then 1 else 12 end;
+                    and now() - query_start > case client_port when -1 then interval '{s} s' else '2 min' end;
             exception when insufficient_privilege then
                 null;  -- `doctor` names the backend
             end;
@@ -91,9 +89,7 @@ class WritingConnection(Connection):
         try:
             async with self._turn:
                 if self._busy_since is None:
-                    self._send(
-                        _END_PAUSED.format(schema=self._database.url.schema, seconds=PAUSED_S).encode()
-                    )
+                    self._send(_END_PAUSED.format(schema=self._database.url.schema, s=PAUSED_S).encode())
                     await self._result()
         except (RpcFailure, RaftstateError) as error:  # the next sweep tries again
             log.debug("could not look for paused readers", reason=str(error))

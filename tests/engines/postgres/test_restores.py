@@ -150,7 +150,7 @@ def test_doctor_names_stuck_rows_and_leaves_them(
         f"insert into {schema}.pending values ('7', 0, false, '{{}}'), ('7', 1, false, '{{}}');"
         f"alter table {schema}.pending enable trigger user"
     )
-    assert failures(url)["pending"].endswith("never applied: 2, of the transactions 7")
+    assert failures(url)["pending"].endswith("never applied: 2, of the transactions {7}")
     assert postgres.sql(f"select count(*) from {schema}.pending") == [(2,)]
 
 
