@@ -109,6 +109,18 @@ def test_two_adds_to_an_empty_queue_do_not_conflict(client, first, second, other
     assert sorted(ran) == [1, 2]
 
 
+def test_two_agents_that_start_jobs_do_not_conflict(client, first, second):
+    for name in ("ann", "bob"):
+        client.agent(
+            name, states={"open": {"go": "open", "look": "open"}}, starts={"go": "q"}, owner=name
+        ).send("look")
+    client.together(lambda t: t.agent("ann").send("go"), connection=first)
+    client.together(lambda t: t.agent("bob").send("go"), connection=second)
+    first.commit()
+    second.commit()
+    assert sorted(job.owner for job in client.queue("q").jobs()) == ["ann", "bob"]
+
+
 def test_an_add_brings_back_the_row_of_the_limits_that_upkeep_has_deleted(client, first):
     queue = client.queue("q")
     queue.add(key="k").delete()
