@@ -42,7 +42,6 @@ _STATE_BYTES_MAX = 30
 """In keys, a longer state is replaced by its hash, so that it fits beside an owner and a name."""
 _CLEARED_PER_NEW, _DRAWN_FROM = 2, 100
 """`clear_some` deletes up to 2 expired agents, picked at random from the 100 that expired first."""
-_PAGE_ROWS = 100
 _ENDED_MS = 1
 """The deadline of the record that a delete leaves while it works."""
 
@@ -255,31 +254,13 @@ class AgentRows(Records[AgentRecord]):
         start, end = self.span(*name)
         if idle_ms is not None:
             end = self.key(*name, max(0, records.now_ms() - idle_ms + 1))
-        seen: set[str] = set()  # an agent that gets an event meanwhile moves down the list
+        is_empty = True
         async for record in self.listed(start, end, timeout=timeout):
-            if not record.has_expired and record.id not in seen and owner in (None, record.owner):
-                seen.add(record.id)
+            if not record.has_expired and owner in (None, record.owner):
+                is_empty = False
                 yield record
-        if owner is not None and not seen:
+        if owner is not None and is_empty:
             await refuse_missing_keys(self._store, timeout)
-
-    async def listed(
-        self, start: bytes, end: bytes, *, timeout: float | None = None
-    ) -> AsyncIterator[AgentRecord]:
-        """Yield the agents that are in [start, end) of a list, expired ones included.
-
-        Each event gives an agent a new row. `Records.listed` would miss the agent if that happens after it
-        has read the row.
-        """
-        after, more = start, True
-        while more:
-            page = await self._store.range(after, end, limit=_PAGE_ROWS, skip_count=True, timeout=timeout)
-            keys = [self.key("record", self.elements(row.key)[-1]) for row in page.kvs]
-            for record in await asyncio.gather(*(self._read(key, timeout) for key in keys)):
-                if record and any(start <= self.key(*row) < end for row in self._lists(record)):
-                    yield record
-            after = page.kvs[-1].key + b"\x00" if page.kvs else end
-            more = page.more
 
     async def remove(self, record: AgentRecord, timeout: float | None) -> bool:
         """Delete an agent with its history. Return False, and leave it, if it was written meanwhile."""

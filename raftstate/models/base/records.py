@@ -21,12 +21,13 @@ import msgspec
 
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import Change
-from raftstate.models.base.scan import scan_pages
+from raftstate.models.base.list_reader import ListReader
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack, unpack
 from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
+from raftstate.protocol.types import RangeResult
 
 ListRow = tuple[Element, ...]
 """The start of a list row's key: the list's name, then the elements that it is sorted by."""
@@ -35,7 +36,6 @@ ID_BYTES_MAX = 70
 """In keys, a longer name or id is replaced by its hash. So three of them fit into a key, even if they consist
 of zeros, which take two bytes each.
 """
-_PAGE_ROWS = 100
 
 
 class Record(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -160,20 +160,36 @@ class Records(Generic[R]):
                     operations.append(Put(self.key(*row) + suffix, raw if is_copied else b""))
         return Change((where(key).mod_revision == (0 if old is None else old.revision),), tuple(operations))
 
-    async def of(self, rows: Sequence[Row], *, timeout: float | None = None) -> list[R]:
+    async def of(self, rows: Sequence[Row], *, timeout: float | None = None, read_at: int = 0) -> list[R]:
         """Return the records that some list rows refer to, expired ones included.
 
-        A record is left out if it has left the list since the row was read.
+        A record is left out if it is not in the list. With `read_at`, the revision at which the rows were
+        read, a record stays if it may have left the list since. The caller must then check that it wants it.
         """
         if all(row.value for row in rows):
             return [self.decode(row.value, row.mod_revision) for row in rows]
         listed = [self.elements(row.key) for row in rows]
         found = await asyncio.gather(*(self._read(self.key("record", row[-1]), timeout) for row in listed))
-        pairs = zip(listed, found, strict=True)
-        return [record for row, record in pairs if record is not None and row[:-1] in self._lists(record)]
+        pairs = ((row, record) for row, record in zip(listed, found, strict=True) if record is not None)
+        return [each for row, each in pairs if 0 < read_at < each.revision or row[:-1] in self._lists(each)]
+
+    async def of_page(self, page: RangeResult, reader: ListReader) -> list[R]:
+        """Return the records of a reader's last page as they are now, wherever they have moved."""
+        rows = page.kvs
+        if page.revision != reader.revision:  # the copies in the rows may be outdated
+            rows = tuple(msgspec.structs.replace(row, value=b"") for row in rows)
+        return await self.of(rows, timeout=reader.timeout, read_at=reader.revision)
+
+    def is_within(self, record: R, start: bytes, end: bytes) -> bool:
+        """Return whether a record has a list row in [start, end)."""
+        id = id_component(record.id, self._what)
+        return any(start <= self.key(*row, id) < end for row in self._lists(record))
 
     async def listed(self, start: bytes, end: bytes, *, timeout: float | None = None) -> AsyncIterator[R]:
-        """Yield the records of the rows in [start, end) of a list, in order, expired ones included."""
-        async for page in scan_pages(self._store, start, end, _PAGE_ROWS, timeout):
-            for record in await self.of(page, timeout=timeout):
-                yield record
+        """Yield the records in [start, end) of a list, each once, expired ones included; see `ListReader`."""
+        reader, seen = ListReader(self._store, timeout), set[str]()
+        async for page in reader.pages(start, end):
+            for record in await self.of_page(page, reader):
+                if record.id not in seen and self.is_within(record, start, end):
+                    seen.add(record.id)
+                    yield record

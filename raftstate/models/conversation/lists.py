@@ -12,6 +12,7 @@ import msgspec
 from raftstate.errors import ConflictError
 from raftstate.models.base.arguments import check_whole, owner_component
 from raftstate.models.base.filters import Period, Selection, microseconds, moment_of
+from raftstate.models.base.list_reader import PAGE_ROWS, ListReader
 from raftstate.models.base.log.rows import OPEN, LogHead
 from raftstate.models.base.names import map_in_batches, names
 from raftstate.models.base.scan import scan
@@ -24,8 +25,6 @@ from raftstate.models.conversation.index import ConversationIndex, Label, last_e
 from raftstate.models.conversation.keys import INDEX_ROWS, OWNED, PENDING, RECENT
 from raftstate.models.conversation.messages import Message, message_of
 from raftstate.models.conversation.notes import clear_notes
-
-_PAGE_ROWS = 100
 
 
 class ConversationSummary(msgspec.Struct, frozen=True):
@@ -117,10 +116,9 @@ async def _recent(
     if since is not None:
         end = pack((*prefix, 1 - microseconds(since)))
     found: dict[str, ConversationSummary] = {}
-    more = start < end
+    reader, more = ListReader(store, timeout), start < end
     while more and len(found) < limit:
-        count = min(limit - len(found), _PAGE_ROWS)
-        page = await store.range(start, end, limit=count, skip_count=True, timeout=timeout)
+        page = await reader.page(start, end, min(limit - len(found), PAGE_ROWS))
         for summary in await asyncio.gather(*(_summary(store, owner, row, timeout) for row in page.kvs)):
             if summary is not None:
                 found.setdefault(summary.name, summary)

@@ -34,6 +34,7 @@ from msgspec.structs import replace
 from raftstate.models.base.arguments import owner_component, plain_owner, text_component
 from raftstate.models.base.change import Change
 from raftstate.models.base.filters import Period, microseconds, moment_of
+from raftstate.models.base.list_reader import ListReader
 from raftstate.models.base.names import map_in_batches, names
 from raftstate.models.base.records import ListRow, Record, Records, id_component
 from raftstate.models.base.scan import scan
@@ -244,9 +245,9 @@ class MemoryRows(Records[MemoryRecord]):
         await self.find_place()
         start, end = self.list_of(kind, period)
         found: dict[str, MemoryRecord] = {}
-        count = min(limit, _PAGE_ROWS_MAX)
+        reader, count = ListReader(self.store, self.timeout), min(limit, _PAGE_ROWS_MAX)
         while start < end and len(found) < limit:
-            page = await self.store.range(start, end, limit=count, skip_count=True, timeout=self.timeout)
+            page = await reader.page(start, end, count)
             # A memory that was written to since the page was read has a new time, but still belongs here.
             listed = await self.living(map(self.id_in, page.kvs))
             found |= {each.id: each for each in listed if period.has(moment_of(each.updated_us))}

@@ -12,14 +12,14 @@ from typing import NamedTuple, cast, get_args
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.filters import Selection, time_of
+from raftstate.models.base.list_reader import PAGE_ROWS, ListReader
 from raftstate.models.base.records import ListRow, id_component, now_ms
-from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack, unpack
 from raftstate.models.queue.stored.record import JobRecord, Status, lists_of, owner_hashes
 from raftstate.models.queue.stored.rows import JobRows, Listed
 
-_PAGE_ROWS = 100
+_KEYS_PER_PAGE = 1_000
 
 
 class Place(NamedTuple):
@@ -91,7 +91,7 @@ class Listing(NamedTuple):
     timeout: float | None
 
     async def jobs(self) -> AsyncIterator[Placed]:
-        """Yield the jobs. `limit` only sizes the first read; the caller stops."""
+        """Yield each job once; see `ListReader`. `limit` only sizes the first read; the caller stops."""
         spans = await self._spans()
         if not self.selection.newest_first:
             found = self._in_order(spans, self.after)
@@ -99,10 +99,13 @@ class Listing(NamedTuple):
             found = self._newest_by_keys(spans)
         else:
             found = self._newest_by_records(spans)
+        seen: set[str] = set()  # rows can move after a compaction, and within `together`
         async for place, job in found:
             is_parked_as_wanted = all((*each, job.created_ms) in lists_of(job) for each in self.parked)
             is_in_time = self.selection.period.has(time_of(job.created_ms))
-            if is_parked_as_wanted and is_in_time and fits(self.status, self.owner, job):
+            is_wanted = is_parked_as_wanted and is_in_time and fits(self.status, self.owner, job)
+            if is_wanted and job.id not in seen:
+                seen.add(job.id)
                 yield place, job
 
     async def _spans(self) -> list[_Span]:
@@ -118,20 +121,16 @@ class Listing(NamedTuple):
     @property
     def _first_page_size(self) -> int:
         """How many rows to read first. If those are not enough, a filter leaves jobs out."""
-        return min(self.limit or _PAGE_ROWS, _PAGE_ROWS)
+        return min(self.limit or PAGE_ROWS, PAGE_ROWS)
 
     async def _in_order(self, spans: list[_Span], after: Place | None) -> AsyncIterator[Placed]:
-        store, size = self.rows.store, self._first_page_size
+        reader = ListReader(self.rows.store, self.timeout)
         for number, (prefix, start, end) in enumerate(spans):
             if after is not None and number <= after.span:
                 start = max(start, prefix + after.rest + b"\x00") if number == after.span else end
-            while start < end:
-                page = await store.range(start, end, limit=size, skip_count=True, timeout=self.timeout)
-                for row, job in await self._read(page.kvs):
+            async for page in reader.pages(start, end, self._first_page_size):
+                for row, job in _with_rows(page.kvs, await self.rows.of_page(page, reader)):
                     yield Place(job.created_ms, number, row.key[len(prefix) :]), job
-                if not page.more:
-                    break
-                start, size = page.kvs[-1].key + b"\x00", _PAGE_ROWS
 
     async def _newest_by_records(self, spans: list[_Span]) -> AsyncIterator[Placed]:
         found = {place: job async for place, job in self._in_order(spans, None) if self._is_older(place)}
@@ -142,17 +141,20 @@ class Listing(NamedTuple):
         """Yield jobs newest first, by the time in their keys. No store reads backwards, so sort in memory."""
         places: dict[bytes, Place] = {}
         listed: list[Row] = []
+        reader = ListReader(self.rows.store, self.timeout)
         for number, (prefix, start, end) in enumerate(spans):
             if self.after is not None:
                 end = prefix + pack((self.after.created_ms + 1,))
-            async for row in scan(self.rows.store, start, end, keys_only=True, timeout=self.timeout):
+            pages = reader.pages(start, end, _KEYS_PER_PAGE, keys_only=True)
+            async for row in (row async for page in pages for row in page.kvs):
                 rest = row.key[len(prefix) :]
                 place = places[row.key] = Place(cast(int, unpack(rest)[0]), number, rest)
                 if self._is_older(place) and self.selection.period.has(time_of(place.created_ms)):
                     listed.append(row)
         listed.sort(key=lambda row: places[row.key].by_age)
-        for at, stop in pairwise([0, *range(self._first_page_size, len(listed), _PAGE_ROWS), len(listed)]):
-            for row, job in await self._read(listed[at:stop]):
+        for at, stop in pairwise([0, *range(self._first_page_size, len(listed), PAGE_ROWS), len(listed)]):
+            jobs = await self.rows.of(listed[at:stop], timeout=self.timeout, read_at=reader.revision)
+            for row, job in _with_rows(listed[at:stop], jobs):
                 yield places[row.key], job
 
     def _is_older(self, place: Place) -> bool:
@@ -162,8 +164,8 @@ class Listing(NamedTuple):
             place.by_age > after.by_age and unpack(place.rest)[-1] != unpack(after.rest)[-1]
         )
 
-    async def _read(self, page: Sequence[Row]) -> list[tuple[Row, JobRecord]]:
-        """Return the jobs of some rows, each with its row."""
-        by_id = {unpack(row.key)[-1]: row for row in page}
-        jobs = await self.rows.of(page, timeout=self.timeout)
-        return [(by_id[id_component(job.id, "job")], job) for job in jobs]
+
+def _with_rows(rows: Sequence[Row], jobs: list[JobRecord]) -> list[tuple[Row, JobRecord]]:
+    """Return the jobs of some list rows, each with its row."""
+    by_id = {unpack(row.key)[-1]: row for row in rows}
+    return [(by_id[id_component(job.id, "job")], job) for job in jobs]

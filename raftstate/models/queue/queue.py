@@ -192,6 +192,10 @@ class AsyncQueue(Generic[In, Out]):
 
         Waiting jobs come roughly in the order in which they will run, and ended ones newest first.
 
+        Each job comes once, even if its status changes meanwhile; those that are added meanwhile don't come.
+        The filters apply to a job as it is when it is read. If the store compacts its history during the
+        iteration, that goes on, but may miss a job whose status has changed.
+
         Args:
             status: only jobs with this status; None: all. "delayed": the waiting jobs that are not due yet.
             owner: only this owner's jobs, the oldest first.
@@ -203,7 +207,7 @@ class AsyncQueue(Generic[In, Out]):
             topic: only jobs that wait for a message of this topic, the oldest first.
             limit: how many to return at most; None: all.
             after: the `cursor` of the last job that you have, from a call with the same filters. A job whose
-                status changes between two pages may come twice, or not at all.
+                status changes between two calls may come twice, or not at all.
             timeout: seconds for each request to the store.
         """
         if status is not None:

@@ -8,6 +8,7 @@ from typing import cast
 
 import msgspec
 
+from raftstate.models.base.list_reader import ListReader
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import read_keys
 from raftstate.models.queue.stored.rows import WAITING, JobRows, Listed
@@ -19,7 +20,7 @@ _PAGES, _PAGE_ROWS = 10, 50
 
 
 class QueueStats(msgspec.Struct, frozen=True):
-    """The figures of a queue. They are read one after the other, so a job that moves may count twice.
+    """The figures of a queue. The counts are those of one moment, so each job counts once.
 
     `waiting`: jobs that wait for a worker or for their turn. `delayed`: those that are not due yet, retries
     included. `done`, `dead`, `cancelled`: those that are still kept. `oldest_s`: for how long a job that
@@ -41,17 +42,19 @@ class QueueStats(msgspec.Struct, frozen=True):
 
 async def stats_of(rows: JobRows, timeout: float | None) -> QueueStats:
     """Return the figures of a queue."""
+    reader = ListReader(rows.store, timeout)
 
     async def count(spans: list[tuple[bytes, bytes]]) -> int:
-        reads = (rows.store.range(*span, limit=1, keys_only=True, timeout=timeout) for span in spans)
+        reads = (reader.page(*span, 1, keys_only=True, skip_count=False) for span in spans)
         return sum(page.count for page in await asyncio.gather(*reads))
 
     spans = {status: rows.spans_of(status) for status in _COUNTED}
     # The delayed jobs are the end of the lists of waiting ones, so cut those lists short.
     not_due = {end: start for start, end in spans["delayed"]}
     spans["waiting"] = [(start, not_due.get(end, end)) for start, end in spans["waiting"]]
-    counts = await asyncio.gather(*map(count, [*spans.values(), [rows.live_workers]]))
-    waiting, delayed, running, done, dead, cancelled, schedules, workers = counts
+    workers = await count([rows.live_workers])  # the first read chooses the revision, so it goes alone
+    counts = await asyncio.gather(*map(count, spans.values()))
+    waiting, delayed, running, done, dead, cancelled, schedules = counts
     last = await rows.store.range(*rows.kept("done"), limit=_MEAN_OF, skip_count=True, timeout=timeout)
     took_s = [(job.ended_ms - job.started_ms) / 1_000 for job in await rows.of(last.kvs, timeout=timeout)]
     since_ms = min(await asyncio.gather(*(_oldest_ms(rows, name, timeout) for name in WAITING)))

@@ -106,12 +106,12 @@ class SessionRows(Expiring[SessionRecord]):
     async def living(self, owner: str | None) -> AsyncIterator[SessionRecord]:
         """Yield the sessions of an owner; None: all, those that end soonest first."""
         span = self.list_of(None if await is_moving(self.store, self.timeout) else owner)
-        seen: set[str] = set()  # a session that is used meanwhile moves down the list
+        is_empty = True
         async for record in self.listed(*span, timeout=self.timeout):
-            if not record.has_expired and record.id not in seen and owner in (None, record.owner):
-                seen.add(record.id)
+            if not record.has_expired and owner in (None, record.owner):
+                is_empty = False
                 yield record
-        if owner is not None and not seen:
+        if owner is not None and is_empty:
             await refuse_missing_keys(self.store, self.timeout)
 
     def removal(self, record: SessionRecord) -> Change:

@@ -16,7 +16,6 @@ from raftstate.models.agent.drawing import svg
 from raftstate.models.agent.rows import AgentRows, Table, list_of, status_of
 from raftstate.models.base.filters import microseconds
 from raftstate.models.base.log.rows import OPEN
-from raftstate.models.base.store import Row
 from raftstate.ui.arguments import Input
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
@@ -75,11 +74,7 @@ async def agents(
         whole if at is None else rows.key(*name, microseconds(at) // 1_000)
         for at, whole in zip(lists.period_of(since, until), rows.span(*name), strict=True)
     )
-
-    async def shown(row: Row) -> AgentStatus | None:
-        return next((status_of(each) for each in await rows.of([row]) if not each.has_expired), None)
-
-    found = await lists.page(visitor, [(start, end)], lists.rows_of(visitor.store), shown, after, limit)
+    found = await lists.page_of_records(visitor, rows, (start, end), status_of, after, limit)
     return Agents(found, await _states(visitor, rows, owner))
 
 

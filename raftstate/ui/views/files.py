@@ -9,8 +9,7 @@ import msgspec
 
 from raftstate.errors import NotFoundError
 from raftstate.models import FileInfo
-from raftstate.models.base.store import Row
-from raftstate.models.files.files import Files, info_of
+from raftstate.models.files.files import FileRecord, Files, info_of
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists
@@ -41,13 +40,12 @@ async def files(
     """List files by name."""
     stored, period = Files(visitor.store, None), lists.period_of(since, until)
 
-    async def shown(row: Row) -> FileInfo | None:
-        for each in (info_of(head) for head in await stored.heads.of([row]) if not head.has_expired):
-            if each.name.startswith(prefix) and owner in ("", each.owner) and period.has(each.changed_at):
-                return each
-        return None
+    def shown(head: FileRecord) -> FileInfo | None:
+        info = info_of(head)
+        fits = info.name.startswith(prefix) and owner in ("", info.owner) and period.has(info.changed_at)
+        return info if fits else None
 
-    return await lists.page(visitor, [stored.span(prefix)], lists.rows_of(visitor.store), shown, after, limit)
+    return await lists.page_of_records(visitor, stored.heads, stored.span(prefix), shown, after, limit)
 
 
 async def file(visitor: Visitor, *, name: Name) -> File:

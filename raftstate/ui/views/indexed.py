@@ -8,6 +8,7 @@ from typing import TypeVar
 from raftstate.models.base.filters import Period
 from raftstate.models.base.index.lists import Index
 from raftstate.models.base.index.rows import CLAIMED, IndexEntry, entry_in
+from raftstate.models.base.list_reader import ListReader
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import Element
 from raftstate.ui.logins import Visitor
@@ -53,12 +54,18 @@ async def page(
 
         return await lists.page(visitor, [by_name], lists.first_rows_of(store), show_by_name, after, limit)
     spans = [index.span(each, None if each == (CLAIMED,) else period) for each in listed]
+    reader, seen = ListReader(store), set[str]()
 
     async def show_from_index(row: Row) -> T | None:
         name = row.value.decode(errors="replace")
-        entry = await entry_of(name)
+        stored = await store.get(index.rows.entry_key(name))
+        entry = entry_in(stored)
         keys = index.rows.list_keys(entry)
         first = next((key for start, end in spans for key in keys if start <= key < end), None)
-        return await shown(name, entry) if row.key == first else None
+        has_moved = first is not None and stored is not None and stored.mod_revision > reader.revision
+        if name in seen or not (row.key == first or has_moved):
+            return None
+        seen.add(name)
+        return await shown(name, entry)
 
-    return await lists.page(visitor, spans, lists.rows_of(store), show_from_index, after, limit)
+    return await lists.page(visitor, spans, lists.rows_of(reader), show_from_index, after, limit)

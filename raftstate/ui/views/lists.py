@@ -17,7 +17,9 @@ from msgspec import Meta
 
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base.filters import MOMENT_FORMS, Period, parse_moment
+from raftstate.models.base.list_reader import ListReader
 from raftstate.models.base.names import names_in
+from raftstate.models.base.records import R, Records
 from raftstate.models.base.store import Row, Store, load_keys, refuse_missing_keys
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.protocol.escapes import escaped
@@ -121,6 +123,19 @@ async def page(
     return Page(items, damaged, None, looked, False)
 
 
+async def page_of_records(
+    visitor: Visitor, rows: Records[R], span: Span, line: Callable[[R], T | None], after: str, limit: int
+) -> Page[T]:
+    """Return a page of the unexpired records in a span. `line` converts one, or returns None to skip it."""
+    reader = ListReader(visitor.store)
+
+    async def shown(row: Row) -> T | None:
+        found = (each for each in await rows.of([row], read_at=reader.revision) if not each.has_expired)
+        return next((line(each) for each in found if rows.is_within(each, *span)), None)
+
+    return await page(visitor, [span], rows_of(reader), shown, after, limit)
+
+
 async def _read_spans(
     visitor: Visitor, spans: Sequence[Span], source: Source[S], after: str
 ) -> AsyncGenerator[tuple[S, str]]:
@@ -143,17 +158,13 @@ def _parse_cursor(after: str) -> tuple[int, bytes]:
         ) from None
 
 
-def rows_of(store: Store) -> Source[Row]:
+def rows_of(reader: ListReader) -> Source[Row]:
     """Return the source of a list that has one row for each thing."""
 
     async def rows(start: bytes, end: bytes) -> AsyncGenerator[tuple[Row, bytes]]:
-        more = True
-        while more:
-            found = await store.range(start, end, limit=_ROWS_AT_ONCE, skip_count=True)
+        async for found in reader.pages(start, end):
             for row in found.kvs:
-                start = row.key + b"\x00"
-                yield row, start
-            more = found.more
+                yield row, row.key + b"\x00"
 
     return rows
 

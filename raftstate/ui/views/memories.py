@@ -81,20 +81,16 @@ async def memory(
     rows, wanted = MemoryRows(visitor.store, owner, None), words.casefold().split()
 
     # Not by `search`: the first one reads all memories of the owner.
-    def fits(record: MemoryRecord) -> bool:
-        return not record.has_expired and all(word in record.searched.casefold() for word in wanted)
-
-    async def shown(row: Row) -> MemoryLine | None:
-        for record in filter(fits, await rows.of([row])):
-            decision = record.because, record.result, record.score
-            updated_at = moment_of(record.updated_us)
-            return MemoryLine(record.id, record.kind, record.text, *decision, record.times, updated_at)
-        return None
+    def shown(record: MemoryRecord) -> MemoryLine | None:
+        if not all(word in record.searched.casefold() for word in wanted):
+            return None
+        decision, updated_at = (record.because, record.result, record.score), moment_of(record.updated_us)
+        return MemoryLine(record.id, record.kind, record.text, *decision, record.times, updated_at)
 
     await lists.prepare_owner(visitor, owner)
     await rows.find_place()
-    spans = [rows.list_of(kind or None, lists.period_of(since, until))]
-    return await lists.page(visitor, spans, lists.rows_of(visitor.store), shown, after, limit)
+    span = rows.list_of(kind or None, lists.period_of(since, until))
+    return await lists.page_of_records(visitor, rows, span, shown, after, limit)
 
 
 async def remembered(visitor: Visitor, *, owner: Name, id: Name) -> Remembered:

@@ -23,11 +23,10 @@ from raftstate.models.base.change import Change, commit
 from raftstate.models.base.expiring import Expiring
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.records import ListRow, Record, id_component, now_ms
-from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import Element
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
-from raftstate.ui.views.lists import LIMIT, After, Limit, Page, named, page, rows_of
+from raftstate.ui.views.lists import LIMIT, After, Limit, Page, named, page_of_records
 
 KEYS = named("ui note")
 _KEEP_MS = 90 * 86_400_000
@@ -152,9 +151,4 @@ def span_about(visitor: Visitor, subject: Subject) -> Span:
 
 
 async def _page(visitor: Visitor, span: Span, after: str, limit: int) -> Page[Note]:
-    rows = _Rows(visitor)
-
-    async def shown(row: Row) -> Note | None:
-        return next((each.shown() for each in await rows.of([row]) if not each.has_expired), None)
-
-    return await page(visitor, [span], rows_of(visitor.store), shown, after, limit)
+    return await page_of_records(visitor, _Rows(visitor), span, _Stored.shown, after, limit)

@@ -12,6 +12,7 @@ from msgspec import Meta
 from raftstate.errors import ConflictError
 from raftstate.models import QueueLimits, QueueStats, Wait
 from raftstate.models.base.filters import time_of
+from raftstate.models.base.list_reader import ListReader
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.queue.diagnosis.dead import DeadGroup, dead_groups
@@ -111,11 +112,11 @@ async def jobs(
 
     With `owner` or `waiting_for`, the oldest of each queue come first.
     """
-    period = lists.period_of(since, until)
+    period, reader = lists.period_of(since, until), ListReader(visitor.store)
 
     async def shown(row: Row) -> JobLine | None:
         name = _queue_of(row)
-        for job in await JobRows(visitor.store, name).of([row], strict=True):
+        for job in await JobRows(visitor.store, name).of([row], read_at=reader.revision, strict=True):
             line = _line(name, job)
             fits = status in (None, job.status) and group in ("", job.group) and owner in ("", job.owner)
             wait_fits = waiting_for is None or ("parked", waiting_for, job.created_ms) in lists_of(job)
@@ -125,7 +126,7 @@ async def jobs(
 
     async def listed() -> Page[JobLine]:
         spans = await _spans(visitor, queue, status, owner, waiting_for)
-        return await lists.page(visitor, spans, lists.rows_of(visitor.store), shown, after, limit)
+        return await lists.page(visitor, spans, lists.rows_of(reader), shown, after, limit)
 
     async def figures() -> Queue | None:
         return await _queue(visitor, queue) if queue else None

@@ -9,7 +9,6 @@ import msgspec
 
 from raftstate.errors import NotFoundError
 from raftstate.models.base.filters import time_of
-from raftstate.models.base.store import Row
 from raftstate.models.web_session.rows import SessionRecord, SessionRows
 from raftstate.models.web_session.web_session import by_handle
 from raftstate.ui.logins import Visitor
@@ -50,13 +49,12 @@ async def sessions(
     """List web sessions. Without an owner, those that end soonest come first."""
     rows, period = SessionRows(visitor.store, None), lists.period_of(since, until)
 
-    async def shown(row: Row) -> SessionLine | None:
-        found = (_line(record) for record in await rows.of([row]) if not record.has_expired)
-        return next((line for line in found if period.has(line.used_at)), None)
+    def shown(record: SessionRecord) -> SessionLine | None:
+        line = _line(record)
+        return line if period.has(line.used_at) else None
 
     await lists.prepare_owner(visitor, owner)
-    spans = [rows.list_of(owner or None)]
-    return await lists.page(visitor, spans, lists.rows_of(visitor.store), shown, after, limit)
+    return await lists.page_of_records(visitor, rows, rows.list_of(owner or None), shown, after, limit)
 
 
 async def session(visitor: Visitor, *, handle: Name) -> Session:

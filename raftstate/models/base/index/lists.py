@@ -27,6 +27,7 @@ from raftstate.models.base.change import Change
 from raftstate.models.base.filters import Period, microseconds
 from raftstate.models.base.index.rows import CHECKED, DUE, ENTRY, IndexEntry, IndexRows, entry_in, id_of
 from raftstate.models.base.index.things import Indexed
+from raftstate.models.base.list_reader import PAGE_ROWS, ListReader
 from raftstate.models.base.middleware import send
 from raftstate.models.base.names import as_async, map_in_batches, names_in
 from raftstate.models.base.scan import scan
@@ -41,7 +42,6 @@ log = hiding_logger("raftstate.models.index")
 SMALL_KEYS_MAX = 2_000
 """The most keys that a store can have and count as small. Checking them takes only a few requests."""
 DAY_MS = 86_400_000
-_PAGE_ROWS = 100
 
 
 class Checked(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -117,21 +117,15 @@ class Index:
         return start, end
 
     async def entries(
-        self, name: tuple[Element, ...], period: Period | None = None, first_page: int = _PAGE_ROWS
+        self, name: tuple[Element, ...], period: Period | None = None, first_page: int = PAGE_ROWS
     ) -> AsyncGenerator[list[IndexEntry]]:
         """Yield the entries of a list, in pages. `period`: of a list by time, which has the newest first."""
-        start, end = self.span(name, period)
         seen: set[str] = set()
-        limit = min(first_page, _PAGE_ROWS)
-        while start < end:
-            page = await self._store.range(start, end, limit=limit, skip_count=True)
+        async for page in ListReader(self._store).pages(*self.span(name, period), min(first_page, PAGE_ROWS)):
             found = filter(None, await asyncio.gather(*map(self._entry_of, page.kvs)))
             new = {entry.name: entry for entry in found if entry.name not in seen}
             seen.update(new)
             yield [*new.values()]
-            if not page.more:
-                return
-            start, limit = page.kvs[-1].key + b"\x00", _PAGE_ROWS
 
     async def _entry_of(self, row: Row) -> IndexEntry | None:
         """Return the entry that a list row refers to. None: the row is stale, and is deleted."""

@@ -222,16 +222,16 @@ class JobRows(Records[JobRecord]):
     # ---- list rows that don't match their jobs' records
 
     async def of(
-        self, rows: Sequence[Row], *, timeout: float | None = None, strict: bool = False
+        self, rows: Sequence[Row], *, timeout: float | None = None, read_at: int = 0, strict: bool = False
     ) -> list[JobRecord]:
         """See `Records.of`. Jobs that can't be read are logged and left out; with `strict`, they raise."""
         try:
-            return await super().of(rows, timeout=timeout)
+            return await super().of(rows, timeout=timeout, read_at=read_at)
         except DataLossError as error:
             if strict:
                 raise
             if len(rows) > 1:
-                return [job for row in rows for job in await self.of([row], timeout=timeout)]
+                return [job for row in rows for job in await self.of([row], timeout=timeout, read_at=read_at)]
             log.error(
                 "queue %r: job %.200r is left out: %s", self.name, self.elements(rows[0].key)[-1], error
             )
