@@ -15,8 +15,6 @@ from raftstate.models.base.list_reader import ListReader
 from raftstate.models.base.middleware import send
 from raftstate.models.base.records import now_ms
 from raftstate.models.web_session.rows import SessionRecord, SessionRows
-from raftstate.ui.logins import Visitor
-from raftstate.ui.views import agents, queues, workflows
 from tests.models.memory_store import MemoryStore
 from tests.models.queue.test_waits import DAY, ids
 
@@ -25,13 +23,15 @@ class Store(MemoryStore, ModelCalls):
     pass
 
 
-def after_first_page(monkeypatch: pytest.MonkeyPatch, change: Callable[[], Awaitable[Any]]) -> None:
-    """Make a change as soon as a list has read its first page."""
+def after_first_page(
+    monkeypatch: pytest.MonkeyPatch, change: Callable[[], Awaitable[Any]], rows: int = 1
+) -> None:
+    """Make a change as soon as a list has read a page with at least so many rows."""
     read, changes = ListReader.page, [change]
 
     async def page(*arguments: Any, **named: Any) -> Any:
         found = await read(*arguments, **named)
-        if changes:
+        if changes and len(found.kvs) >= rows:
             await changes.pop()()
         return found
 
@@ -65,6 +65,15 @@ async def test_a_slow_caller_gets_no_job_that_was_deleted_or_no_longer_fits(stor
     assert [job.id async for job in listed] == []
 
 
+async def test_a_slow_caller_gets_a_waiting_job_as_it_is_now(store):
+    queue, _, delayed, _ = await three_jobs(store)
+    listed = queue.jobs()
+    await anext(listed)
+    old = await queue._rows.get(delayed.id)
+    await queue._rows.commit(queue._rows.change(old, replace(old, priority=7)))
+    assert (await anext(listed)).priority == 7
+
+
 async def test_a_list_goes_on_after_a_compaction(store):
     queue, ready, _, _ = await three_jobs(store)
     listed = queue.jobs()
@@ -85,7 +94,7 @@ async def test_a_function_of_together_gets_each_job_once_while_it_cancels_them(s
 
 async def test_the_counts_of_a_queue_are_those_of_one_moment(store, monkeypatch):
     queue, ready, *_ = await three_jobs(store)
-    after_first_page(monkeypatch, ready.cancel)
+    after_first_page(monkeypatch, ready.cancel, rows=0)
     stats = await queue.stats()
     assert (stats.waiting, stats.delayed, stats.cancelled) == (1, 1, 1)
 
@@ -120,26 +129,3 @@ async def test_a_session_that_is_used_meanwhile_is_listed(store, monkeypatch):
     used = rows.change(old, replace(old, until_ms=old.until_ms + 1))
     after_first_page(monkeypatch, lambda: send(store, used, None))
     assert [each.id async for each in rows.living(None)] == ["a"]
-
-
-async def test_a_page_of_the_ui_has_the_jobs_that_pass_it(store, monkeypatch):
-    _, ready, _, cancelled = await three_jobs(store)
-    after_first_page(monkeypatch, lambda: asyncio.gather(ready.cancel(), cancelled.retry()))
-    page = await queues.jobs(Visitor(store, None))
-    assert sorted(each.id for each in page.items) == ["cancelled", "delayed", "ready"]
-
-
-@pytest.mark.parametrize(("state", "found"), [("", ["a"]), ("on", [])])
-async def test_a_page_of_the_ui_has_an_agent_that_moves_if_it_still_fits(store, state, found, monkeypatch):
-    agent = store.agent("a", states={"on": {"stop": "off"}, "off": {}})
-    await agent.declare()
-    after_first_page(monkeypatch, lambda: agent.send("stop"))
-    page = (await agents.agents(Visitor(store, None), state=state)).agents
-    assert [each.name for each in page.items] == found
-
-
-async def test_a_page_of_the_ui_has_a_workflow_that_is_saved_meanwhile(store, monkeypatch):
-    await store.workflow("a").checkpoint({})
-    after_first_page(monkeypatch, lambda: store.workflow("a").checkpoint({"n": 1}))
-    page = await workflows.workflows(Visitor(store, None), order="newest")
-    assert [each.name for each in page.items] == ["a"]

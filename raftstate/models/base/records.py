@@ -176,8 +176,12 @@ class Records(Generic[R]):
     async def of_page(self, page: RangeResult, reader: ListReader) -> list[R]:
         """Return the records of a reader's last page as they are now, wherever they have moved."""
         rows = page.kvs
-        if page.revision != reader.revision:  # the copies in the rows may be outdated
-            rows = tuple(msgspec.structs.replace(row, value=b"") for row in rows)
+        if page.revision != reader.revision and rows and rows[0].value:
+            # The copies may be outdated. One more range is much cheaper than a read of each record.
+            span = rows[0].key, rows[-1].key + b"\x00"
+            again = await self._store.range(*span, limit=len(rows), skip_count=True, timeout=reader.timeout)
+            current = {row.key: row for row in again.kvs}
+            rows = tuple(current.get(row.key) or msgspec.structs.replace(row, value=b"") for row in rows)
         return await self.of(rows, timeout=reader.timeout, read_at=reader.revision)
 
     def is_within(self, record: R, start: bytes, end: bytes) -> bool:
