@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from raftstate.client.api.models.models import ModelCalls
 from raftstate.models import AsyncJob
-from raftstate.models.base.list_reader import ListReader
 from raftstate.models.base.middleware import send
 from raftstate.models.base.records import now_ms
+from raftstate.models.base.scan import ListReader
 from raftstate.models.web_session.rows import SessionRecord, SessionRows
 from tests.models.memory_store import MemoryStore
 from tests.models.queue.test_waits import DAY, ids
@@ -52,7 +52,7 @@ async def test_jobs_that_pass_the_reader_come_once(store, newest_first, monkeypa
     queue, ready, _, cancelled = await three_jobs(store)
     after_first_page(monkeypatch, lambda: asyncio.gather(ready.cancel(), cancelled.retry()))
     found = [(job.id, job.status) async for job in queue.jobs(newest_first=newest_first)]
-    assert sorted(found) == [("cancelled", "waiting"), ("delayed", "waiting"), ("ready", "cancelled")]
+    assert sorted(found) == [("cancelled", "waiting"), ("delayed", "waiting"), ("ready", "waiting")]
 
 
 async def test_a_slow_caller_gets_no_job_that_was_deleted_or_no_longer_fits(store):

@@ -11,6 +11,11 @@ from raftstate.ui.views import agents, queues, workflows
 from tests.models.test_lists_once import after_first_page, three_jobs
 
 
+@pytest.fixture
+def url(tmp_path) -> str:
+    return f"sqlite:///{tmp_path / 'store.db'}"
+
+
 async def test_a_page_has_the_jobs_that_pass_it(store, monkeypatch):
     _, ready, _, cancelled = await three_jobs(store)
     after_first_page(monkeypatch, lambda: asyncio.gather(ready.cancel(), cancelled.retry()))

@@ -21,7 +21,7 @@ import msgspec
 
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import Change
-from raftstate.models.base.list_reader import ListReader
+from raftstate.models.base.scan import ListReader
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack, unpack
 from raftstate.models.codec.codec import decode_row, encode_row

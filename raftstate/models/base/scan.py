@@ -6,13 +6,18 @@ A delete blocks all other requests to the store while it runs. So large ranges a
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
+from contextlib import suppress
+from functools import partial
 
+from raftstate.errors import OutOfRangeError
 from raftstate.models.base.change import claim_ended
 from raftstate.models.base.store import Row, Store
 from raftstate.protocol.operations import Delete
 from raftstate.protocol.types import RangeResult
 
 _ROWS_PER_PAGE = 1_000
+PAGE_ROWS = 100
+"""The size of a list's page. Each row may take a further read."""
 DELETED_KEYS_MAX = 1_000
 """How many keys to delete in one step. They take up to 25 ms."""
 
@@ -71,6 +76,45 @@ async def scan_pages(
         if not page.more:
             return
         start = page.kvs[-1].key + b"\x00"
+
+
+class ListReader:
+    """Reads the rows of lists at the `revision` of its first read, so that a listing shows each thing once.
+
+    A write can move a thing's row within a list, or to another list. If each page had its own revision, the
+    row could pass the reader. If the revision is compacted, the reader goes on at the newest.
+
+    The rows only decide which things a listing looks at, and in which order. It reads the things as they are
+    now, and filters those. So a slow caller gets nothing that was deleted long ago, and no old status.
+
+    Within `together`, it also sees what the function has written since. `timeout` is for each request.
+    """
+
+    def __init__(self, store: Store, timeout: float | None = None) -> None:
+        self._store = store
+        self.timeout = timeout
+        self.revision = 0
+
+    async def page(
+        self, start: bytes, end: bytes, limit: int, *, keys_only: bool = False, skip_count: bool = True
+    ) -> RangeResult:
+        """Return the first rows of [start, end); see `Store.range`. Its `revision` is the store's newest."""
+        read = partial(self._store.range, limit=limit, keys_only=keys_only, skip_count=skip_count)
+        if self.revision:
+            with suppress(OutOfRangeError):
+                return await read(start, end, revision=self.revision, timeout=self.timeout)
+        page = await read(start, end, timeout=self.timeout)
+        self.revision = page.revision
+        return page
+
+    async def pages(
+        self, start: bytes, end: bytes, size: int = PAGE_ROWS, *, keys_only: bool = False
+    ) -> AsyncGenerator[RangeResult]:
+        """Yield [start, end) in pages of `size` rows. Only the first asks for fewer than `PAGE_ROWS`."""
+        while start < end:
+            page = await self.page(start, end, size, keys_only=keys_only)
+            yield page
+            start, size = page.kvs[-1].key + b"\x00" if page.more else end, max(size, PAGE_ROWS)
 
 
 async def read_keys(

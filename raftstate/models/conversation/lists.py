@@ -12,10 +12,9 @@ import msgspec
 from raftstate.errors import ConflictError
 from raftstate.models.base.arguments import check_whole, owner_component
 from raftstate.models.base.filters import Period, Selection, microseconds, moment_of
-from raftstate.models.base.list_reader import PAGE_ROWS, ListReader
 from raftstate.models.base.log.rows import OPEN, LogHead
 from raftstate.models.base.names import map_in_batches, names
-from raftstate.models.base.scan import scan
+from raftstate.models.base.scan import PAGE_ROWS, ListReader, scan
 from raftstate.models.base.store import Row, Store, is_moving, refuse_missing_keys
 from raftstate.models.base.ttl import clear_all
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack

@@ -34,10 +34,9 @@ from msgspec.structs import replace
 from raftstate.models.base.arguments import owner_component, plain_owner, text_component
 from raftstate.models.base.change import Change
 from raftstate.models.base.filters import Period, microseconds, moment_of
-from raftstate.models.base.list_reader import ListReader
 from raftstate.models.base.names import map_in_batches, names
 from raftstate.models.base.records import ListRow, Record, Records, id_component
-from raftstate.models.base.scan import scan
+from raftstate.models.base.scan import ListReader, scan
 from raftstate.models.base.store import Row, Store, is_moving, refuse_missing_keys
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec import codec

@@ -12,8 +12,8 @@ from typing import NamedTuple, cast, get_args
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.filters import Selection, time_of
-from raftstate.models.base.list_reader import PAGE_ROWS, ListReader
 from raftstate.models.base.records import ListRow, id_component, now_ms
+from raftstate.models.base.scan import PAGE_ROWS, ListReader
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack, unpack
 from raftstate.models.queue.stored.record import JobRecord, Status, lists_of, owner_hashes

@@ -8,9 +8,8 @@ from typing import cast
 
 import msgspec
 
-from raftstate.models.base.list_reader import ListReader
 from raftstate.models.base.records import now_ms
-from raftstate.models.base.scan import read_keys
+from raftstate.models.base.scan import ListReader, read_keys
 from raftstate.models.queue.stored.rows import WAITING, JobRows, Listed
 
 _COUNTED: tuple[Listed, ...] = ("waiting", "delayed", "running", "done", "dead", "cancelled", "scheduled")

@@ -8,7 +8,7 @@ from typing import TypeVar
 from raftstate.models.base.filters import Period
 from raftstate.models.base.index.lists import Index
 from raftstate.models.base.index.rows import CLAIMED, IndexEntry, entry_in
-from raftstate.models.base.list_reader import ListReader
+from raftstate.models.base.scan import ListReader
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import Element
 from raftstate.ui.logins import Visitor

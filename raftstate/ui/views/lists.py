@@ -17,9 +17,9 @@ from msgspec import Meta
 
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base.filters import MOMENT_FORMS, Period, parse_moment
-from raftstate.models.base.list_reader import ListReader
 from raftstate.models.base.names import names_in
 from raftstate.models.base.records import R, Records
+from raftstate.models.base.scan import ListReader
 from raftstate.models.base.store import Row, Store, load_keys, refuse_missing_keys
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.protocol.escapes import escaped

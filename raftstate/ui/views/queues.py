@@ -12,7 +12,7 @@ from msgspec import Meta
 from raftstate.errors import ConflictError
 from raftstate.models import QueueLimits, QueueStats, Wait
 from raftstate.models.base.filters import time_of
-from raftstate.models.base.list_reader import ListReader
+from raftstate.models.base.scan import ListReader
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.queue.diagnosis.dead import DeadGroup, dead_groups

@@ -27,10 +27,9 @@ from raftstate.models.base.change import Change
 from raftstate.models.base.filters import Period, microseconds
 from raftstate.models.base.index.rows import CHECKED, DUE, ENTRY, IndexEntry, IndexRows, entry_in, id_of
 from raftstate.models.base.index.things import Indexed
-from raftstate.models.base.list_reader import PAGE_ROWS, ListReader
 from raftstate.models.base.middleware import send
 from raftstate.models.base.names import as_async, map_in_batches, names_in
-from raftstate.models.base.scan import scan
+from raftstate.models.base.scan import PAGE_ROWS, ListReader, scan
 from raftstate.models.base.store import Row, Store, is_moving, load_keys
 from raftstate.models.base.ttl import clear_all
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
