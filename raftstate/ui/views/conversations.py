@@ -13,6 +13,7 @@ from raftstate.errors import ConflictError, NotFoundError
 from raftstate.models import Message, Part
 from raftstate.models.base.arguments import owner_component
 from raftstate.models.base.log.rows import OPEN, LogHead
+from raftstate.models.base.scan import ListReader
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
@@ -75,9 +76,10 @@ async def conversations(
     period, store = lists.period_of(since, until), visitor.store
     if owner and not waiting:
         await lists.prepare_owner(visitor, owner)
-        span, source = lists.named(RECENT, owner_component(owner, "conversation", store)), lists.rows_of
+        span = lists.named(RECENT, owner_component(owner, "conversation", store))
+        source = lists.rows_of(ListReader(store))
     else:
-        span, source = lists.named(PENDING if waiting else LOG, prefix=prefix), lists.first_rows_of
+        span, source = lists.named(PENDING if waiting else LOG, prefix=prefix), lists.first_rows_of(store)
 
     async def shown(row: Row) -> ConversationLine | None:
         name = await _name_in(visitor, row)
@@ -92,7 +94,7 @@ async def conversations(
             return None
         return ConversationLine(name, details.title, its_owner, details.assigned, len(pending), last[0])
 
-    return await lists.page(visitor, [span], source(store), shown, after, limit)
+    return await lists.page(visitor, [span], source, shown, after, limit)
 
 
 async def _name_in(visitor: Visitor, row: Row) -> str | None:
