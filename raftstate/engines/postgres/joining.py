@@ -287,6 +287,10 @@ class Joined:
         _, is_added = await self._run_function("add_pending", message, lock=self._lock_sql())
         if is_added is None and len(added.commands) > count:
             return False
+        if is_added is None and not written:  # immediate triggers have already run the earlier commands
+            raw_connection, reply = await self._run_function("joined")
+            self._apply_state(raw_connection, msgspec.json.decode(reply, type=_State))
+            return False
         if is_added is None:  # it could overwrite the writes of that one
             raise FailedPreconditionError(
                 "this call of together() has not seen another one in the same transaction; nothing was added."

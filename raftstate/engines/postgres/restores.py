@@ -15,6 +15,9 @@ HALF_RESTORED = -1
 REFUSAL = "the store is half restored: it lacks primary keys or enabled triggers; let the restore finish"
 _KEYED_TABLES = ("meta", "past_epochs", "log", "keys", "leases", "sessions", "pending")
 """A parallel restore may add the triggers early, but it adds a table's primary key only after its rows."""
+_FIRES = """tgname in ('run_pending', 'run_pending_last')
+    and (tgenabled = 'A' or tgenabled = 'O' and current_setting('session_replication_role') <> 'replica')"""
+"""Whether a trigger is ours, and fires in this session. A plain `enable trigger` undoes `enable always`."""
 
 
 def mark_sql(schema: str) -> str:
@@ -27,8 +30,7 @@ def mark_sql(schema: str) -> str:
         select coalesce((
             select max(t.oid::int8) filter (where tgname = 'run_pending_last')
             from pg_trigger t join pg_class c on c.oid = tgrelid
-            where relnamespace = {namespace} and relname = 'pending'
-                and tgname in ('run_pending', 'run_pending_last') and tgenabled in ('A', 'O')
+            where relnamespace = {namespace} and relname = 'pending' and {_FIRES}
             having count(*) = 2 and {len(_KEYED_TABLES)} = (
                 select count(*) from pg_class k join pg_index on indrelid = k.oid
                 where k.relnamespace = {namespace} and k.relname in {_KEYED_TABLES} and indisprimary
@@ -52,6 +54,7 @@ def guarded_select_sql(mark: int, call: str, lock: str = "") -> str:
 
     `lock`: a condition that keeps the triggers from being dropped. If it fails, the value is false.
     """
-    is_enabled = f"exists (select from pg_trigger where oid = '{mark}' and tgenabled in ('A', 'O'))"
+    table = f"(select tgrelid from pg_trigger where oid = '{mark}')"
+    is_enabled = f"2 = (select count(*) from pg_trigger where tgrelid = {table} and {_FIRES})"
     locking = f"when not {lock} then false" if lock else ""
     return f"select case {locking} when {has_mark_sql(mark)} and {is_enabled} then {call} end"

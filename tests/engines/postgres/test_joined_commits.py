@@ -55,6 +55,12 @@ def test_reads_guard_a_commit_without_writes(client, first, key_count):
     assert client.range(prefix="k").revision == revision
 
 
+def test_many_reads_need_no_deferred_triggers(client, first):
+    first.execute("set constraints all immediate")
+    assert not any(client.together(lambda t: [t.get(f"k{n}") for n in range(501)], connection=first))
+    first.commit()
+
+
 def test_a_read_only_transaction_is_not_guarded(client, first):
     first.read_only = True
     assert client.together(lambda t: t.get("a"), connection=first) is None

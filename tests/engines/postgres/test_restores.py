@@ -91,12 +91,29 @@ def test_a_half_restored_schema_is_not_upgraded(
     assert postgres.sql(schemas.has_version_sql(schema)) == [(0,)]
 
 
-async def test_an_add_that_waits_behind_the_drop_of_a_trigger_is_refused(
-    postgres: PostgresServer, schema: str, store: raftstate.AsyncClient
+@pytest.mark.parametrize(
+    "step", ["disable trigger run_pending", "enable trigger run_pending", "enable trigger run_pending_last"]
+)
+def test_no_call_joins_a_session_in_which_a_trigger_would_not_fire(
+    postgres: PostgresServer, schema: str, sync_store: raftstate.Client, step: str
+) -> None:
+    sync_store.put("a", b"")
+    postgres.sql(f"alter table {schema}.pending {step}")  # a plain `enable` undoes `enable always`
+    with psycopg.connect(postgres.admin_url, dbname="app") as app:
+        app.execute("set session_replication_role = replica")
+        with pytest.raises(raftstate.NoLeaderError, match="enabled triggers"):
+            sync_store.together(lambda t: pytest.fail("the function has run"), connection=app)
+
+
+@pytest.mark.parametrize(
+    "step", ["drop trigger run_pending_last on {}.pending", "alter table {}.pending disable trigger user"]
+)
+async def test_an_add_that_waits_behind_the_end_of_a_trigger_is_refused(
+    postgres: PostgresServer, schema: str, store: raftstate.AsyncClient, step: str
 ) -> None:
     async def drop_and_add(t: raftstate.AsyncClient) -> None:
         await t.put("a", b"")
-        await restore.execute(f"drop trigger run_pending_last on {schema}.pending")
+        await restore.execute(step.format(schema))
         is_dropped.set()
 
     await store.put("a", b"")

@@ -67,6 +67,9 @@ end $$;
 
 -- Adds a command, and returns true. Returns null if another one has taken its `place`: it has not seen that one.
 -- Returns false if the table is locked. Clients of version 1 send no `timeout_ms`, and wait instead.
+--
+-- It also returns null if the triggers would not fire. The client's own check can't see what happens while it waits for
+-- the lock, because that check uses the snapshot from before.
 create or replace function raftstate.add_pending(message text) returns bool language plpgsql
 set enable_seqscan = off set enable_sort = off set jit = off as $$
 declare
@@ -82,7 +85,11 @@ begin
     insert into raftstate.pending (place, request) select (given ->> 'place')::int, given
     where (given ->> 'place')::int = coalesce((
         select place + 1 from raftstate.pending where transaction_id = pg_current_xact_id() order by place desc limit 1
-    ), 0);
+    ), 0) and 2 = (
+        select count(*) from pg_trigger
+        where tgrelid = 'raftstate.pending'::regclass and tgname in ('run_pending', 'run_pending_last')
+            and (tgenabled = 'A' or tgenabled = 'O' and current_setting('session_replication_role') <> 'replica')
+    );
     return nullif(found, false);
 end $$;
 
