@@ -82,7 +82,8 @@ def _findings(connection: Any, url: PostgresUrl) -> Iterator[Finding]:
         yield failed("postgres", f"{where} has no store, and this role may not make one", rights_advice(name))
         return
     if int(select(connection, restores.mark_sql(name), LONG_ANSWER_S)) == restores.HALF_RESTORED:
-        yield failed("postgres", f"{where}: {restores.REFUSAL}", "if the restore has failed, run it again")
+        advice = "let the restore finish. If it has failed, drop the database, and restore it anew"
+        yield failed("postgres", f"{where}: {restores.REFUSAL}", advice)
         return
     version = schema.version_of(connection, name)
     if not version:
