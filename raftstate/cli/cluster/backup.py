@@ -19,7 +19,7 @@ from raftstate.admin.backup.locations import Files, NoRoomError, open_place
 from raftstate.admin.backup.reader import time_text, verify
 from raftstate.admin.backup.status_notes import note_failure
 from raftstate.admin.backup.writer import STORE_S, PlaceInUseError, Progress, begin_backup
-from raftstate.admin.looking import require_store
+from raftstate.admin.looking import allow_making, require_store
 from raftstate.cli import EXIT_INTERRUPTED
 from raftstate.cli._shared.common import (
     ProgressPrinter,
@@ -141,6 +141,7 @@ async def _note_failure(to: str, options: ClusterOptions, error: Exception) -> N
     for each in _STOP_SIGNALS:
         asyncio.get_running_loop().remove_signal_handler(each)  # the backup that they would cancel is over
     async with connect_async(options.url, timeout=options.timeout, keys=False) as client:
+        allow_making(client, False)  # the store may be gone, and a new one would be in the way of a restore
         await note_failure(client, to, error)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +14,7 @@ from raftstate.admin.doctor import postgres as doctor
 from raftstate.admin.doctor.finding import Verdict
 from raftstate.client.connection.url import parse_url
 from raftstate.engines.postgres import schema as schemas
+from tests.support.commands import Run
 from tests.support.postgres_server import ON_POSTGRES, PostgresServer
 from tests.support.waiting import until
 
@@ -178,3 +180,21 @@ def test_an_open_connection_writes_nothing_after_the_first_step_of_a_restore(
     postgres.sql(f"drop trigger run_pending_last on {schema}.pending")
     until_refused(partial(sync_store.put, "b", b""), "half restored")
     assert postgres.sql(f"select key from {schema}.keys") == [(b"a",)]
+
+
+def test_a_backup_that_fails_during_a_restore_makes_no_store(
+    run: Run,
+    postgres: PostgresServer,
+    url: str,
+    schema: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def lose_store(*arguments: object, **options: object) -> None:
+        postgres.sql(f"drop schema {schema} cascade")
+        raise raftstate.WrongClusterError("this client's store is gone")
+
+    postgres.sql(schemas.script(schema))
+    monkeypatch.setattr("raftstate.cli.cluster.backup._run_backups", lose_store)
+    assert run("backup", str(tmp_path / "backup"), "--url", url).code
+    assert postgres.sql("select to_regnamespace(%s)", schema) == [(None,)]
