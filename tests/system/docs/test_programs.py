@@ -139,7 +139,9 @@ def test_the_programs_on_conversations_can_share_a_store_and_run_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    programs = [program for program in PROGRAMS if "store.conversation(" in program.text]
+    programs = [
+        each for each in PROGRAMS if "store.conversation(" in each.text and not needs_a_framework(each)
+    ]
     assert len(programs) > 1
     for program in programs * 2:
         exec(
