@@ -128,7 +128,8 @@ def _for_typer(command: Any) -> Any:
     options_class = parameters.pop("options").annotation if "options" in parameters else None
     hints = {} if options_class is None else get_type_hints(options_class, include_extras=True)
     shared = {} if options_class is None else inspect.signature(options_class).parameters
-    parameters |= {name: each.replace(annotation=hints[name]) for name, each in shared.items()}
+    for name, each in shared.items():
+        parameters[name] = each.replace(annotation=_option(each.replace(annotation=hints[name]), None))
 
     @wraps(command)
     def run(**given: Any) -> None:
@@ -151,9 +152,10 @@ def _option(parameter: inspect.Parameter, help: str | None) -> Any:
     if info is None:
         flag = [f"--{parameter.name.replace('_', '-')}"] if kind is bool else []
         info = typer.Argument() if parameter.default is parameter.empty else typer.Option(*flag)
-    if help is not None:
-        info = copy(info)  # parameters may share one annotation
-        info.help = help
+    info = copy(info)  # parameters may share one annotation
+    info.help = help or info.help
+    if kind is bool:
+        info.metavar = ""  # Typer would show <bool>, as if the flag took a value
     return Annotated[kind, info]
 
 

@@ -42,6 +42,24 @@ def test_a_new_embedded_store_in_an_empty_folder_is_reported(run: Run, tmp_path:
     assert run("get", "k", *url).out == b"v"
 
 
+def test_only_a_terminal_is_told_that_a_list_is_empty(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = ("--url", f"sqlite:///{tmp_path / 'state.db'}")
+    run("put", "k", "v", *url)
+    assert run("queue", "show", *url) == (0, b"", "")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    assert run("queue", "show", *url) == (0, b"nothing to list\n", "")
+    assert run("queue", "show", "--json", *url) == (0, b"", "")
+
+
+def test_the_help_shows_flags_without_a_value_and_whole_urls(run: Run) -> None:
+    shown = run("queue", "retry", "--help").out.decode()
+    flags = [line for line in shown.splitlines() if "--dry-run " in line or "--json " in line]
+    assert [("bool" in line) for line in flags] == [False, False]
+    assert "postgresql://USER@HOST/DB" in shown
+
+
 def test_a_value_is_read_from_stdin(run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(BINARY)))
     assert run("put", "k", "-").code == 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
@@ -30,11 +31,10 @@ UrlOption = Annotated[
     str | None,
     typer.Option(
         envvar="RAFTSTATE_URL",
-        help="The cluster: \\[raftstate://]host:port,host:port,... Add ?cluster=ID to ignore nodes of"
-        " other clusters (`raftstate status` shows the id), and ?tls=DIR to use TLS with the certificates in"
-        " DIR, which RAFTSTATE_TLS can name, too. embedded:DIR: a store in a directory, which"
-        " processes can share. etcd://host:port,host:port,...: an etcd."
-        " postgresql://user@host/database: a PostgreSQL. sqlite:///FILE: a SQLite file.",
+        help="The store: embedded:DIR, sqlite:///FILE, postgresql://USER@HOST/DB, etcd://NODES, or"
+        " \\[raftstate://]NODES for a cluster. NODES is host:port, or several with commas. For a cluster, add"
+        " ?cluster=ID to ignore other clusters' nodes (`raftstate status` shows the id). Add ?tls=DIR or set"
+        " RAFTSTATE_TLS to use TLS with the certificates in DIR.",
         show_default="the three nodes of `raftstate dev`",
     ),
 ]
@@ -108,7 +108,8 @@ class ClusterOptions:
     def listing(self, *headings: str, right: Collection[str] = ()) -> Iterator[Callable[..., None]]:
         """Yield `add_row(fields, *cells)`. With --json, it prints the fields as a line.
 
-        Otherwise the cells become a row of a table, which is printed at the end unless it is empty.
+        Otherwise the cells become a row of a table, which is printed at the end. If it is empty, only a
+        terminal gets a note, so that scripts can still count lines.
         """
         table = new_table(*headings, right=right)
 
@@ -121,6 +122,8 @@ class ClusterOptions:
         yield add_row
         if table.rows:
             print_table(table)
+        elif not self.json and sys.stdout.isatty():
+            typer.echo("nothing to list")
 
     def report(self, fields: object, readable: str | Table) -> None:
         """Print a result: `fields` with --json, else the readable form."""
