@@ -73,7 +73,7 @@ class AsyncConversation(ConversationQuestions):
         by: str | None = None,
         timeout: Timeout = None,
     ) -> Message:
-        """Add a message at the end. When this returns, a majority of the nodes has it on disk.
+        """Add a message at the end. When this returns, it is on disk; in a cluster, on a majority.
 
         Args:
             content: plain data, for example a dict with `role` and `content`; see

@@ -113,7 +113,7 @@ class AsyncMemory:
         merge: bool = True,
         keep: Keep = None,
     ) -> AsyncRemembered:
-        """Remember something. When this returns, a majority of the nodes has it on disk.
+        """Remember something. When this returns, it is on disk; in a cluster, on a majority.
 
         A memory with the same text, kind and reason is the same fact; case, spacing and a full stop at the
         end don't count. That memory is returned then, with `new` False, `times` one higher, and the new

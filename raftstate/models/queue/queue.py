@@ -84,7 +84,7 @@ class AsyncQueue(Generic[In, Out]):
         overlap: Overlap = "allow",
         timeout: Timeout = None,
     ) -> AsyncJob[In, Out]:
-        """Add a job. When this returns, a majority of the nodes has it on disk.
+        """Add a job. When this returns, it is on disk; in a cluster, on a majority.
 
         Priorities also hold among delayed jobs and retries that are due. Within one priority, jobs start
         roughly in the order in which they were added. `replace` stops the old job if it runs. `Schedule` has

@@ -121,7 +121,7 @@ class AsyncEvents:
         correlation_id: str | None = None,
         timeout: Timeout = None,
     ) -> Event:
-        """Add an event at the end. When this returns, a majority of the nodes has it on disk.
+        """Add an event at the end. When this returns, it is on disk; in a cluster, on a majority.
 
         Args:
             type: the kind of event.

@@ -102,7 +102,7 @@ class StateCalls:
         events: Sequence[NewEvent] = (),
         timeout: Timeout = None,
     ) -> Checkpoint:
-        """Save a state. When this returns, a majority of the nodes has it on disk.
+        """Save a state. When this returns, it is on disk; in a cluster, on a majority.
 
         If this object has not restored anything, its first call continues from the newest existing
         checkpoint. If that can't be read, the new checkpoint has no parent.
