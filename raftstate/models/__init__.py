@@ -3,7 +3,8 @@
 They are code in the client. `raftstate` exports their classes, too.
 
 Each name loads on first use. So the client writes `models.Workflow` in its annotations: that imports nothing
-until `typing.get_type_hints` asks. `Listener`, `Migrations` and `Store` are here only for such annotations.
+until `typing.get_type_hints` asks. `Encryption`, `Listener`, `Migrations` and `Store` are here only for such
+annotations.
 """
 
 from typing import TYPE_CHECKING
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from raftstate.models.agent.sync import Agent
     from raftstate.models.base.follow import AsyncFollower, Follower, Update
     from raftstate.models.base.names import names
+    from raftstate.models.base.store import Encryption as Encryption
     from raftstate.models.base.store import Store as Store
     from raftstate.models.codec.datetimes import ZonedDatetime
     from raftstate.models.codec.diff import Difference, Undecided
@@ -150,7 +152,7 @@ offer_lazily(
         "agent.sync": "Agent",
         "base.follow": "AsyncFollower Follower Update",
         "base.names": "names",
-        "base.store": "Store",
+        "base.store": "Encryption Store",
         "codec.datetimes": "ZonedDatetime",
         "codec.diff": "Difference Undecided",
         "codec.migrations": "Migrations",

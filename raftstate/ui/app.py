@@ -29,7 +29,6 @@ from raftstate.errors import (
     RaftstateError,
     UnauthenticatedError,
 )
-from raftstate.models.base.scan import has_keys
 from raftstate.ui import openapi, pages
 from raftstate.ui.arguments import checked, in_form, in_json, in_query
 from raftstate.ui.events import EventStream, Sent, as_json, only_failure
@@ -37,9 +36,10 @@ from raftstate.ui.failures import Failure, failure_of
 from raftstate.ui.formats import base_path, link
 from raftstate.ui.guard import APP_PATH, TOKEN_HEADER, Guard
 from raftstate.ui.logins import Visitor
-from raftstate.ui.routes import FOLLOWS, STEPS, VIEWS, WORK, WRITES, Function, arguments_of
+from raftstate.ui.routes import FOLLOWS, STEPS, VIEWS, WRITES, Function, arguments_of
 from raftstate.ui.views import agents
 from raftstate.ui.views.actions import Action
+from raftstate.ui.views.lists import Page
 
 _OWN_PATH = re.compile(r"/(?![/\\])[!-~]*")
 """After a login, redirect only to a path of this server."""
@@ -130,9 +130,10 @@ class Site:
         visitor = await self._guard.visitor(request)
         tabs = self._frame(request, visitor).work
         for name in tabs:
-            for span in (part for keys in WORK[name][1:] for part in visitor.readable(keys)):
-                if await has_keys(visitor.store, *span):
-                    return RedirectResponse(pages.tab(name), 303)
+            shown = await VIEWS[name].read(visitor, limit=1)
+            listed = shown.agents if isinstance(shown, agents.Agents) else shown
+            if isinstance(listed, Page) and (listed.items or listed.damaged):
+                return RedirectResponse(pages.tab(name), 303)
         return RedirectResponse(pages.tab(next(iter(tabs), "home")), 303)
 
     async def _live(self, name: str, request: Request) -> Response:

@@ -134,3 +134,9 @@ def test_the_message_names_what_is_missing(before: Any, now: Any, told: list[str
 def test_the_notes_of_backups_keep_their_keys() -> None:
     """Stored rights name this prefix. It looks like a path in the source, but must not move with it."""
     assert backup_note.PREFIX == b"raftstate" + b"/backup/"
+
+
+def test_a_star_import_gets_the_classes_of_a_models_package() -> None:
+    names: dict[str, object] = {}
+    exec("from raftstate.models.workflow import *", names)
+    assert names.keys() >= {"AsyncWorkflow", "Merged", "Restored"}

@@ -187,6 +187,9 @@ def test_work_opens_the_first_tab_that_has_something(tmp_path):
         assert server.ask("/work").headers["location"] == "/conversations"
         store.queue("a").add()
         assert server.ask("/work").headers["location"] == "/queues"
+        store.workflow("gone", keep=1).checkpoint(1)
+        until(lambda: not list(store.workflows()))  # it has expired, but its keys are still there
+        assert server.ask("/work").headers["location"] == "/queues"
 
 
 @pytest.mark.skipif(bool(MISSING), reason="needs Debian's chromium and chromium-driver")

@@ -9,8 +9,9 @@ encryption keys fails, and neither stores plain text nor reads ciphertext.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Iterator
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
+from raftstate import models
 from raftstate.client.api.base import BaseClient
 from raftstate.client.connection.methods import RANGE
 from raftstate.client.txn import TxnCommand
@@ -29,16 +30,13 @@ from raftstate.protocol.types import (
     TxnResult,
 )
 
-if TYPE_CHECKING:
-    from raftstate.models.base.store import Encryption
-
 T = TypeVar("T")
 
 
 class ValueCalls(BaseClient):
     """The part of a client that values pass through."""
 
-    encryption: Encryption | None = None
+    encryption: models.Encryption | None = None
     """The client's encryption keys, which the models use; None: it has none."""
     _is_raw = False
     """Whether sealed values are returned as they are stored, and not refused."""

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from raftstate import models
+from raftstate._util.sync_wrapper import own_methods
 from raftstate.errors import (
     ConflictError,
     InvalidArgumentError,
@@ -55,6 +56,7 @@ class Merged(msgspec.Struct, frozen=True):
     undecided: tuple[Undecided, ...]
 
 
+@own_methods
 class AsyncWorkflow(StateCalls):
     """A workflow's checkpoints in a store. Several tasks may share it; their checkpoints form one chain.
 
