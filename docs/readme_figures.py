@@ -57,7 +57,9 @@ def _rows(results: dict[str, Any]) -> list[tuple[str, ...]]:
     jobs = {name: its["done_per_s"] for name, its in systems("jobs")}
     turn = {name: its["turn"]["p50_ms"] for name, its in systems("agents")}
     return [
-        _row("until a follower shows a write, p99 at 8,000 writes a second", lag, "{:.1f} ms"),
+        _row(
+            "from sending a write until a follower shows it, p99 at 8,000 writes a second", lag, "{:.1f} ms"
+        ),
         _row("failover from a silent leader", failover, "{:,.0f} ms"),
         _row("puts a second, 64 at a time", puts, RATE),
         _row("one put alone", requests("put", 1), "{:.2f} ms"),

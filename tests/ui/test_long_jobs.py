@@ -179,6 +179,15 @@ def test_all_places_count_a_delayed_job_as_waiting(store, server):
     assert " a 1 1 0 " in text_of("/queues")
 
 
+def test_home_speaks_of_no_nodes_on_a_database(tmp_path):
+    url = f"sqlite:///{tmp_path / 'state.db'}"
+    with raftstate.connect(url) as store:
+        store.put("k", b"v")
+        with serving(url, "--timeout", TIMEOUT_S) as server:
+            until(lambda: "The store holds 1 key" in server.ask("/").text)
+            assert "leads" not in server.ask("/").text
+
+
 def test_work_opens_the_first_tab_that_has_something(tmp_path):
     url = f"embedded:{tmp_path}"
     with raftstate.connect(url) as store, serving(url, "--timeout", TIMEOUT_S) as server:

@@ -38,6 +38,7 @@ _MARK = b"recover it again"
 """As long as the text with which a SQLite file begins."""
 _LOCKS_START, _LOCKS_BYTES = 1 << 30, 512
 """The bytes that SQLite locks. Each open connection holds some of them."""
+_NOTHING_LOST = "no key and no value; if `raftstate doctor` finds no damage, the file needs no recovery"
 _NEW_STORE = (
     "the history: past values can't be read any more, and watches start over. Revisions and lock tokens"
     f" continue {_REVISION_STEP:,} higher, and leases start again"
@@ -68,7 +69,8 @@ def recover_file(path: Path, backup: Catalog | None, *, accepts_loss: bool) -> l
                 found = read_file(_copy(file, path, Path(scratch)))
                 losses = _gather(found, backup)
                 if not accepts_loss:
-                    return [*losses.preview(f"sqlite:///{path}"), _NEW_STORE]
+                    named = list(losses.preview(f"sqlite:///{path}"))
+                    return [*(named or [_NOTHING_LOST]), _NEW_STORE]
                 new = Path(scratch, "new", path.name)
                 store = secrets.randbits(63) | 1
                 sentences = _build(new, store, found, losses)

@@ -12,7 +12,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from raftstate.admin.doctor import cluster, disk, master_keys
-from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed
+from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note
 from raftstate.cli._shared.common import JsonOption, console, print_json
 from raftstate.cli._shared.remote import TimeoutOption
 from raftstate.client.connection.postgres_url import SCHEME
@@ -94,6 +94,8 @@ def _diagnose(data: Path | None, config: Path | None, url: str | None, timeout_s
         tls = settings.tls_path if settings is not None and not url else None
         checks = cluster.diagnose(url or members, timeout_s, must_run=url is not None, tls=tls)
         yield from all_of("cluster", checks)
+    else:
+        yield note("cluster", "no store was checked", "give --url, or set RAFTSTATE_URL")
 
 
 def _show(findings: Iterable[Finding]) -> None:

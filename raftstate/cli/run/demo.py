@@ -76,7 +76,7 @@ def demo(
     json: Annotated[str | None, typer.Option(metavar="FILE|-")] = None,
     url: Annotated[str | None, typer.Option(show_default="three new nodes")] = None,
 ) -> None:
-    """Run a resumable job on three nodes, kill the leader and the worker, and check that nothing was lost.
+    """Run a workflow on three nodes, kill the leader and the worker, and check that nothing was lost.
 
     Args:
         path: Folder to hash.

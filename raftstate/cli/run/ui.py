@@ -49,7 +49,8 @@ def ui(
     """
     if missing := [name for name in _PACKAGES if find_spec(name) is None]:
         raise FailedPreconditionError(
-            f"the web UI needs raftstate's extra `ui`, which is missing: pip install {' '.join(missing)}"
+            "the web UI needs raftstate's extra `ui`, which is missing:"
+            f" pip install {' '.join(missing)} jsonschema"  # without it, answers to jobs are not checked
         )
     from raftstate.ui.server import Settings, serve
 

@@ -107,7 +107,8 @@ def _distinct(definitions: Sequence[Definition]) -> list[Definition]:
     for each in definitions:
         if not isinstance(each, Definition):
             raise InvalidArgumentError(
-                f"a worker takes definitions, got {each!r:.80}; write @raftstate.job above the function"
+                f"a worker takes definitions, got {each!r:.80}; write @raftstate.job above the function, and"
+                " give each as an argument of its own"
             )
         if named.setdefault(each.name, each) is not each:
             raise InvalidArgumentError(f"two definitions have the name {each.name!r}; give one of them name=")

@@ -18,6 +18,7 @@ from raftstate import Put, connect
 from raftstate.admin.doctor.sqlite import diagnose
 from raftstate.admin.offline import sqlite_file
 from raftstate.admin.offline.salvage.repair import NO_LOSS, UNNAMED
+from raftstate.admin.offline.sqlite_file import recover_file
 from raftstate.errors import DataLossError, FailedPreconditionError
 from raftstate.models.base.tuples import pack
 from tests.admin.offline.damages import BLOCK, effects, order, payment, ship, work
@@ -86,6 +87,12 @@ def test_the_command_names_a_lost_job_and_saves_the_others(file, run):
         sent = []
         store.queue("mail").work(lambda job: sent.append(job.data), until_empty=True)
         assert sent == ["letter-8", "letter-9"]
+
+
+def test_a_look_at_a_whole_file_says_that_nothing_is_lost(file):
+    with opened(file) as store:
+        store.put("motto", b"whole")
+    assert recover_file(file, None, accepts_loss=False)[0].startswith("no key and no value; if")
 
 
 @pytest.mark.parametrize("table", ["log", "keys", "replaced"])

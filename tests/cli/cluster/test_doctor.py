@@ -293,6 +293,14 @@ def test_a_check_that_can_t_be_made_is_a_failure_and_the_others_go_on(
     assert {"versions", "memory", "sync latency"} <= found.keys()
 
 
+def test_without_a_url_it_says_that_it_has_checked_no_store(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("RAFTSTATE_URL", raising=False)
+    last = json.loads(run("doctor", "--json").out)["checks"][-1]
+    assert (last["verdict"], last["found"]) == ("note", "no store was checked")
+
+
 def test_the_exit_code_is_1_if_a_check_failed(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
