@@ -2,7 +2,14 @@
 
 A value that was *changed* has a start: what the request read, or the default that it got in place of that. If
 another request has saved the key meanwhile, the change since the start is applied to that value. A value that
-was *replaced* has no start, and overwrites.
+was *replaced* has no start, and overwrites. So `session["n"] += 1` adds up, and `session["n"] = 7` does not.
+
+    changed value        with the other request's value
+    a number             our difference is added to it
+    a list               our new items are appended; if we have done more than append, theirs are appended
+    a dict               each key is merged by itself
+    a number in a dict   ours wins: only `session[key]` can tell `+=` from `=`
+    another type         ours wins, also if the two types differ
 """
 
 from __future__ import annotations
@@ -24,10 +31,13 @@ _MISSING: Any = object()
 
 @dataclass(slots=True, eq=False)
 class _Start:
+    """The value of a key before this request has changed it."""
+
     raw: bytes
     value: object
     """The object that the request may change in place."""
     was_read: bool = False
+    """Whether the request has looked at it. If not, a new value can't have been computed from it."""
 
 
 class Write(NamedTuple):
@@ -41,7 +51,9 @@ class Write(NamedTuple):
 
     def apply_to(self, theirs: bytes | None) -> bytes | None:
         """Return what to store if the key now has this value; None: it does not exist."""
-        if self.raw is None or self.start is None or theirs == self.start or (self.is_new and theirs is None):
+        if self.raw is None or self.start is None:  # we have deleted or replaced it
+            return self.raw
+        if theirs == self.start or (self.is_new and theirs is None):  # nobody else has touched it
             return self.raw
         if self.raw == self.start:  # a default that nobody has changed
             return theirs
@@ -64,14 +76,17 @@ def _merge(start: Any, ours: Any, theirs: Any) -> Any:
         return ours
     if kind is list:
         added = additions(start, ours)
-        return ours + (additions(start, theirs) or []) if added is None else theirs + added
+        return theirs + added if added is not None else ours + (additions(start, theirs) or [])
     sides = start, ours, theirs
     merged = {key: _merge(*(side.get(key, _MISSING) for side in sides)) for key in theirs | ours}
     return {key: value for key, value in merged.items() if value is not _MISSING}
 
 
 class Contents(dict[str, Any]):
-    """A dict that knows what was done to it since `_fill` or `_note_saved`.
+    """A dict that knows what a request has done to it.
+
+    The session classes drive it: `_fill` loads it, `_writes` returns the changes to save, and `_note_saved`
+    follows each save. These names are private because users get this dict.
 
     As with JSON, a key that is a number is stored as text, and the next request finds it as that.
     """
@@ -108,6 +123,7 @@ class Contents(dict[str, Any]):
         self._check_open()
         if key in self:
             return self[key]
+        # Such a default is a start, as in `session["n"] = session.get("n", 0) + 1`.
         start = self._begin_with(key, default) if is_number(default) or _is_empty(default) else None
         return default if start is None else tracked(default, start)
 
@@ -167,7 +183,7 @@ class Contents(dict[str, Any]):
         writes = {key: Write(None) for key in self._saved if key not in values}
         for key, value in values.items():
             raw, start = self._encode(key, value), self._starts.get(key)
-            if super().get(key, _MISSING) is not value:  # a number has replaced the key that is its text
+            if super().get(key, _MISSING) is not value:  # `session[1] = x` has replaced the key "1"
                 start = None
             if raw != self._saved.get(key):
                 writes[key] = Write(raw, start.raw if start else None, key not in self._saved)
@@ -192,6 +208,10 @@ def not_open() -> FailedPreconditionError:
 
 
 def _comes_from(value: Any, start: _Start) -> bool:
+    """Return whether an assigned value is a change of the start, and so is merged. Otherwise it overwrites.
+
+    A change is a number that was computed from the start, the same list or dict, or a list that extends it.
+    """
     if isinstance(value, Tracked):
         return value.origin is start
     if value is start.value:

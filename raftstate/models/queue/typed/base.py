@@ -43,8 +43,25 @@ T = TypeVar("T")
 _OWN_KINDS = "token", "reset", "progress", "question", "answered", "retried", "end", "deleted"
 
 
+def _read_again(shape: Shape, raw: bytes, validated: bytes, what: str) -> Any:
+    """Return the value that the first run has made of `raw`, and has stored as `validated`.
+
+    A new validation is better if it gives the same, because it also fills fields that are never stored.
+    """
+    with suppress(InvalidArgumentError):  # the validator refuses the value now
+        value = shape.decode(raw, what)
+        if is_saved_alike(value, codec.decode(validated)):
+            return value
+    return shape.decode(validated, what)
+
+
 class TypedRun:
-    """One run of a typed job's function. The copies of its context share this."""
+    """One run of a typed job's function. The copies of its context share this.
+
+    A *mistake* is an error in the job's code: a wrong argument of a call, a call that was not awaited, a
+    result that can't be stored, or a renamed call with `strict=True`. It must end the try, so it is raised as
+    an `Escaping`, which `except Exception` does not catch.
+    """
 
     def __init__(self, job: AsyncJob, clients: Clients) -> None:
         self.clients = clients
@@ -62,27 +79,28 @@ class TypedRun:
     async def read(self, shape: Shape, raw: bytes, what: str, name: str | None = None) -> Any:
         """Return the message of the wait `name`, or the job's data, as the first run got them.
 
-        Values from outside have no notes, so their class validates them. The run stores the result, for a
-        replay in which a validator decides otherwise, perhaps because it looks at the clock.
+        A value from outside, as from the command, was not checked against its class, so this validates it.
+        A validator may decide otherwise in a replay, perhaps because it looks at the clock. So the first run
+        stores the validated value, with a checksum of the raw one.
         """
         if not shape.is_unchecked(raw):
             return shape.decode(raw, what)
-        run, keys = self._run, self._run.keys
-        row = await run.stored(key := keys.named("step valid", name) if name else keys.of_run("step valid"))
-        given, first = codec.decode_row(row.value, tuple[bytes, bytes], what) if row else (b"", b"")
-        if given == (checksum := blake2b(raw, digest_size=8).digest()):
-            with suppress(InvalidArgumentError):  # a new reading also has the fields that are not stored
-                if is_saved_alike(value := shape.decode(raw, what), codec.decode(first)):
-                    return value
-            return shape.decode(first, what)
+        run = self._run
+        key = run.keys.named("step valid", name) if name else run.keys.of_run("step valid")
+        checksum = blake2b(raw, digest_size=8).digest()
+        row = await run.stored(key)
+        if row:
+            stored_checksum, validated = codec.decode_row(row.value, tuple[bytes, bytes], what)
+            if stored_checksum == checksum:
+                return _read_again(shape, raw, validated, what)
         value = shape.decode(raw, what)
-        with suppress(InvalidArgumentError):  # its class reads more than it writes, so each run validates it
+        with suppress(InvalidArgumentError):  # the value can't be stored, so each run validates it anew
             put = Put(key, codec.encode_row((checksum, shape.encode(value, "data"))))
             RunningSteps.in_background(run.write_lasting(put))  # a wait here would reorder the job's tasks
         return value
 
     def fail(self, error: Exception) -> Escaping:
-        """Wrap a programming error so that it passes `except Exception`, and remember it as the try's end."""
+        """Return the `Escaping` for a mistake, and remember it as the try's end."""
         self.failure = Escaping(error)
         return self.failure
 
@@ -91,14 +109,14 @@ class TypedRun:
         has_mistake = self.unawaited.dropped is not None or self.failure is not None
         # A step that has begun must finish, or a sibling's mistake would make it run twice.
         if has_mistake and not (self._run.has_calls and self._run.calls.steps.is_in_step()):
-            self.unawaited.check()
+            self.unawaited.check()  # raises if that was the mistake
             assert self.failure is not None
             raise self.failure
 
     def escalate(self, error: RaftstateError, method: str | None) -> None:
-        """Raise what passes `except Exception`, if a call's error is a cancel or a mistake.
+        """If a call's error is a cancel or a mistake, raise it so that `except Exception` does not catch it.
 
-        `method`: that of the context. None: the code has called the job itself.
+        `method`: the name of the context's method. None: the code has called the plain job behind it.
         """
         if isinstance(error, JobCancelledError):
             raise JobCancelled(error) from None
@@ -120,8 +138,11 @@ class TypedRun:
     def _is_mistake(self, error: RaftstateError, method: str | None) -> bool:
         """Return whether an error comes from a wrong call or result, and not from a failed step or child."""
         if method is None:
-            return error.field == "strict"
-        return not self._run.has_raised(error) or (method in ("step", "stream") and is_final(error))
+            return error.field == "strict"  # a renamed call; see `run/strict.py`
+        if not self._run.has_raised(error):  # the call itself was refused
+            return True
+        # Only these two run a function here, whose result may be one that can't be stored.
+        return method in ("step", "stream") and is_final(error)
 
 
 class StepFunction:
