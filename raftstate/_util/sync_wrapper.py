@@ -139,23 +139,6 @@ def same_arguments(
     return decorate
 
 
-def own_methods(kind: type[T]) -> type[T]:
-    """Give a class its own copies of the public methods that it inherits.
-
-    For a wrong argument, Python names the class that has defined the method: `KvCalls.put()`. Users know
-    only `AsyncClient.put()`.
-    """
-    for name in dir(kind):
-        method = inspect.getattr_static(kind, name, None)
-        if isinstance(method, FunctionType) and not name.startswith("_") and name not in vars(kind):
-            copy = FunctionType(method.__code__, method.__globals__, closure=method.__closure__)
-            for part in ("name", "module", "doc", "defaults", "kwdefaults", "annotations", "dict"):
-                setattr(copy, f"__{part}__", getattr(method, f"__{part}__"))
-            copy.__qualname__ = f"{kind.__name__}.{name}"
-            setattr(kind, name, copy)
-    return kind
-
-
 def _forwarding(
     method: Callable[..., object], target: Callable[..., object] | None = None
 ) -> Callable[[SyncWrapper[Any], Args, Kwargs], Any]:

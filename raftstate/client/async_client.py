@@ -9,7 +9,6 @@ from datetime import timedelta
 from itertools import count
 from typing import TypeVar
 
-from raftstate._util.sync_wrapper import own_methods
 from raftstate.client.api.kv import KvCalls
 from raftstate.client.api.members import MemberCalls
 from raftstate.client.api.models.models import ModelCalls
@@ -39,7 +38,6 @@ from raftstate.protocol.types import ForgetResult, LeaseStatus, Timeout
 T = TypeVar("T")
 
 
-@own_methods
 class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCalls, WorkerCalls):
     """A client for asyncio. Use it in `async with`, or call `close`. After `async with`, you can enter it
     again.

@@ -15,7 +15,7 @@ from typing import Any, Self, TypeVar
 
 from raftstate._util.exit_cleanup import at_end
 from raftstate._util.loop_calls import Call, cut_off_error
-from raftstate._util.sync_wrapper import blocking, opening, own_methods
+from raftstate._util.sync_wrapper import blocking, opening
 from raftstate._util.threads import on_own_thread
 from raftstate.client.api.models.models import SyncModelCalls
 from raftstate.client.api.models.workers import SyncWorkerCalls
@@ -43,7 +43,6 @@ from raftstate.protocol.types import PutResult, Timeout
 T = TypeVar("T")
 
 
-@own_methods
 class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
     """A client that any number of threads may share.
 

@@ -31,7 +31,7 @@ from weakref import WeakKeyDictionary
 
 import raftstate
 from raftstate._util.logs import get_logger
-from raftstate._util.sync_wrapper import blocking, own_methods
+from raftstate._util.sync_wrapper import blocking
 from raftstate.client.api.models.models import ModelCalls, SyncModelCalls
 from raftstate.client.runtime.borrowing import Blocking, Loan
 from raftstate.client.txn import AsyncTxn, Txn, TxnCommand, TxnOperation
@@ -139,7 +139,6 @@ class _Mark(NamedTuple):
 _free_marks: WeakKeyDictionary[raftstate.AsyncClient, list[_Mark]] = WeakKeyDictionary()
 
 
-@own_methods
 class AsyncTogether(ModelCalls):
     """The store as a function of `AsyncClient.together` sees it, during one attempt.
 
@@ -496,7 +495,6 @@ class AsyncTogether(ModelCalls):
         raise lost
 
 
-@own_methods
 class Together(SyncModelCalls[AsyncTogether]):
     """The store as a function of `Client.together` sees it; see `AsyncTogether`."""
 

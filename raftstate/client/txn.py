@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from operator import attrgetter
 from typing import Any, Self
 
-from raftstate._util.sync_wrapper import Run, own_methods
+from raftstate._util.sync_wrapper import Run
 from raftstate.errors import IndefiniteError, InvalidArgumentError
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.protocol import limits
@@ -140,7 +140,6 @@ class _Builder:
         return TxnCommand(self._compares, self._success, self._failure)
 
 
-@own_methods
 class AsyncTxn(_Builder):
     """A transaction; see `AsyncClient.txn`."""
 
@@ -169,7 +168,6 @@ class AsyncTxn(_Builder):
         return await self._commit(self._command(), timeout)
 
 
-@own_methods
 class Txn(_Builder):
     """A transaction for threads; see `AsyncTxn` and `Client.txn`."""
 

@@ -21,11 +21,13 @@ from starlette.types import Message, Receive, Scope, Send
 
 from raftstate.admin.looking import allow_making
 from raftstate.errors import (
+    ConfigError,
     DeadlineError,
     IndefiniteError,
     InvalidArgumentError,
     NoLeaderError,
     NotFoundError,
+    PermissionDeniedError,
     RaftstateError,
     UnauthenticatedError,
 )
@@ -36,7 +38,7 @@ from raftstate.ui.failures import Failure, failure_of
 from raftstate.ui.formats import base_path, link
 from raftstate.ui.guard import APP_PATH, TOKEN_HEADER, Guard
 from raftstate.ui.logins import Visitor
-from raftstate.ui.routes import FOLLOWS, STEPS, VIEWS, WRITES, Function, arguments_of
+from raftstate.ui.routes import FOLLOWS, STEPS, TAB_ARGUMENTS, VIEWS, WRITES, Function, arguments_of
 from raftstate.ui.views import agents
 from raftstate.ui.views.actions import Action
 from raftstate.ui.views.lists import Page
@@ -130,9 +132,7 @@ class Site:
         visitor = await self._guard.visitor(request)
         tabs = self._frame(request, visitor).work
         for name in tabs:
-            shown = await VIEWS[name].read(visitor, limit=1)
-            listed = shown.agents if isinstance(shown, agents.Agents) else shown
-            if isinstance(listed, Page) and (listed.items or listed.damaged):
+            if await _has_items(visitor, name):
                 return RedirectResponse(pages.tab(name), 303)
         return RedirectResponse(pages.tab(next(iter(tabs), "home")), 303)
 
@@ -304,3 +304,13 @@ def _current_url(request: Request) -> str:
 def _next_url(request: Request) -> str:
     wanted = request.query_params.get("next", "")
     return wanted if _OWN_PATH.fullmatch(wanted) else link("home")
+
+
+async def _has_items(visitor: Visitor, tab: str) -> bool:
+    """Return whether a tab's list shows the visitor anything, or may do so behind its first page."""
+    try:
+        shown = await VIEWS[tab].read(visitor, limit=1, **TAB_ARGUMENTS.get(tab, {}))
+    except (ConfigError, PermissionDeniedError):
+        return False  # keys or rights are missing; the tab says so when it is opened
+    listed = shown.agents if isinstance(shown, agents.Agents) else shown
+    return isinstance(listed, Page) and bool(listed.items or listed.damaged or listed.is_partial)

@@ -53,11 +53,17 @@ def test_only_a_terminal_is_told_that_a_list_is_empty(
     assert run("queue", "show", "--json", *url) == (0, b"", "")
 
 
-def test_the_help_shows_flags_without_a_value_and_whole_urls(run: Run) -> None:
+def test_the_help_shows_flags_without_a_value(run: Run) -> None:
     shown = run("queue", "retry", "--help").out.decode()
     flags = [line for line in shown.splitlines() if "--dry-run " in line or "--json " in line]
     assert [("bool" in line) for line in flags] == [False, False]
-    assert "postgresql://USER@HOST/DB" in shown
+
+
+@pytest.mark.parametrize("command", ["watch", "txn", "erase", "backup", "member add", "workflow prune"])
+def test_the_help_cuts_off_no_word(run: Run, command: str) -> None:
+    shown = run(*command.split(), "--help").out.decode()
+    assert "--url" in shown
+    assert "…" not in shown
 
 
 def test_a_value_is_read_from_stdin(run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -188,6 +188,18 @@ def test_home_speaks_of_no_nodes_on_a_database(tmp_path):
             assert "leads" not in server.ask("/").text
 
 
+def test_work_passes_a_tab_that_needs_keys(tmp_path, monkeypatch):
+    url = f"sqlite:///{tmp_path / 'state.db'}"
+    with monkeypatch.context() as with_keys:
+        with_keys.setenv(KEYS_VARIABLE, new_master_key("work"))
+        with raftstate.connect(url) as store:
+            store.workflow("w").checkpoint(1)
+            store.queue("a").add()
+    monkeypatch.delenv(KEYS_VARIABLE, raising=False)
+    with serving(url, "--timeout", TIMEOUT_S) as server:
+        assert server.ask("/work").headers["location"] == "/queues"
+
+
 def test_work_opens_the_first_tab_that_has_something(tmp_path):
     url = f"embedded:{tmp_path}"
     with raftstate.connect(url) as store, serving(url, "--timeout", TIMEOUT_S) as server:

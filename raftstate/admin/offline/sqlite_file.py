@@ -38,7 +38,8 @@ _MARK = b"recover it again"
 """As long as the text with which a SQLite file begins."""
 _LOCKS_START, _LOCKS_BYTES = 1 << 30, 512
 """The bytes that SQLite locks. Each open connection holds some of them."""
-_NOTHING_LOST = "no key and no value; if `raftstate doctor` finds no damage, the file needs no recovery"
+_NO_LOSS_SEEN = "no key and no value, as far as the file shows"
+_WAL = "the last commits, if the -wal file was damaged: SQLite takes damage there for the file's end"
 _NEW_STORE = (
     "the history: past values can't be read any more, and watches start over. Revisions and lock tokens"
     f" continue {_REVISION_STEP:,} higher, and leases start again"
@@ -66,11 +67,15 @@ def recover_file(path: Path, backup: Catalog | None, *, accepts_loss: bool) -> l
             sentences = [f"this recovery was begun earlier; its report is {path}-damaged-*/lost.txt"]
         else:
             with TemporaryDirectory(prefix=f"{path.name}-recovering-", dir=path.parent) as scratch:
-                found = read_file(_copy(file, path, Path(scratch)))
+                copy = _copy(file, path, Path(scratch))
+                has_wal = Path(f"{copy}-wal").exists()  # reading the copy may remove it
+                found = read_file(copy)
                 losses = _gather(found, backup)
+                if has_wal:
+                    losses.sentences.append(_WAL)
                 if not accepts_loss:
                     named = list(losses.preview(f"sqlite:///{path}"))
-                    return [*(named or [_NOTHING_LOST]), _NEW_STORE]
+                    return [*(named or [_NO_LOSS_SEEN]), _NEW_STORE]
                 new = Path(scratch, "new", path.name)
                 store = secrets.randbits(63) | 1
                 sentences = _build(new, store, found, losses)

@@ -31,8 +31,9 @@ UrlOption = Annotated[
     str | None,
     typer.Option(
         envvar="RAFTSTATE_URL",
-        help="The store: embedded:DIR, sqlite:///FILE, postgresql://USER@HOST/DB, etcd://NODES, or"
-        " \\[raftstate://]NODES for a cluster. NODES is host:port, or several with commas. For a cluster, add"
+        # Typer cuts off a word that is wider than its narrow column.
+        help="The store: embedded:DIR, sqlite:///FILE, postgresql://..., etcd://NODES, or raftstate://NODES"
+        " for a cluster. NODES is host:port, or several with commas. A cluster needs only NODES. Add"
         " ?cluster=ID to ignore other clusters' nodes (`raftstate status` shows the id). Add ?tls=DIR or set"
         " RAFTSTATE_TLS to use TLS with the certificates in DIR.",
         show_default="the three nodes of `raftstate dev`",

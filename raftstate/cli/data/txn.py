@@ -24,7 +24,9 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.protocol.compare import Compare
 from raftstate.protocol.types import Response
 
-_COMPARE_FORM = "KEY (version|create|mod|lease|value) (=|!=|<|>) OPERAND, or KEY (exists|missing)"
+_COMPARE_FORM = (
+    "KEY (version | create | mod | lease | value) (= | != | < | >) OPERAND, or KEY (exists|missing)"
+)
 _OPERATION_FORM = (
     "put KEY VALUE [LEASE], get KEY [REVISION], range START END, prefix PREFIX, delete KEY [END], or"
     " delete-prefix PREFIX"

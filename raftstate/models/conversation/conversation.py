@@ -16,7 +16,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftstate._util.logs import hiding_logger
-from raftstate._util.sync_wrapper import own_methods
 from raftstate.errors import ConflictError, NotFoundError, OutOfRangeError
 from raftstate.models.base.arguments import check_whole, name_component
 from raftstate.models.base.change import Change, commit
@@ -58,7 +57,6 @@ busy conversation the edit could conflict for ever. Later attempts leave them to
 log = hiding_logger("raftstate.models.conversation")
 
 
-@own_methods
 class AsyncConversation(ConversationQuestions):
     """The messages of a conversation. `AsyncClient.conversation` makes it. Any number of programs may write
     to it.

@@ -12,7 +12,6 @@ from datetime import datetime, timedelta
 from functools import cached_property
 from typing import Any, Generic, TypeVar, overload
 
-from raftstate._util.sync_wrapper import own_methods
 from raftstate.errors import (
     FailedPreconditionError,
     JobFailedError,
@@ -52,7 +51,6 @@ from raftstate.protocol.waiting import CONFIRM_S, confirming
 T = TypeVar("T")
 
 
-@own_methods
 class AsyncJob(WorkerCalls, Generic[In, Out]):
     """A job. Its attributes are as of the moment when it was read; see `refresh`.
 

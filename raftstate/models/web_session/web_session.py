@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 from types import EllipsisType, TracebackType
 from typing import Self
 
-from raftstate._util.sync_wrapper import Run, own_methods
+from raftstate._util.sync_wrapper import Run
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.arguments import owner_component, plain_owner
 from raftstate.models.base.filters import time_of
@@ -88,7 +88,6 @@ class _Session(Contents):
         self._loaded_request.log_in(plain_owner(owner), self)
 
 
-@own_methods
 class AsyncWebSession(_Session):
     """A visitor's session: a dict that `async with` reads at its start, and saves at its end unless the block
     raises. `AsyncClient.session` makes it. Each request needs one of its own.
@@ -145,7 +144,6 @@ class AsyncWebSession(_Session):
         return await self.end()
 
 
-@own_methods
 class WebSession(_Session):
     """A session for threads; see `AsyncWebSession`. `Client.session` makes it."""
 

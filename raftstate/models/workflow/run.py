@@ -18,7 +18,7 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Any, Self
 
-from raftstate._util.sync_wrapper import own_methods, same_arguments
+from raftstate._util.sync_wrapper import same_arguments
 from raftstate.errors import ConflictError, FailedPreconditionError
 from raftstate.models.base.arguments import duration_s, plain_name
 from raftstate.models.base.change import Change, commit
@@ -52,7 +52,6 @@ from raftstate.protocol.limits import as_seconds
 from raftstate.protocol.operations import Put
 
 
-@own_methods
 class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
     """A workflow that only this worker may change. `AsyncWorkflow.claim` makes it.
 

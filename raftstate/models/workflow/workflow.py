@@ -16,7 +16,6 @@ from typing import Any
 import msgspec
 
 from raftstate import models
-from raftstate._util.sync_wrapper import own_methods
 from raftstate.errors import (
     ConflictError,
     InvalidArgumentError,
@@ -56,7 +55,6 @@ class Merged(msgspec.Struct, frozen=True):
     undecided: tuple[Undecided, ...]
 
 
-@own_methods
 class AsyncWorkflow(StateCalls):
     """A workflow's checkpoints in a store. Several tasks may share it; their checkpoints form one chain.
 

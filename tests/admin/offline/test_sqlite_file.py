@@ -18,7 +18,6 @@ from raftstate import Put, connect
 from raftstate.admin.doctor.sqlite import diagnose
 from raftstate.admin.offline import sqlite_file
 from raftstate.admin.offline.salvage.repair import NO_LOSS, UNNAMED
-from raftstate.admin.offline.sqlite_file import recover_file
 from raftstate.errors import DataLossError, FailedPreconditionError
 from raftstate.models.base.tuples import pack
 from tests.admin.offline.damages import BLOCK, effects, order, payment, ship, work
@@ -92,7 +91,23 @@ def test_the_command_names_a_lost_job_and_saves_the_others(file, run):
 def test_a_look_at_a_whole_file_says_that_nothing_is_lost(file):
     with opened(file) as store:
         store.put("motto", b"whole")
-    assert recover_file(file, None, accepts_loss=False)[0].startswith("no key and no value; if")
+    assert sqlite_file.recover_file(file, None, accepts_loss=False)[0].startswith("no key and no value")
+
+
+def test_a_recovery_with_a_damaged_wal_does_not_claim_that_nothing_is_lost(file):
+    running = file.with_name("running.db")
+    with opened(running) as store:
+        for number in range(20):
+            store.put(f"key {number}", b"value")
+        for suffix in ("", "-wal"):  # this process must not open the files
+            subprocess.run(["cp", f"{running}{suffix}", f"{file}{suffix}"], check=True)
+    wal = file.with_name("state.db-wal")
+    content = bytearray(wal.read_bytes())
+    content[len(content) * 3 // 4] ^= 0xFF
+    wal.write_bytes(content)
+    for accepts_loss in (False, True):
+        assert "the last commits" in sqlite_file.recover_file(file, None, accepts_loss=accepts_loss)[0]
+    assert 0 < len(values_of(file)) < 20
 
 
 @pytest.mark.parametrize("table", ["log", "keys", "replaced"])

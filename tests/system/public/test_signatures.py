@@ -152,22 +152,6 @@ def test_wrong_arguments_name_the_method_that_was_called() -> None:
     assert [(called, name) for called, name in named if called != name] == []
 
 
-def test_wrong_arguments_of_an_inherited_method_name_a_public_class(store: raftstate.Client) -> None:
-    with refused("Txn.when"):
-        store.txn().when(no_such=1)
-    names = {name for name in raftstate.__all__ if isinstance(getattr(raftstate, name), type)}
-    hidden = {
-        function.__qualname__
-        for name in names
-        for method, function in methods_of(getattr(raftstate, name))
-        if not method.startswith("_")
-        and not takes_any_keyword(function)
-        and len(inspect.signature(function).parameters) > 1
-        and function.__qualname__.partition(".")[0] not in names
-    }
-    assert hidden == {"AppendResult.noted", "_Command.done"}  # only raftstate calls these
-
-
 def test_the_annotations_of_the_clients_can_be_resolved() -> None:
     assert "encryption" in typing.get_type_hints(raftstate.AsyncClient)
     typing.get_type_hints(raftstate.Client)
