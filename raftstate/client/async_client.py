@@ -289,8 +289,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             What the function has returned. If it raises an error, nothing is written.
 
         Raises:
-            InvalidArgumentError: it has more than 1,024 reads and writes in all, or 8 MiB; on an etcd, more
-                than 120 keys or 1.5 MB. Nothing was written.
+            InvalidArgumentError: it has more than about 1,000 reads and writes in all, or 8 MiB; on an etcd,
+                more than 120 keys or 1.5 MB. Nothing was written.
             ConflictError: it ran 200 times in vain.
             IndefiniteError: the answer to the commit was lost, and nobody could be asked what came of it.
             RaftstateError: otherwise as `put`.

@@ -20,5 +20,5 @@ def check_rows(rows: Iterable[KeyValue | None], start: bytes, end: bytes = b"") 
         if row is not None and (row.key < start or (row.key >= end and end != ALL_KEYS)):
             raise DataLossError(
                 f"a node has answered with the row {row.key!r:.200}, which was not asked for, so nothing was"
-                " returned. The node is faulty, or somebody has changed it; check it with `raftstate doctor`"
+                " returned. The node is faulty, or somebody has changed it; run `raftstate doctor --url URL`"
             )

@@ -41,7 +41,7 @@ from raftstate.ui.logins import Visitor
 from raftstate.ui.routes import FOLLOWS, STEPS, TAB_ARGUMENTS, VIEWS, WRITES, Function, arguments_of
 from raftstate.ui.views import agents
 from raftstate.ui.views.actions import Action
-from raftstate.ui.views.lists import Page
+from raftstate.ui.views.lists import UNREADABLE, Page
 
 _OWN_PATH = re.compile(r"/(?![/\\])[!-~]*")
 """After a login, redirect only to a path of this server."""
@@ -310,7 +310,7 @@ async def _has_items(visitor: Visitor, tab: str) -> bool:
     """Return whether a tab's list shows the visitor anything, or may do so behind its first page."""
     try:
         shown = await VIEWS[tab].read(visitor, limit=1, **TAB_ARGUMENTS.get(tab, {}))
-    except (ConfigError, PermissionDeniedError):
-        return False  # keys or rights are missing; the tab says so when it is opened
+    except (ConfigError, PermissionDeniedError, *UNREADABLE):
+        return False  # keys or rights are missing, or a row is damaged; the tab says so when it is opened
     listed = shown.agents if isinstance(shown, agents.Agents) else shown
     return isinstance(listed, Page) and bool(listed.items or listed.damaged or listed.is_partial)

@@ -23,8 +23,9 @@ from raftstate._util.fsync import sync_file
 from raftstate._util.permissions import inherit_owner, make_folder
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.offline.salvage import keys, report
-from raftstate.admin.offline.salvage.repair import UNNAMED, Losses
+from raftstate.admin.offline.salvage.repair import NO_LOSS, UNNAMED, Losses
 from raftstate.admin.offline.salvage.sqlite_rows import Found, read_file
+from raftstate.admin.offline.salvage.sqlite_wal import has_lost_commits
 from raftstate.engines.sql.changes import signed
 from raftstate.engines.sqlite import schema
 from raftstate.engines.sqlite.commands import Machine, clock_ms
@@ -38,8 +39,7 @@ _MARK = b"recover it again"
 """As long as the text with which a SQLite file begins."""
 _LOCKS_START, _LOCKS_BYTES = 1 << 30, 512
 """The bytes that SQLite locks. Each open connection holds some of them."""
-_NO_LOSS_SEEN = "no key and no value, as far as the file shows"
-_WAL = "the last commits, if the -wal file was damaged: SQLite takes damage there for the file's end"
+_LOST_COMMITS = "the last writes: the -wal file is damaged, and the commits behind the damage are lost"
 _NEW_STORE = (
     "the history: past values can't be read any more, and watches start over. Revisions and lock tokens"
     f" continue {_REVISION_STEP:,} higher, and leases start again"
@@ -67,15 +67,14 @@ def recover_file(path: Path, backup: Catalog | None, *, accepts_loss: bool) -> l
             sentences = [f"this recovery was begun earlier; its report is {path}-damaged-*/lost.txt"]
         else:
             with TemporaryDirectory(prefix=f"{path.name}-recovering-", dir=path.parent) as scratch:
-                copy = _copy(file, path, Path(scratch))
-                has_wal = Path(f"{copy}-wal").exists()  # reading the copy may remove it
-                found = read_file(copy)
+                found = read_file(_copy(file, path, Path(scratch)))
                 losses = _gather(found, backup)
-                if has_wal:
-                    losses.sentences.append(_WAL)
+                if has_lost_commits(_wal_of(path)):
+                    losses.sentences.append(_LOST_COMMITS)
+                    losses.lacks_writes = True
                 if not accepts_loss:
                     named = list(losses.preview(f"sqlite:///{path}"))
-                    return [*(named or [_NO_LOSS_SEEN]), _NEW_STORE]
+                    return [*(named or [NO_LOSS]), _NEW_STORE]
                 new = Path(scratch, "new", path.name)
                 store = secrets.randbits(63) | 1
                 sentences = _build(new, store, found, losses)
@@ -94,10 +93,14 @@ def _copy(file: BinaryIO, path: Path, folder: Path) -> Path:
     """Copy the open file and its WAL into a folder. Return the file's copy."""
     file.seek(0)
     durable_write(folder / path.name, file.read())
-    wal = Path(f"{path}-wal")
-    if wal.exists() and wal.stat().st_size:
-        durable_write(folder / wal.name, wal.read_bytes())
+    if wal := _wal_of(path):
+        durable_write(folder / f"{path.name}-wal", wal)
     return folder / path.name
+
+
+def _wal_of(path: Path) -> bytes:
+    wal = Path(f"{path}-wal")
+    return wal.read_bytes() if wal.exists() else b""
 
 
 def _gather(found: Found, backup: Catalog | None) -> Losses:

@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from raftstate.errors import DataLossError, InvalidArgumentError, NotFoundError, PermissionDeniedError
+from raftstate.errors import DataLossError, InvalidArgumentError, NotFoundError
 from raftstate.models.base.arguments import Choice, check_whole, name_component, owner_component, plain_owner
 from raftstate.models.base.filters import (
     MICROSECOND,
@@ -25,7 +25,7 @@ from raftstate.models.base.filters import (
     moment_of,
     wanted_metadata,
 )
-from raftstate.models.base.index.lists import Index
+from raftstate.models.base.index.lists import REFUSED_REPAIR, Index
 from raftstate.models.base.index.rows import CLAIMED, OUTCOME, TIME, IndexEntry
 from raftstate.models.base.names import map_in_batches, names
 from raftstate.models.base.store import Store, Timeout
@@ -212,7 +212,7 @@ async def summary_of(
     owner = plain_owner(await expiry.owner.stored(None)) if entry is None or reads_owner else entry.owner
     actual = exists, runs.worker is not None, outcome, owner
     if entry is not None and actual != (True, entry.is_claimed, entry.outcome, entry.owner):
-        with suppress(PermissionDeniedError):
+        with suppress(*REFUSED_REPAIR):
             await expiry.repair(None)
         entry = None
     if has_expired or not exists:

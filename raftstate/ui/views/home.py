@@ -156,7 +156,9 @@ async def _database_findings(visitor: Visitor) -> list[Finding]:
     except (RaftstateError, TimeoutError) as error:
         why = error.message if isinstance(error, RaftstateError) else "no answer in time"
         check = "postgres" if visitor.database.postgres else "sqlite"
-        return [warning(check, f"its health is not known: {why}", "ask it again (raftstate doctor)")]
+        return [
+            warning(check, f"its health is not known: {why}", "ask it again (raftstate doctor --url URL)")
+        ]
 
 
 def _nodes(known: list[NodeStatus], current: list[NodeStatus]) -> list[Node]:

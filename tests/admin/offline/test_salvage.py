@@ -34,7 +34,7 @@ from tests.support.commands import Run
 pytestmark = [pytest.mark.gate, pytest.mark.in_clear]
 SAMPLE = (0, 3, 6, 12, 15, 18)
 BLOCK = mmap.PAGESIZE
-NO_LOSS = "no key and no value: the damage is repaired in full"
+NO_LOSS = "no key and no value, as far as the files show"
 
 
 def opened(folder: Path) -> Client:

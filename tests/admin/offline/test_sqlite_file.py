@@ -18,6 +18,7 @@ from raftstate import Put, connect
 from raftstate.admin.doctor.sqlite import diagnose
 from raftstate.admin.offline import sqlite_file
 from raftstate.admin.offline.salvage.repair import NO_LOSS, UNNAMED
+from raftstate.admin.offline.salvage.sqlite_wal import has_lost_commits
 from raftstate.errors import DataLossError, FailedPreconditionError
 from raftstate.models.base.tuples import pack
 from tests.admin.offline.damages import BLOCK, effects, order, payment, ship, work
@@ -91,23 +92,43 @@ def test_the_command_names_a_lost_job_and_saves_the_others(file, run):
 def test_a_look_at_a_whole_file_says_that_nothing_is_lost(file):
     with opened(file) as store:
         store.put("motto", b"whole")
-    assert sqlite_file.recover_file(file, None, accepts_loss=False)[0].startswith("no key and no value")
+    assert sqlite_file.recover_file(file, None, accepts_loss=False)[0] == NO_LOSS
 
 
-def test_a_recovery_with_a_damaged_wal_does_not_claim_that_nothing_is_lost(file):
+def crashed_with_a_job(file):
+    """Leave a file and its WAL as after a crash. Return the WAL, and its size once the job was added."""
     running = file.with_name("running.db")
     with opened(running) as store:
+        store.queue("mail").add(id="letter")
+        size = running.with_name("running.db-wal").stat().st_size
         for number in range(20):
             store.put(f"key {number}", b"value")
         for suffix in ("", "-wal"):  # this process must not open the files
             subprocess.run(["cp", f"{running}{suffix}", f"{file}{suffix}"], check=True)
-    wal = file.with_name("state.db-wal")
-    content = bytearray(wal.read_bytes())
-    content[len(content) * 3 // 4] ^= 0xFF
-    wal.write_bytes(content)
-    for accepts_loss in (False, True):
-        assert "the last commits" in sqlite_file.recover_file(file, None, accepts_loss=accepts_loss)[0]
-    assert 0 < len(values_of(file)) < 20
+    return file.with_name("state.db-wal"), size
+
+
+def flipped(content, at):
+    changed = bytearray(content)
+    changed[at] ^= 0xFF
+    return bytes(changed)
+
+
+def test_a_damaged_wal_is_told_from_a_torn_last_commit(file):
+    wal = crashed_with_a_job(file)[0].read_bytes()
+    for whole in (wal, wal[:-100], flipped(wal, -100), wal[:40], b""):
+        assert not has_lost_commits(whole)
+    for at in (*range(0, 60, 4), len(wal) // 2):  # the header, the first frame, and a later one
+        assert has_lost_commits(flipped(wal, at)), at
+
+
+def test_a_recovery_names_the_lost_commits_of_a_damaged_wal_and_holds_the_jobs(file):
+    wal, size = crashed_with_a_job(file)
+    wal.write_bytes(flipped(wal.read_bytes(), size + 200))
+    assert "the -wal file is damaged" in sqlite_file.recover_file(file, None, accepts_loss=False)[0]
+    writes, job = recover(file)
+    assert "the -wal file is damaged" in writes
+    assert job.startswith("job letter of queue mail is dead until you retry it")
 
 
 @pytest.mark.parametrize("table", ["log", "keys", "replaced"])

@@ -70,7 +70,7 @@ def test_operations_are_parsed(run: Run, client: FakeClient) -> None:
 @pytest.mark.parametrize(
     ("option", "text", "says"),
     [
-        ("--when", "k", "'k' is not a condition; the form is KEY (version|"),
+        ("--when", "k", "'k' is not a condition; the form is KEY (version |"),
         ("--when", "k size = 1", "is not a condition"),
         ("--when", "k version ~ 1", "is not a condition"),
         ("--when", "k version = one", "'one' is not a whole number"),

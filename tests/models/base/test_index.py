@@ -11,7 +11,7 @@ import pytest
 
 import raftstate
 from raftstate.client.api.models.models import ModelCalls
-from raftstate.errors import PermissionDeniedError
+from raftstate.errors import PermissionDeniedError, ResourceExhaustedError
 from raftstate.models import AsyncWorkflow
 from raftstate.models.base.index import lists
 from raftstate.models.base.index.rows import IndexRows, entry_in
@@ -185,3 +185,18 @@ async def test_a_period_has_its_beginning_and_not_its_end() -> None:
         await AsyncWorkflow(store, f"{number}", now=lambda moment=moment: moment).checkpoint(1)
     assert await listed(store, since=moments[1], until=moments[4]) == ["1", "2", "3"]
     assert [each.name for each in await store.recent_workflows(2, until=moments[3])] == ["2", "1"]
+
+
+@pytest.mark.usefixtures("large")
+async def test_lists_work_on_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(_: object) -> None:
+        raise ResourceExhaustedError("the disk is full")
+
+    store = Store()
+    await store.workflow("a").checkpoint(1)
+    monkeypatch.setattr(store, "_write", refuse)
+    assert await listed(store, newest_first=True) == ["a"]  # only the record of the check is refused
+    for key in [key for key in store.rows if key.startswith(IN_INDEX)]:
+        del store.rows[key]
+    monkeypatch.setattr(lists, "_read_only_checks", type(lists._read_only_checks)())
+    assert await listed(store, newest_first=True) == ["a"]  # the repair is refused

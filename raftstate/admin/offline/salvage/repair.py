@@ -23,7 +23,7 @@ from raftstate.models.things.model import Thing
 from raftstate.models.things.things import Things
 from raftstate.protocol.wrapped_keys import PREFIX
 
-NO_LOSS = "no key and no value: the damage is repaired in full"
+NO_LOSS = "no key and no value, as far as the files show"
 UNNAMED = "both the index and the values are damaged, so keys may be lost that can't be named"
 _USELESS_IN_PART = ("job", "file")
 _TIMEOUT_S = 60

@@ -21,7 +21,12 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from raftstate._util.logs import hiding_logger
-from raftstate.errors import DataLossError, InvalidArgumentError, PermissionDeniedError
+from raftstate.errors import (
+    DataLossError,
+    InvalidArgumentError,
+    PermissionDeniedError,
+    ResourceExhaustedError,
+)
 from raftstate.models.base import records
 from raftstate.models.base.change import Change
 from raftstate.models.base.filters import Period, microseconds
@@ -38,6 +43,8 @@ from raftstate.protocol.operations import Delete
 
 log = hiding_logger("raftstate.models.index")
 
+REFUSED_REPAIR = PermissionDeniedError, ResourceExhaustedError
+"""A list must work without its repairs, for a user who may only read and on a full disk."""
 SMALL_KEYS_MAX = 2_000
 """The most keys that a store can have and count as small. Checking them takes only a few requests."""
 DAY_MS = 86_400_000
@@ -98,7 +105,7 @@ class Index:
             checked = await self._last_check(None)
             if not _is_trusted(checked, stale_ms):
                 await self._check(checked, None, checks_lists=False)
-        except PermissionDeniedError:
+        except REFUSED_REPAIR:
             return False
         return True
 
@@ -134,7 +141,7 @@ class Index:
             return entry
         if await self._store.get(row.key) is None:
             return entry  # it has moved since the page was read, and the list must still have it
-        with suppress(PermissionDeniedError):
+        with suppress(*REFUSED_REPAIR):
             await self._repair(name, (row.key,), None)
         return None
 
@@ -197,7 +204,7 @@ class Index:
                 await self._store.put(self.rows.key(CHECKED), encode_row(checked), timeout=timeout)
             elif last.at_ms:
                 await send(self._store, Change((), (Delete(self.rows.key(CHECKED)),)), timeout)
-        except PermissionDeniedError:
+        except REFUSED_REPAIR:
             _read_only_checks.setdefault(self._store.outside, {})[self.rows.place] = checked
 
     async def _last_writes(self, timeout: Timeout) -> tuple[dict[Element, _LastWrite], int]:
