@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.processes,
     pytest.mark.root,
     pytest.mark.skipif(
-        "CI" not in os.environ and shutil.which("mkfs.ext4") is None,
+        os.geteuid() == 0 and "CI" not in os.environ and shutil.which("mkfs.ext4") is None,
         reason="mkfs.ext4 is not installed (e2fsprogs)",
     ),
 ]

@@ -53,7 +53,7 @@ async def test_a_store_that_applies_a_repeated_write_twice_is_found(tmp_path: Pa
 @pytest.mark.prove
 @pytest.mark.root
 @pytest.mark.skipif(
-    "CI" not in os.environ and shutil.which("mkfs.ext4") is None,
+    os.geteuid() == 0 and "CI" not in os.environ and shutil.which("mkfs.ext4") is None,
     reason="mkfs.ext4 is not installed (e2fsprogs)",
 )
 async def test_a_store_that_acknowledges_before_it_syncs_is_found(
