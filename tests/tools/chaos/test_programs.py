@@ -158,7 +158,7 @@ def test_a_watch_that_misses_a_change_is_found(monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.slow
 def test_a_bounded_read_that_is_older_than_its_bound_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     async def believe(self: Freshness, _staleness_ms_max: int, _deadline_ns: int) -> Confirmed:
-        return Confirmed(self._clock.boot_ns(), self._wall_ahead_ns(), self._applied_index())
+        return Confirmed(self.clock.boot_ns(), self._wall_ahead_ns(), self.applied_index())
 
     monkeypatch.setattr(Freshness, "within", believe)
     assert found("pause", seeds=30).startswith("views: ")
@@ -177,7 +177,7 @@ def test_a_scan_that_sees_later_writes_is_found(monkeypatch: pytest.MonkeyPatch)
         yield self.tables
 
     monkeypatch.setattr(SimState, "read", live)
-    assert found("transfer").startswith("views: ")
+    assert found("transfer", seeds=30).startswith("views: ")
 
 
 @pytest.mark.slow
@@ -235,7 +235,7 @@ def test_a_read_that_returns_a_value_deleted_by_its_client_is_found(monkeypatch:
 @pytest.mark.slow
 def test_a_bounded_read_that_is_confirmed_too_late_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     async def once(self: Freshness, _staleness_ms_max: int, deadline_ns: int) -> Confirmed:
-        return await self.confirm((deadline_ns - self._clock.boot_ns()) / 1e9)
+        return await self.confirm((deadline_ns - self.clock.boot_ns()) / 1e9)
 
     monkeypatch.setattr(Freshness, "within", once)
     assert " confirms a read with an age of " in found("delay", seeds=30)
