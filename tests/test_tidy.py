@@ -90,6 +90,7 @@ IN_THE_ROOT = {
     "ARCHITECTURE.md",
     "CHANGELOG.md",
     "LICENSE",
+    "MANIFEST.in",
     "Makefile",
     "README.md",
     "constraints.txt",

@@ -83,7 +83,8 @@ def test_the_models_offer_what_type_checkers_see() -> None:
     }
     assert seen.keys() <= set(dir(package))
     assert {each: getattr(package, each) for each in seen} == seen
-    assert set(package.__all__) == seen.keys() - {"Listener", "Migrations", "Store"}  # only for annotations
+    only_for_annotations = {"Encryption", "Listener", "Migrations", "Store"}
+    assert set(package.__all__) == seen.keys() - only_for_annotations
     assert not hasattr(package, "Missing")
 
 
