@@ -60,6 +60,8 @@ class Observer:
     def __init__(self, now_ns: Callable[[], int]) -> None:
         self._now_ns = now_ns
         self.spells: list[Spell] = []
+        self.revision = 0
+        """The highest one that a node has reported."""
         self._answers: dict[str, Answer] = {}
         """The nodes that answered the last question."""
         self._waits: deque[tuple[str, int, int]] = deque(maxlen=RECENT)
@@ -117,6 +119,7 @@ class Observer:
             self._answers[name] = Answer(asked_ns, status)
             role = cluster_pb2.Role.Name(status.role).removeprefix("ROLE_").lower()
             term = status.header.term
+            self.revision = max(self.revision, status.header.revision)
         if latest is None or (latest.role, latest.term) != (role, term) or now_ns - latest.to_ns > KNOWN_NS:
             latest = Spell(name, role, term, max(asked_ns, now_ns - KNOWN_NS), now_ns)
             self.spells.append(latest)

@@ -22,6 +22,8 @@ from raftstate.errors import FailedPreconditionError, RaftstateError
 
 LEADER_TIMEOUT_S = 60.0
 CAUGHT_UP_TIMEOUT_S = 60.0
+COPIED_PER_S = 10_000
+"""A node that needs a snapshot gets one more second for this many revisions. The store grows during a run."""
 SETTLE_S = 30.0
 """How long nodes may take to have the same content after all faults are undone."""
 LOOK_S = 0.05
@@ -148,7 +150,7 @@ class Stage:
         """
         began_ns = self.now_ns()
         needed = None
-        async with self._in_time(CAUGHT_UP_TIMEOUT_S):
+        async with self._in_time(CAUGHT_UP_TIMEOUT_S + self.observer.revision / COPIED_PER_S):
             while True:
                 told = self.observer.all_since(began_ns)
                 leader = self.observer.leader()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from unittest.mock import Mock
 
 import pytest
@@ -116,3 +117,17 @@ async def test_a_learner_has_not_caught_up(staged: tuple[Stage, Asked]) -> None:
         asked.ask(name, 1, status(role, learner="n2"))
     with pytest.raises(TimeoutError):
         await made.caught_up()
+
+
+async def test_a_learner_of_a_large_store_gets_more_time(staged: tuple[Stage, Asked]) -> None:
+    made, asked = staged
+    leads = status(cluster_pb2.ROLE_LEADER, learner="n2")
+    leads.header.revision = 60 * stage.COPIED_PER_S
+    asked.ask("n1", 1, leads)
+    asked.ask("n2", 1, status(cluster_pb2.ROLE_FOLLOWER, learner="n2"))
+    waiting = asyncio.create_task(made.caught_up())
+    await asyncio.sleep(2 * stage.LOOK_S)
+    assert not waiting.done()
+    asked.ask("n1", 1, status(cluster_pb2.ROLE_LEADER))
+    asked.ask("n2", 1, status(cluster_pb2.ROLE_FOLLOWER))
+    await waiting

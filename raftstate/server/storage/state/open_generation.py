@@ -34,6 +34,7 @@ from raftstate.server.storage.state.buffer import (
 )
 from raftstate.server.storage.state.checkpoint import Checkpoint, CheckpointRecord, Pin, lost_slot_error
 from raftstate.server.storage.state.generation import Generation
+from raftstate.server.storage.state.read_ahead import read_ahead
 from raftstate.server.storage.state.start import create_environment, open_environment, open_tables
 from raftstate.server.storage.state.transactions import Rows, WritableRows, lmdb_errors, lmdb_failure
 from raftstate.server.storage.state.write_back import PIECE_BYTES
@@ -104,6 +105,13 @@ class ReadTransaction(BufferedReads[_CommittedRows]):
     def stored_bytes(self, table: Table) -> int:
         """Return the size of a table's pages. Buffered rows have none yet."""
         return self._stored.stored_bytes(table)
+
+    def read_ahead(self, pause: Callable[[], None]) -> None:
+        """Prepare for a scan of all rows; see the module `read_ahead`."""
+        if self._source is None:
+            raise StorageError("the state is read ahead after the transaction has ended")
+        used_bytes = sum(map(self.stored_bytes, Table))
+        read_ahead(self._source._data_fd, self._source.size_bytes(), used_bytes, pause)
 
 
 class WriteTransaction(BufferedWrites[WritableRows]):

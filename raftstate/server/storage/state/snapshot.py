@@ -78,7 +78,7 @@ def describe(tables: ReadTransaction, meta: Meta) -> SnapshotMeta:
     )
 
 
-def write_snapshot(tables: ReadTables, meta: SnapshotMeta, path: Path, pause: Callable[[], None]) -> int:
+def write_snapshot(tables: ReadTransaction, meta: SnapshotMeta, path: Path, pause: Callable[[], None]) -> int:
     """Write a snapshot of all tables. Call it on a thread that nobody waits for.
 
     Args:
@@ -109,7 +109,7 @@ def write_snapshot(tables: ReadTables, meta: SnapshotMeta, path: Path, pause: Ca
 
 
 def feed_state(
-    tables: ReadTables,
+    tables: ReadTransaction,
     meta: SnapshotMeta,
     feed: Callable[[bytes], object],
     pause: Callable[[], None],
@@ -127,6 +127,7 @@ def feed_state(
     Raises the errors of `feed`, and `DataLossError` if a page is damaged, or the number of rows in a table is
     wrong.
     """
+    tables.read_ahead(pause)
     encoder = SnapshotEncoder()
     feed(encoder.begin(meta))
     for table in Table:

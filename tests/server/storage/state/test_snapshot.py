@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import sys
 from pathlib import Path
 
 import lmdb
@@ -72,7 +73,8 @@ def test_writing_a_snapshot_pauses_after_each_block(tmp_path: Path) -> None:
     meta = meta_of(large)
     with large.read() as tables:
         write_snapshot(tables, meta, tmp_path / "snapshot", lambda: pauses.append(1))
-    assert len(pauses) == 19 + 2, "one for each row of CHANGES, one for INDEX and one for HOT"
+    while_reading_ahead = 4 if sys.platform == "linux" else 0
+    assert len(pauses) == while_reading_ahead + 19 + 2, "one for each row of CHANGES, for INDEX and for HOT"
     large.close(clean=False)
 
 
@@ -81,7 +83,7 @@ def test_a_table_with_fewer_rows_than_its_count_makes_no_snapshot(
 ) -> None:
     class Damaged:
         def __init__(self, tables: ReadTables) -> None:
-            self.get, self.scan = tables.get, tables.scan
+            self.get, self.scan, self.read_ahead = tables.get, tables.scan, tables.read_ahead
             self._tables = tables
 
         def count(self, table: Table) -> int:
