@@ -121,9 +121,12 @@ class ObservedNode(MemberNode):
         freshness = self.serving.service.freshness
         confirm = freshness.within
 
-        async def within(staleness_ms_max: int, deadline_ns: int) -> Confirmed:
-            confirmed = await confirm(staleness_ms_max, deadline_ns)
-            self.simulation.confirmed(self, self.local_ns() - confirmed.asked_ns, staleness_ms_max)
+        async def within(staleness_ms_max: int, arrived_ns: int, deadline_ns: int) -> Confirmed:
+            confirmed = await confirm(staleness_ms_max, arrived_ns, deadline_ns)
+            now_ns = self.local_ns()
+            self.simulation.confirmed(
+                self, now_ns - confirmed.asked_ns, now_ns - arrived_ns, staleness_ms_max
+            )
             return confirmed
 
         freshness.within = within  # type: ignore[method-assign]

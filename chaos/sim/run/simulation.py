@@ -301,12 +301,12 @@ class Simulation:
                 leader = self._leader_of.get(results[0].term, 0)
                 self.leases.ended(holder.lease, self.now_ns, leader, results[0].index)
 
-    def confirmed(self, node: ObservedNode, age_ns: int, max_staleness_ms: int) -> None:
+    def confirmed(self, node: ObservedNode, age_ns: int, waited_ns: int, max_staleness_ms: int) -> None:
         """A node is about to answer a read with a bound. By its own clock, its state includes everything up
-        to `age_ns` ago.
+        to `age_ns` ago. The bound counts from the read's arrival, `waited_ns` ago.
         """
-        if age_ns > max_staleness_ms * 1_000_000:
-            what = f"node {node.id} confirms a read with an age of {age_ns / 1e6:.1f} ms"
+        if age_ns - waited_ns > max_staleness_ms * 1_000_000:
+            what = f"node {node.id} confirms a read with an age of {(age_ns - waited_ns) / 1e6:.1f} ms"
             self.violated("views", f"{what}; at most {max_staleness_ms} ms were allowed")
         floor = self.views.floor(self.now_ns - int(age_ns * (1 + 2 * DRIFT_MAX)))
         if node.machine.revision < floor:

@@ -286,8 +286,8 @@ class LocalService(DriverPart):
         Entering raises `NoLeaderError` if freshness can't be confirmed within `timeout_s`, `DeadlineError` if
         applying is too far behind, `ClosedError` or `DataLossError`.
 
-        A bounded read uses the newest existing confirmation. If that is too old, the read is confirmed like a
-        linearizable one, and again if that takes longer than `max_staleness_ms`.
+        A bounded read uses the newest existing confirmation. If that is too old, the read waits at most as
+        long as a linearizable one.
         """
         self.before_read()  # it may halt the driver
         if not self.driver.running:
@@ -330,8 +330,8 @@ class LocalService(DriverPart):
     ) -> int | None:
         """Return the age to report for a read; None: unknown.
 
-        A bounded read was within its bound when its transaction began, however long the reading takes. That
-        moment lies between the call and its answer, and a caller can't know more of any reported age.
+        A bounded read was within its bound when it arrived, however long it has taken since. That moment lies
+        between the call and its answer, and a caller can't know more of any reported age.
         """
         bound_us = None if confirmed is None else self.freshness.bound_us(confirmed)
         if bound_us is None or consistency is not ReadConsistency.BOUNDED:
@@ -356,15 +356,19 @@ class LocalService(DriverPart):
         self, consistency: ReadConsistency, max_staleness_ms: int, timeout_s: float, min_applied_index: int
     ) -> Confirmed | None:
         """Wait until this node's state is fresh enough for a read. Return the state's age, if known."""
-        deadline_ns = self._clock.boot_ns() + int(timeout_s * 1e9)
+        arrived_ns = self._clock.boot_ns()
+        deadline_ns = arrived_ns + int(timeout_s * 1e9)
         if consistency is ReadConsistency.LINEARIZABLE:
             # Its index usually also covers the requested one.
             confirmed = await self.freshness.confirm(timeout_s)
             await self._wait_for(min_applied_index, deadline_ns)
             return confirmed
-        await self._wait_for(max(min_applied_index, self._min_index_for_reads()), deadline_ns)
+        index = max(min_applied_index, self._min_index_for_reads())
+        if consistency is ReadConsistency.BOUNDED and index > self.driver.applied_index:
+            self.freshness.prefetch(timeout_s)
+        await self._wait_for(index, deadline_ns)
         if consistency is ReadConsistency.BOUNDED:
-            return await self.freshness.within(max_staleness_ms, deadline_ns)
+            return await self.freshness.within(max_staleness_ms, arrived_ns, deadline_ns)
         return self.freshness.newest()
 
     def _min_index_for_reads(self) -> int:

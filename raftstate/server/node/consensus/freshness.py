@@ -4,6 +4,9 @@ When a read is confirmed, this node's state has every write that was acknowledge
 for the confirmation. That stays true while the state grows. So the state's age is at most the time since the
 leader was asked, and later reads can rely on the same confirmation.
 
+A read's bound counts back from its arrival. So a confirmation that was asked for after the read arrived is
+always good enough, however long it takes. A bounded read thus never waits longer than a linearizable one.
+
 While bounded reads come in quick succession, the node renews the confirmation by itself, so that no read has
 to wait. Otherwise it asks only when a read needs it.
 """
@@ -60,6 +63,13 @@ class Confirmed(NamedTuple):
     applied_index: int
 
 
+class _Bound(NamedTuple):
+    """A read needs every write that was acknowledged more than `staleness_ms_max` before `arrived_ns`."""
+
+    staleness_ms_max: int
+    arrived_ns: int
+
+
 @dataclass(eq=False, repr=False)
 class Freshness:
     """Keeps the newest confirmation, and asks for new ones.
@@ -82,6 +92,8 @@ class Freshness:
     def __post_init__(self) -> None:
         self._answer_ns_max = int(ANSWER_NS_MAX * self.stretch)
         self._newest: Confirmed | None = None
+        self._waiting: dict[asyncio.Future[Confirmed | Rejected], _Bound] = {}
+        """The bounded reads that wait. The answer to anybody's question may be enough for them."""
         self._last_read_ns: int | None = None
         """The time of the last bounded read (boot time)."""
         self.is_renewing = False
@@ -137,40 +149,67 @@ class Freshness:
             if self.clock.boot_ns() >= deadline_ns:
                 raise NoLeaderError(f"{self._describe_too_old(allowed_ms)}: the leader answers too late")
 
-    async def within(self, staleness_ms_max: int, deadline_ns: int) -> Confirmed:
-        """Return a young enough confirmation. If there is none yet, ask until there is.
+    def prefetch(self, timeout_s: float) -> None:
+        """Ask for a confirmation now, for a bounded read that must first wait for something else."""
+        self._ask(int(timeout_s * 1e9), lambda _: None)  # after a refusal, `within` asks again
+
+    async def within(self, staleness_ms_max: int, arrived_ns: int, deadline_ns: int) -> Confirmed:
+        """Return a confirmation that was young enough when a read arrived, or a later one. Both times are
+        boot times.
 
         If calls come often, the node renews the confirmation, so that later calls needn't wait
         (`_keep_fresh`).
 
-        Raises `NoLeaderError` if nothing is confirmed by `deadline_ns` (boot time), and `DeadlineError` if
-        each confirmation takes too long. Both say how old the state may be. If the other nodes are too far
-        away for any confirmation to be young enough, `DeadlineError` is raised at once.
+        Raises `NoLeaderError` if nothing is confirmed by the deadline, and `DeadlineError` if the answer
+        comes after it. Both say how old the state may be. If the round trips to the other nodes alone take
+        longer than the bound, `DeadlineError` is raised at once.
         """
         self._keep_fresh()
         if (known := self._young_enough(staleness_ms_max)) is not None:
             self.young += 1
             return known
         self.waited += 1
-        while True:
-            self._require_near(staleness_ms_max)
-            refusal: NoLeaderError | None = None
-            try:
-                await self.confirm(max(0, deadline_ns - self.clock.boot_ns()) / 1e9)
-            except NoLeaderError as error:
-                refusal = error
+        bound = _Bound(staleness_ms_max, arrived_ns)
+        self._require_near(staleness_ms_max)
+        while (known := self._newest_within(bound)) is None:
+            outcome = await self._next_confirmation(bound, deadline_ns)
             # Another caller may have asked later, and got a younger confirmation.
             if (known := self._young_enough(staleness_ms_max)) is not None:
-                return known
-            if refusal is not None:
-                message = f"{self._describe_too_old(staleness_ms_max)}: {refusal.message}"
-                raise NoLeaderError(message, field="max_staleness_ms", detail=refusal.detail) from refusal
+                break
+            if isinstance(outcome, Rejected):
+                raise self._refusal(outcome, staleness_ms_max)
             if self.clock.boot_ns() >= deadline_ns:
                 raise DeadlineError(
                     f"{self._describe_too_old(staleness_ms_max)}: the leader answers too late; raise"
                     " max_lag_ms",
                     field="max_staleness_ms",
                 )
+        return known
+
+    async def _next_confirmation(self, bound: _Bound, deadline_ns: int) -> Confirmed | Rejected:
+        """Ask the leader. Wait for its answer, or for an earlier one that meets the bound."""
+        waiting: asyncio.Future[Confirmed | Rejected] = asyncio.get_running_loop().create_future()
+        self._waiting[waiting] = bound
+        try:
+            self._ask(max(0, deadline_ns - self.clock.boot_ns()), resolver(waiting))
+            return await waiting
+        finally:
+            del self._waiting[waiting]
+
+    def _newest_within(self, bound: _Bound) -> Confirmed | None:
+        """Return the newest confirmation, if it meets a read's bound."""
+        newest = self.newest()
+        if newest is None or self.bound_us(newest) is None:
+            return None
+        age_ns = (bound.arrived_ns - newest.asked_ns) * DRIFT + READING_NS
+        return newest if age_ns <= bound.staleness_ms_max * 1_000_000 else None
+
+    def _refusal(self, rejected: Rejected, staleness_ms_max: int) -> RaftstateError:
+        error = self.error_of(rejected)
+        if not isinstance(error, NoLeaderError):
+            return error
+        message = f"{self._describe_too_old(staleness_ms_max)}: {error.message}"
+        return NoLeaderError(message, field="max_staleness_ms", detail=error.detail)
 
     def _least_age_ms(self) -> int:
         return ceil(self.confirmation_ns() * DRIFT / 1e6)
@@ -216,8 +255,13 @@ class Freshness:
                 done(outcome)
                 return
             confirmed = Confirmed(outcome, wall_ahead_ns, self.applied_index())
-            if self._newest is None or confirmed.asked_ns >= self._newest.asked_ns:
+            before = self._newest
+            if before is None or confirmed.asked_ns >= before.asked_ns:
                 self._newest = confirmed
+            if before is None or confirmed.asked_ns > before.asked_ns:  # once for all reads of a round
+                for waiting, bound in self._waiting.items():
+                    if not waiting.done() and self._newest_within(bound) is not None:
+                        waiting.set_result(confirmed)
             done(confirmed)
 
         self.read(timeout_ns, answered)

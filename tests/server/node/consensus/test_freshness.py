@@ -64,7 +64,7 @@ class World:
         return await reading
 
     async def within(self, staleness_ms: int, deadline_ms: int = 1_000) -> Confirmed:
-        return await self.freshness.within(staleness_ms, self.boot + deadline_ms * MS)
+        return await self.freshness.within(staleness_ms, self.boot, self.boot + deadline_ms * MS)
 
 
 async def test_the_age_of_a_state_counts_from_the_question_and_allows_for_a_slow_clock() -> None:
@@ -210,13 +210,36 @@ async def test_a_bounded_read_uses_the_answer_to_a_later_question_if_its_own_com
     assert await reading == younger
 
 
-async def test_a_bounded_read_asks_until_its_deadline_if_the_answers_come_too_late() -> None:
+async def test_a_bounded_read_ends_with_a_linearizable_one_however_slow_the_answer() -> None:
     world = World()
-    reading = asyncio.ensure_future(world.within(5, deadline_ms=30))
-    for _ in range(3):
-        await asyncio.sleep(0)
-        world.pass_ms(10)
-        await world.answer()
+    bounded = asyncio.ensure_future(world.within(50))
+    linearizable = await world.confirmed(after_ms=400)
+    assert bounded.result() == linearizable
+    assert world.asked == []
+
+
+@pytest.mark.parametrize(("earlier_ms", "is_enough"), [(0, True), (44, True), (45, False)])
+async def test_an_earlier_question_confirms_a_read_only_if_it_was_young_at_the_arrival(earlier_ms, is_enough):
+    world = World()
+    world.freshness.prefetch(1)
+    world.pass_ms(earlier_ms)
+    reading = asyncio.ensure_future(world.within(50))
+    await asyncio.sleep(0)
+    own = world.asked.pop()
+    world.pass_ms(100)
+    await world.answer()
+    assert reading.done() is is_enough
+    world.asked.append(own)
+    await world.answer()
+    assert reading.done()
+
+
+async def test_a_bounded_read_fails_if_the_answer_comes_after_its_deadline() -> None:
+    world = World()
+    reading = asyncio.ensure_future(world.within(5, deadline_ms=5))
+    await asyncio.sleep(0)
+    world.pass_ms(10)
+    await world.answer()
     with pytest.raises(
         DeadlineError, match=r"up to 11 ms old, and at most 5 ms are allowed: the leader answers"
     ):
