@@ -84,7 +84,14 @@ def _member_status(member: cluster_pb2.Member) -> MemberStatus:
 
 
 def _progress(peers: Iterable[cluster_pb2.PeerProgress]) -> tuple[PeerProgress, ...]:
-    return tuple(PeerProgress(**_common_fields(PeerProgress, each)) for each in peers)
+    return tuple(map(_peer_progress, peers))
+
+
+def _peer_progress(peer: cluster_pb2.PeerProgress) -> PeerProgress:
+    fields = _common_fields(PeerProgress, peer)
+    if not peer.HasField("visibility_lag_ms"):
+        fields["visibility_lag_ms"] = None
+    return PeerProgress(**fields)
 
 
 def node_status(endpoint: str, reply: cluster_pb2.StatusResponse) -> NodeStatus:

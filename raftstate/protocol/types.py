@@ -282,6 +282,9 @@ class PeerProgress(msgspec.Struct, frozen=True):
     """The leader's view of another member. `lag_entries`: the log entries that the member has not confirmed.
     `lag_ms`: the age of the oldest of them. `round_trip_ms`: the shortest of the last few round trips to it;
     0: unknown.
+
+    `visibility_lag_ms` is its lag: the time from a write's acknowledgement until the member shows it. It is
+    the highest of the last 5 s; None: unknown.
     """
 
     id: int
@@ -292,6 +295,7 @@ class PeerProgress(msgspec.Struct, frozen=True):
     lag_entries: int = 0
     lag_ms: int = 0
     round_trip_ms: float = 0.0
+    visibility_lag_ms: float | None = None
 
 
 class MemberList(msgspec.Struct, frozen=True):

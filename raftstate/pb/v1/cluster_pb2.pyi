@@ -47,7 +47,7 @@ class Member(_message.Message):
     def __init__(self, id: _Optional[int] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., peer_address: _Optional[str] = ..., client_address: _Optional[str] = ..., learner: _Optional[bool] = ..., promote: _Optional[bool] = ...) -> None: ...
 
 class PeerProgress(_message.Message):
-    __slots__ = ("id", "match_index", "next_index", "state", "recently_active", "lag_entries", "lag_ms", "round_trip_ms")
+    __slots__ = ("id", "match_index", "next_index", "state", "recently_active", "lag_entries", "lag_ms", "round_trip_ms", "visibility_lag_ms")
     ID_FIELD_NUMBER: _ClassVar[int]
     MATCH_INDEX_FIELD_NUMBER: _ClassVar[int]
     NEXT_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -56,6 +56,7 @@ class PeerProgress(_message.Message):
     LAG_ENTRIES_FIELD_NUMBER: _ClassVar[int]
     LAG_MS_FIELD_NUMBER: _ClassVar[int]
     ROUND_TRIP_MS_FIELD_NUMBER: _ClassVar[int]
+    VISIBILITY_LAG_MS_FIELD_NUMBER: _ClassVar[int]
     id: int
     match_index: int
     next_index: int
@@ -64,7 +65,8 @@ class PeerProgress(_message.Message):
     lag_entries: int
     lag_ms: int
     round_trip_ms: float
-    def __init__(self, id: _Optional[int] = ..., match_index: _Optional[int] = ..., next_index: _Optional[int] = ..., state: _Optional[str] = ..., recently_active: _Optional[bool] = ..., lag_entries: _Optional[int] = ..., lag_ms: _Optional[int] = ..., round_trip_ms: _Optional[float] = ...) -> None: ...
+    visibility_lag_ms: float
+    def __init__(self, id: _Optional[int] = ..., match_index: _Optional[int] = ..., next_index: _Optional[int] = ..., state: _Optional[str] = ..., recently_active: _Optional[bool] = ..., lag_entries: _Optional[int] = ..., lag_ms: _Optional[int] = ..., round_trip_ms: _Optional[float] = ..., visibility_lag_ms: _Optional[float] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
     __slots__ = ("header", "name", "version", "role", "leader_id", "commit_index", "last_log_index", "first_log_index", "durable_applied_index", "digest", "machine_version", "log_bytes", "state_bytes", "sessions", "members", "progress", "alarms", "leader_silent_ms", "keys", "compacted_revision", "leases", "watches", "incarnation", "metrics_address", "checkpoint_age_ms", "disk_free_bytes", "log_map_bytes", "state_map_bytes", "wall_clock_ms", "last_erase_index", "erased_index", "rebuild", "rebuild_done_bytes", "rebuild_total_bytes", "state_free_bytes", "scrub_age_ms", "scrub_period_ms", "stream_port", "stream_token", "heartbeat_ms", "restricted", "user", "rights")

@@ -26,6 +26,7 @@ from raftstate.server.machine.rows.layout import read_index, read_live_change
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.metrics.metric_types import Found, Metric, Parts, all_in, counter, gauge, histogram
 from raftstate.server.metrics.network_metrics import NETWORK
+from raftstate.server.node.consensus.lag import PEAK_S, RECENT_S
 from raftstate.server.raft.progress import Progress
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE
@@ -42,6 +43,12 @@ def _followers(parts: Parts) -> Iterator[tuple[int, Progress]]:
     if _leads(parts):
         raft = parts.driver.raw.raft
         yield from ((peer, item) for peer, item in raft.tracker.visit() if peer != raft.id)
+
+
+def _lags(parts: Parts, seconds: int) -> Found:
+    """Return the followers' highest lags in the last seconds. An unknown lag has no sample."""
+    lags_ns = {peer: parts.driver.lag.highest_ns(peer, seconds) for peer, _ in _followers(parts)}
+    return [((str(peer),), lag_ns / 1e9) for peer, lag_ns in lags_ns.items() if lag_ns is not None]
 
 
 def _state_free(parts: Parts) -> int | None:
@@ -185,6 +192,22 @@ def raftstate_mvcc_db_open_read_transactions(p: Parts) -> Found:
 def raftstate_server_reads_open(p: Parts) -> Found:
     """The same as raftstate_mvcc_db_open_read_transactions."""
     return p.service.open_reads
+
+
+@gauge("To")
+def raftstate_server_follower_visibility_lag_seconds(p: Parts) -> Found:
+    """On the leader: a member's lag, the time from a write's acknowledgement until the member shows it. The
+    highest of the last 5 s; absent while it is unknown.
+    """
+    return _lags(p, RECENT_S)
+
+
+@gauge("To")
+def raftstate_server_follower_visibility_lag_peak_seconds(p: Parts) -> Found:
+    """On the leader: a member's highest lag of the last minute, which keeps a spike until the next scrape.
+    Absent while its lag is unknown.
+    """
+    return _lags(p, PEAK_S)
 
 
 @gauge("To")

@@ -25,6 +25,7 @@ from raftstate.server.node.applied import AppliedState
 from raftstate.server.node.clock import LeaseClock
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.consensus.inbox import Inbox
+from raftstate.server.node.consensus.lag import LagMeter
 from raftstate.server.node.consensus.leadership import Leadership
 from raftstate.server.node.consensus.read_index import ReadDone, Reads
 from raftstate.server.node.consensus.ready import ReadyWork
@@ -83,7 +84,8 @@ class Driver:
         self._clock = world.clock
         now_ns = world.clock.monotonic_ns()
         self.lease_clock = LeaseClock(now_ns, machine.lease_clock_ms)
-        self.parts: list[DriverPart] = []
+        self.lag = LagMeter(self)
+        self.parts: list[DriverPart] = [self.lag]
         self.health = Health(self._health_changed)
         """The problems that keep this node from leading or from serving its data."""
         self.leadership = Leadership(self)
@@ -254,10 +256,14 @@ class Driver:
         if not self.running or self._retire_reason:
             done(self._not_running())
             return
-        self.world.applier.apply_now()
+        self._apply_now()
         self.reads.wait_for(index, timeout_ns, self.applied_index, done)
         self.ask_for_commits()
         self._schedule_deadline_check()
+
+    def _apply_now(self) -> None:
+        self.lag.note_due(lazily=False)
+        self.world.applier.apply_now()
 
     def ask_for_commits(self) -> None:
         """As a follower, ask the leader to send each new commit index at once for a while; see `Appends`."""
@@ -430,7 +436,7 @@ class Driver:
             if ready.read_states:
                 self.reads.confirmed(ready.read_states, self.applied_index)
                 if self.reads.wait_for_apply:
-                    self.world.applier.apply_now()
+                    self._apply_now()
             for message in ready.messages:
                 self._ready.do(message)
             self._note_leader()

@@ -69,6 +69,7 @@ class Inbox:
             self._appends.asked(sender)
         self._driver.guard(self._step_peer, message)
         self._driver.round_trips.received(message)
+        self._driver.lag.received(message)
         if sender == self._raw.raft.lead:
             self._driver.leadership.heard_leader()
             if message.type is MessageType.APP and message.term == self._raw.raft.term:

@@ -81,6 +81,7 @@ class ReadyWork:
             self._driver.snapshots.sender.send(message)
         else:
             self._driver.round_trips.sending(message)
+            self._driver.lag.sending(message)
             self._world.network.send(message.to, message)
 
     # -- the log
@@ -227,6 +228,7 @@ class ReadyWork:
             or driver.requests.wait_for_apply  # this node has led until a moment ago
             or driver.is_followed()
         )
+        driver.lag.note_due(lazily=not is_awaited)
         self._world.applier.apply(entries, conf_states, done, lazily=not is_awaited)
 
     def _applied(self, responses: Sequence[Message], results: Sequence[EntryResult]) -> None:

@@ -3,7 +3,7 @@
 The core announces each new commit index at once. Followers that nobody reads from learn it from the next
 append or heartbeat instead, because these announcements would be half of all messages.
 
-A follower's lag is the age of the oldest entry that it lacks.
+A follower's log is behind by the age of the oldest entry that it lacks. For its lag, see `consensus.lag`.
 """
 
 from __future__ import annotations
@@ -102,13 +102,13 @@ class _Samples:
 
 
 class LogAges:
-    """Remembers when a leader's log reached which index."""
+    """Remembers when a leader's log, or the acknowledged part of it, reached which index."""
 
     def __init__(self) -> None:
         self.clear()
 
     def clear(self) -> None:
-        """Forget everything, because the node has just become leader."""
+        """Forget everything, because the leader has changed."""
         self._fine, self._coarse = _Samples(FINE_NS, FINE_MAX), _Samples(COARSE_NS, COARSE_MAX)
 
     def note(self, now_ns: int, last_index: int) -> None:

@@ -51,7 +51,12 @@ def peer_progress(driver: Driver) -> list[cluster_pb2.PeerProgress]:
             lag_entries=max(0, last - item.match),
             lag_ms=driver.follower_lag_ns(item.match) // 1_000_000,
             round_trip_ms=round(driver.round_trips.to_ns(peer) / 1e6, 3),
+            visibility_lag_ms=_to_ms(driver.lag.highest_ns(peer)),
         )
         for peer, item in raft.tracker.visit()
         if peer != raft.id
     ]
+
+
+def _to_ms(time_ns: int | None) -> float | None:
+    return None if time_ns is None else round(time_ns / 1e6, 3)

@@ -196,6 +196,7 @@ def test_status_shows_the_round_trips_and_doctor_finds_a_node_that_answers_no_re
         nodes = await client.status()
         peers = [peer for node in nodes for peer in node.progress]
         assert [peer.round_trip_ms for peer in peers] == [pytest.approx(162, abs=2)] * 2
+        assert [peer.visibility_lag_ms for peer in peers] == [pytest.approx(81, abs=5)] * 2
         assert (await check_reads(client, nodes, 2)).verdict is Verdict.OK
 
         def lose_answers(_sender: int, to: int, body: PeerBody) -> list[float]:

@@ -6,7 +6,7 @@ from raftstate.server.node.consensus.replication import COARSE_MAX, COARSE_NS, F
 MS = 1_000_000
 
 
-def test_the_lag_of_a_follower_is_the_age_of_the_first_entry_that_it_lacks() -> None:
+def test_a_log_is_behind_by_the_age_of_the_first_entry_that_it_lacks() -> None:
     ages = LogAges()
     for at_ms, last_index in ((10, 10), (20, 20), (30, 30)):
         ages.note(at_ms * MS, last_index)
@@ -33,7 +33,7 @@ def test_a_leader_measures_how_far_a_follower_is_behind() -> None:
         assert passed_ns <= leader.driver.follower_lag_ns(progress.match) <= passed_ns + 20 * MS
 
 
-def test_the_lag_is_overstated_by_less_than_a_millisecond_for_recent_entries() -> None:
+def test_the_age_is_overstated_by_less_than_a_millisecond_for_recent_entries() -> None:
     ages = LogAges()
     for tenth in range(100):
         ages.note(tenth * FINE_NS // 10, tenth)
@@ -42,7 +42,7 @@ def test_the_lag_is_overstated_by_less_than_a_millisecond_for_recent_entries() -
         assert 0 <= excess_ns < FINE_NS
 
 
-def test_the_lag_is_less_precise_for_older_entries_and_limited_for_the_oldest() -> None:
+def test_the_age_is_less_precise_for_older_entries_and_limited_for_the_oldest() -> None:
     ages = LogAges()
     end_ms = 2 * COARSE_MAX * COARSE_NS // MS
     for at_ms in range(0, end_ms, 10):

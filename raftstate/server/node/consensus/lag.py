@@ -1,0 +1,185 @@
+"""Measures each follower's lag: the time from a write's acknowledgement until the follower shows it.
+
+A follower without readers hears of commits late, and applies them late, to save work. A reader would end both
+waits, so they must not count. The lag is therefore the sum of two times, each taken on a single clock:
+
+    delivery   by the leader: from the acknowledgement until the follower has the entry in its log. It is at
+               least the time that a heartbeat takes to get there, because the commit index must arrive, too.
+    applying   by the follower: from when a committed entry is due to be applied until readers can see it.
+
+The longest times of a few heartbeats are added, although they may belong to different writes. So the sum errs
+on the high side.
+
+A follower reports in fields of its answers to heartbeats that the core doesn't use. That costs no messages,
+and older releases ignore it:
+
+    `commit`        its applied index; 0: no report
+    `reject_hint`   its longest time for applying since the previous answer (us)
+
+Nothing but status and metrics depends on these figures.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from raftstate.server.machine.types import EntryResult
+from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.replication import LogAges
+from raftstate.server.node.files.applier import LAZY_S
+from raftstate.server.raft.roles import Role
+from raftstate.server.raft.types import Message, MessageType
+
+if TYPE_CHECKING:
+    from raftstate.server.node.consensus.driver import Driver
+
+RECENT_S, PEAK_S = 5, 60
+"""How long a lag stays in a status, and in the metric of peaks. Pollers and scrapers come more often."""
+DUE_MAX = 1_000
+"""A follower times this many waiting batches. If more pile up, its applied index shows the lag."""
+_SECOND_NS = 1_000_000_000
+_LAZY_NS = int(LAZY_S * _SECOND_NS)
+
+
+@dataclass(slots=True)
+class _Follower:
+    """A leader's measurements of one follower."""
+
+    match_index: int = 0
+    applied_index: int = 0
+    reported_ns: int | None = None
+    """When its last report came; None: that report is of no use."""
+    delivery_ns: int = 0
+    delivery_index: int = 0
+    """The longest delivery is kept until this entry is applied, so that the time for applying adds to it."""
+    peaks: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=PEAK_S + 1))
+    """(second, highest lag in it in ns), oldest first."""
+
+    def note_delivery(self, took_ns: int) -> None:
+        if took_ns > self.delivery_ns:
+            self.delivery_ns, self.delivery_index = took_ns, self.match_index
+
+    def note_lag(self, now_ns: int, lag_ns: int) -> None:
+        second = now_ns // _SECOND_NS
+        if self.peaks and self.peaks[-1][0] == second:
+            lag_ns = max(lag_ns, self.peaks.pop()[1])
+        self.peaks.append((second, lag_ns))
+
+
+class LagMeter(DriverPart):
+    """Takes one node's share of the measurements, as a follower or as the leader."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._raft = driver.raw.raft
+        self._now_ns = driver.world.clock.monotonic_ns
+        self._due: deque[tuple[int, int]] = deque(maxlen=DUE_MAX)
+        """(index, when the entries up to it are due to be applied)."""
+        self._applying_ns = 0
+        self._acknowledged = LogAges()
+        self._followers: dict[int, _Follower] = defaultdict(_Follower)
+        self._elected_index = 0
+        """A leader doesn't know when the entries before this one were acknowledged."""
+
+    def leader_changed(self, _leader: int) -> None:
+        """Forget the measurements under the previous leader."""
+        self._applying_ns = 0
+        self._acknowledged.clear()
+        self._followers.clear()
+        self._elected_index = self._raft.raft_log.last_index()
+
+    def applied(self, _results: Sequence[EntryResult]) -> None:
+        """Take the time. A leader acknowledges these writes now, and a follower shows them."""
+        now_ns, index = self._now_ns(), self._driver.applied_index
+        if self._raft.state is Role.LEADER:
+            self._acknowledged.note(now_ns, index)
+        while self._due and self._due[0][0] <= index:
+            self._applying_ns = max(self._applying_ns, now_ns - self._due.popleft()[1])
+
+    # -- on a follower
+
+    def state_installed(self) -> None:
+        """Stop timing the waiting entries, because the snapshot contains them."""
+        self._due.clear()
+
+    def note_due(self, *, lazily: bool) -> None:
+        """Take note that the committed entries are to be applied: at once, or after the applier's wait."""
+        if self._raft.state is not Role.LEADER:
+            raft_log = self._raft.raft_log
+            index = min(raft_log.committed, raft_log.unstable.offset - 1)
+            if index > self._driver.applied_index:
+                self._due.append((index, self._now_ns() + (_LAZY_NS if lazily else 0)))
+
+    def sending(self, message: Message) -> None:
+        """Add this node's report to the answer to a heartbeat, unless this node refuses reads."""
+        if message.type is MessageType.HEARTBEAT_RESP and self._driver.health.may_read:
+            waiting_ns = self._now_ns() - self._due[0][1] if self._due else 0
+            message.commit = self._driver.applied_index
+            message.reject_hint = max(self._applying_ns, waiting_ns) // 1_000
+            self._applying_ns = 0
+
+    # -- on the leader
+
+    def link_lost(self, peer: int) -> None:
+        """Make a follower's lag unknown until it reports again."""
+        if peer in self._followers:
+            self._followers[peer].reported_ns = None
+
+    def received(self, message: Message) -> None:
+        """Learn from a follower's answer, after the core has handled it."""
+        raft, peer = self._raft, message.from_
+        if raft.state is not Role.LEADER or message.term != raft.term or peer not in raft.tracker.progress:
+            return
+        follower = self._followers[peer]
+        if message.type is MessageType.APP_RESP:
+            before, follower.match_index = follower.match_index, raft.tracker.progress[peer].match
+            follower.note_delivery(self._age_ns(self._now_ns(), before))
+        elif message.type is MessageType.HEARTBEAT_RESP:
+            self._take_report(follower, message)
+
+    def _take_report(self, follower: _Follower, report: Message) -> None:
+        now_ns = self._now_ns()
+        was_behind = self._elected_index <= follower.applied_index < self._driver.applied_index
+        if was_behind and report.index:  # when the heartbeat was sent: see `round_trips`
+            age_ns = self._age_ns(now_ns, follower.applied_index)
+            follower.note_delivery(min(age_ns, now_ns - report.index * 1_000))
+        if was_behind or follower.delivery_ns:
+            follower.note_lag(now_ns, self._lag_ns(report.from_, now_ns, report.reject_hint * 1_000))
+        follower.applied_index = report.commit
+        follower.reported_ns = now_ns if report.commit >= self._elected_index else None
+        if report.commit >= follower.delivery_index or follower.reported_ns is None:
+            follower.delivery_ns = 0
+
+    def _lag_ns(self, peer: int, now_ns: int, applying_ns: int) -> int:
+        """Return the lag so far of the writes that a follower had not applied at its last report."""
+        follower, round_trip_ns = self._followers[peer], self._driver.round_trips.to_ns(peer)
+        undelivered_ns = self._age_ns(now_ns, max(follower.match_index, follower.applied_index))
+        # The leader's times include the way back.
+        delivery_ns = max(follower.delivery_ns, undelivered_ns, round_trip_ns) - round_trip_ns // 2
+        # Lost heartbeats or a damaged log delay a write outside of both parts. A healthy follower needs one
+        # heartbeat to hear of the commit, and one to report.
+        excused_ns = 2 * (self._driver.timing.heartbeat_ms * 1_000_000 + round_trip_ns) + _LAZY_NS
+        return max(delivery_ns + applying_ns, self._age_ns(now_ns, follower.applied_index) - excused_ns)
+
+    def _age_ns(self, now_ns: int, index: int) -> int:
+        """Return how long ago this leader acknowledged the entry after `index`; 0: it has not."""
+        if self._elected_index <= index < self._driver.applied_index:
+            return self._acknowledged.behind_ns(now_ns, index)
+        return 0
+
+    def highest_ns(self, peer: int, seconds: int = RECENT_S) -> int | None:
+        """On a leader: return a follower's highest lag in the last seconds; 0: it had no write to show.
+
+        None: unknown. The follower is silent, doesn't report, or lacks writes of an earlier leader.
+        """
+        follower, now_ns = self._followers[peer], self._now_ns()
+        silent_ns_max = self._driver.timing.election_timeout_ms * 1_000_000
+        if follower.reported_ns is None or now_ns - follower.reported_ns > silent_ns_max:
+            return None
+        lags_ns = [lag_ns for second, lag_ns in follower.peaks if second >= now_ns // _SECOND_NS - seconds]
+        if follower.applied_index < self._driver.applied_index:
+            lags_ns.append(self._lag_ns(peer, now_ns, 0))
+        return max(lags_ns, default=0)
