@@ -84,7 +84,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} refuses {{ $value | humanize }} reads per second, because it can't confirm them in time."
-          action: "Check whether it reaches the leader, and how far it lags behind (RaftstateApplyBehind)."
+          action: "Check whether it reaches the leader, and its lag (RaftstateHighLag)."
       - alert: RaftstateSlowCommits
         expr: histogram_quantile(0.99, rate(raftstate_server_commit_duration_seconds_bucket[5m])) > 0.5
         for: 10m
@@ -112,12 +112,21 @@ groups:
 
   - name: raftstate-followers
     rules:
+      # For nodes that are far apart, add half of their round trip to this limit.
+      - alert: RaftstateHighLag
+        expr: raftstate_server_follower_visibility_lag_seconds > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Member {{ $labels.To }} shows writes up to {{ $value | humanizeDuration }} after the leader {{ $labels.instance }} has acknowledged them."
+          action: "Its bounded reads wait, and its watches are late. Check its processor, disk and network; `raftstate lag` measures what clients see."
+      # This compares logs, so it also fires for a member whose lag is unknown.
       - alert: RaftstateFollowerLag
         expr: raftstate_server_follower_lag_seconds > 30
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Member {{ $labels.To }} is {{ $value | humanizeDuration }} behind the leader {{ $labels.instance }}."
+          summary: "The log of member {{ $labels.To }} is {{ $value | humanizeDuration }} behind the leader {{ $labels.instance }}."
           action: "Check whether it runs, then its disk and network. If it is too far behind for the log, it gets a snapshot automatically."
       - alert: RaftstateApplyBehind
         expr: raftstate_raft_commit_index - raftstate_raft_applied_index > 5000

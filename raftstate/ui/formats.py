@@ -11,13 +11,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from difflib import SequenceMatcher
-from itertools import zip_longest
+from itertools import groupby, zip_longest
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 
+from raftstate.admin.follower_lag import lag_text
 from raftstate.admin.plural import counted
 from raftstate.models import Wait
 from raftstate.ui.events import as_json
@@ -257,25 +258,34 @@ def side_by_side(old: object, new: object) -> Iterator[tuple[str, str | None, st
 
 
 class Chart(NamedTuple):
-    """A line in a box of 100 by 100, its highest value, and the time that its width stands for."""
+    """Lines in a box of 100 by 100, their highest value, and the time that the width stands for.
 
-    points: list[tuple[float, float]]
-    highest: float
+    `highest`: None if no value is known. `limit_y`: where to draw the limit.
+    """
+
+    lines: list[list[tuple[float, float]]]
+    highest: float | None
     seconds: float
+    limit_y: float
 
 
-def chart(samples: Sequence[Sample], field: str) -> Chart:
-    """Return the line of one field of the samples."""
-    known = [(each.at.timestamp(), value) for each in samples if (value := getattr(each, field)) is not None]
-    highest = max((value for _, value in known), default=0)
-    end = known[-1][0] if known else 0
-    seconds = min(KEPT_S, max(1, end - known[0][0] if known else 0))
-    points = [(100 - (end - at) / seconds * 100, 98 - value / max(10, highest) * 94) for at, value in known]
-    return Chart([(round(x, 2), round(y, 1)) for x, y in points if x >= -0.01], highest, seconds)
+def chart(samples: Sequence[Sample], field: str, limit: float = 0) -> Chart:
+    """Draw one field of at least one sample, with gaps where it is unknown. The box has room for `limit`."""
+    ages = [((samples[-1].at - each.at).total_seconds(), getattr(each, field)) for each in samples]
+    seconds = min(KEPT_S, max(1, ages[0][0]))
+    points = [(round(100 - age / seconds * 100, 2), value) for age, value in ages if age <= seconds]
+    highest = max((value for _, value in points if value is not None), default=None)
+
+    def y_of(value: float) -> float:
+        return round(98 - value / max(10, limit, highest or 0) * 94, 1)
+
+    runs = groupby(points, key=lambda point: point[1] is not None)
+    lines = [[(x, y_of(value)) for x, value in run] for is_known, run in runs if is_known]
+    return Chart(lines, highest, seconds, y_of(limit))
 
 
 FILTERS = (
     *(number, counted, size, duration, utc, cut, brief, pretty, reformatted, dump),
-    *(as_typed, calls_in, tool_arguments),
+    *(as_typed, calls_in, tool_arguments, lag_text),
     *(in_zone, is_future, asked, waiting_for, in_words, subgraph, with_commands, said, side_by_side, chart),
 )

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from raftstate.admin.doctor.cluster import Look, without_guesses
+from raftstate.admin.follower_lag import highest_lag_ms
 from raftstate.client import AsyncClient, NodeStatus
 from raftstate.errors import InvalidArgumentError, RaftstateError
 from raftstate.models.base.records import now_ms
@@ -25,12 +26,14 @@ class Sample(msgspec.Struct, frozen=True):
     """The cluster at one moment.
 
     `writes_per_s`: revisions a second since the sample before; a transaction is one. `lag`: the committed
-    entries that the slowest node has not applied; null: this user may not know.
+    entries that the slowest node has not applied; null: this user may not know. `visibility_lag_ms`: the lag
+    of the slowest follower; null: there is no follower, or the lag of one is unknown.
     """
 
     at: datetime
     writes_per_s: float
     lag: int | None
+    visibility_lag_ms: float | None
 
 
 class StatusPoller:
@@ -62,7 +65,8 @@ class StatusPoller:
             self.look = Look(without_guesses(nodes) if self._guesses else nodes, asked_ms, now_ms())
             if before is not None and asked_ms > before.asked_ms:
                 rate = max(0, self._revision() - revision) * 1_000 / (asked_ms - before.asked_ms)
-                self.samples.append(Sample(datetime.now(UTC), round(rate, 1), self._lag()))
+                lag_ms = highest_lag_ms(nodes)
+                self.samples.append(Sample(datetime.now(UTC), round(rate, 1), self._unapplied(), lag_ms))
         self.has_asked.set()
 
     def watch_at_leader(self) -> None:
@@ -78,7 +82,7 @@ class StatusPoller:
     def _revision(self) -> int:
         return max((node.revision for node in self.nodes), default=0)
 
-    def _lag(self) -> int | None:
+    def _unapplied(self) -> int | None:
         nodes = self.nodes
         if any(node.restricted for node in nodes):
             return None

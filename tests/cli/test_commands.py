@@ -363,11 +363,11 @@ LEADER = NodeStatus(
     log_map_bytes=8_000_000,
     state_map_bytes=9_000_000,
     members=(MemberStatus(2, "n2", "127.0.0.1:7102", "127.0.0.1:7002", 1, False),),
-    progress=(PeerProgress(2, 70, 71, "replicate", False, 20, 1_500),),
+    progress=(PeerProgress(2, 70, 71, "replicate", False, 20, 1_500, visibility_lag_ms=1_620.5),),
     alarms=("disk is [almost] full",),
 )
 BEHIND = NodeStatus(
-    endpoint="127.0.0.1:7002", node_id=2, name="n2", role="follower", term=3, applied_index=70
+    endpoint="127.0.0.1:7002", node_id=2, name="n2", role="follower", term=3, leader_id=1, applied_index=70
 )
 GONE = NodeStatus(endpoint="127.0.0.1:7003", error="connection [to] n3 refused")
 
@@ -379,9 +379,9 @@ def test_status_shows_all_nodes_including_unreachable_ones(run: Run, client: Fak
     assert [" ".join(line.split()) for line in out.decode().splitlines()] == [
         "node endpoint role term commit applied checkpoint lag"
         " revision compacted keys leases watches log state",
-        "n1 127.0.0.1:7001 leader 3 90 90 80 0 40 12 5 3 4 1.5 MB 2.0 MB",
-        "n2 127.0.0.1:7002 follower 3 0 70 0 20 0 0 0 0 0 0.0 MB 0.0 MB",
-        "? 127.0.0.1:7003 unreachable: connection [to] n3 refused",
+        "n1 127.0.0.1:7001 leader 3 90 90 80 - 40 12 5 3 4 1.5 MB 2.0 MB",
+        "n2 127.0.0.1:7002 follower 3 0 70 0 1,620.5 ms 0 0 0 0 0 0.0 MB 0.0 MB",
+        "? 127.0.0.1:7003 unreachable: connection [to] n3 refused unknown",
         "node id incarnation version machine digest metrics checkpoint age disk free log max state max",
         "n1 1 4 1.2.3 3 0000000000000001 127.0.0.1:7201 0.3 s 7.0 MB 8.0 MB 9.0 MB",
         "n2 2 0 0 0000000000000000 none 0.0 s 0.0 MB 0.0 MB 0.0 MB",
@@ -390,6 +390,22 @@ def test_status_shows_all_nodes_including_unreachable_ones(run: Run, client: Fak
         "cluster 00000000000000ff",
         "n1: disk is [almost] full",
     ]
+
+
+@pytest.mark.parametrize(
+    "nodes",
+    [
+        [BEHIND],
+        [msgspec.structs.replace(BEHIND, term=4), LEADER],
+        [msgspec.structs.replace(BEHIND, leader_id=0), LEADER],
+        [BEHIND, msgspec.structs.replace(LEADER, progress=(PeerProgress(2, 90, 91, "replicate", True),))],
+    ],
+    ids=["no leader", "deposed leader", "cut off", "older release"],
+)
+def test_status_makes_up_no_lag(nodes: list[NodeStatus], run: Run, client: FakeClient) -> None:
+    client.nodes = nodes
+    assert run("status").out.decode().splitlines()[1].split()[7] == "unknown"
+    assert json.loads(run("status", "--json").out)["nodes"][0]["visibility_lag_ms"] is None
 
 
 def test_status_omits_default_endpoints_that_do_not_answer(run: Run, client: FakeClient) -> None:
@@ -444,6 +460,7 @@ def test_status_as_json_has_every_field_and_the_lag(run: Run, client: FakeClient
     client.nodes = [LEADER, BEHIND, GONE]
     nodes = json.loads(run("status", "--json", "--url", "127.0.0.1:7003").out)["nodes"]
     assert [node.get("lag") for node in nodes] == [0, 20, None]
+    assert [node["visibility_lag_ms"] for node in nodes[:2]] == [None, 1_620.5]
     assert (nodes[0]["cluster_id"], nodes[0]["digest"]) == ("00000000000000ff", "0000000000000001")
     assert nodes[0]["members"][0]["name"] == "n2"
     assert [nodes[0][name] for name in ("compacted_revision", "leases", "watches")] == [12, 3, 4]

@@ -9,8 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
+from raftstate.admin.follower_lag import lag_text
 from raftstate.admin.lag_probe import Reader, probe, summary, write_at
-from raftstate.cli._shared.common import ProgressPrinter, cell, interrupted_once, new_table
+from raftstate.cli._shared.common import ProgressPrinter, cell, interrupted_once, new_table, print_text
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import AsyncClient
 from raftstate.client.connection.engine import CLUSTER, engine_of
@@ -40,6 +41,9 @@ def lag(
     its answers. With --json, these are `propagation_ms`, `after_acknowledgement_ms` and `bound_ms`, and
     `acknowledged_ms` is the time of the write itself.
 
+    The time from the acknowledgement is the lag. The last line says whether its p99 is within --max-lag-ms at
+    every follower. With --json, `verdict` is "ok", "high" or "unknown".
+
     It looks for the timed writes with up to 1,000 bounded reads a second, which adds up to 1 ms for each
     node. One process makes the load and takes the times, so at thousands of writes a second its own delays
     count, too.
@@ -55,7 +59,7 @@ def lag(
         rate: Writes a second, of 256 bytes each, besides the 50 that are timed.
         seconds: How long to write.
         prefix: Write only below this prefix. You need the rights to read and write there, and `status`.
-        max_lag_ms: The bound of the reads. Raise it for nodes that are far apart.
+        max_lag_ms: The bound of the reads and of the verdict. Raise it for nodes that are far apart.
     """
     if (engine := engine_of(endpoints_of(options.url))) is not CLUSTER:
         raise FailedPreconditionError(f"{engine.name} has no followers to measure; name a raftstate cluster")
@@ -74,9 +78,27 @@ def lag(
     for node in nodes:
         times = (f"{node[_KINDS[kind]][rank]:,.1f}" for kind, rank in map(str.split, _COLUMNS))
         table.add_row(cell(node["name"]), node["role"], *(() if node["error"] else times))
-    options.report({"rate": rate, **load, "nodes": nodes, "problems": problems}, table)
+    verdict, reason = _judge(nodes, max_lag_ms, load["load_per_s"])
+    options.report({"rate": rate, **load, "nodes": nodes, "problems": problems, "verdict": verdict}, table)
+    if not options.json:
+        print_text(f"{verdict}: {reason}")
     if problems:
         raise FailedPreconditionError("\nraftstate: ".join(problems))
+
+
+def _judge(nodes: list[dict[str, Any]], max_lag_ms: int, load_per_s: float) -> tuple[str, str]:
+    """Return the verdict on the followers' lag, and its reason."""
+    followers = [node for node in nodes if node["role"] != "leader"]
+    missing = [node["name"] for node in followers if node["error"]]
+    measured = [(node[_KINDS["acked"]]["p99"], node["name"]) for node in followers if not node["error"]]
+    lag_ms, slowest = max(measured, default=(0, ""))
+    found = f"the slowest follower, {slowest}, lags {lag_text(lag_ms)} (p99)"
+    load = f"at {load_per_s:,} writes a second"
+    if lag_ms > max_lag_ms:
+        return "high", f"{found} {load}, which is over {max_lag_ms:,} ms"
+    if missing or not measured:
+        return "unknown", f"the lag of {', '.join(missing) or 'the followers'} was not measured"
+    return "ok", f"{found} {load}, which is within {max_lag_ms:,} ms"
 
 
 def _nodes(client: Client) -> list[dict[str, Any]]:

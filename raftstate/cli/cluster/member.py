@@ -69,8 +69,8 @@ def list_members(options: ClusterOptions) -> None:
     with options.reader() as client:
         members = client.members()
     rows = [_row(members, member) for member in members]
-    headings = ("id", "name", "role", "incarnation", "clients", "peers", "lag", "state")
-    table = new_table(*headings, right=("id", "incarnation", "lag"))
+    headings = ("id", "name", "role", "incarnation", "clients", "peers", "behind", "state")
+    table = new_table(*headings, right=("id", "incarnation", "behind"))
     for row in rows:
         role = "[bold green]leader" if row["role"] == "leader" else str(row["role"])
         shown = ("incarnation", "client_address", "peer_address", "lag", "state")

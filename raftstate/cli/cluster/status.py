@@ -16,6 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raftstate.admin.doctor.cluster import without_guesses
+from raftstate.admin.follower_lag import follower_lags_ms, lag_text
 from raftstate.cli._shared.common import (
     console,
     interrupted_once,
@@ -46,9 +47,12 @@ def status(
 ) -> None:
     """Show the role, progress and size of every node. Exit code 4: no node answers.
 
-    "lag": committed entries that the node has not applied yet. "compacted": the oldest revision for reads of
-    the past and for watches. "watches": the watches served by this node. The followers table is the leader's
-    view.
+    "lag": the time from a write's acknowledgement until the follower shows it; the highest of the last 5 s,
+    or "unknown". "compacted": the oldest revision for reads of the past and for watches. "watches": the
+    watches served by this node. The followers table compares their logs with the leader's.
+
+    With --json, the lag is `visibility_lag_ms`: null if it is unknown, and for the leader. `lag` counts the
+    committed entries that a node has not applied yet.
 
     Args:
         watch: Refresh until SIGINT or SIGTERM. With --json, print a line each time.
@@ -134,16 +138,11 @@ def _changing_parts(read_status: ReadStatus) -> list[Table | Text]:
 
 
 def _fields(nodes: list[NodeStatus]) -> dict[str, object]:
-    commit = _highest_commit(nodes)
-    return {"nodes": [_node_fields(node, commit) for node in nodes]}
+    commit, lags_ms = max(node.commit_index for node in nodes), follower_lags_ms(nodes)
+    return {"nodes": [_node_fields(node, commit, lags_ms.get(node.node_id)) for node in nodes]}
 
 
-def _highest_commit(nodes: list[NodeStatus]) -> int:
-    """Return the highest index known to be committed on any node."""
-    return max(node.commit_index for node in nodes)
-
-
-def _node_fields(node: NodeStatus, commit: int) -> dict[str, object]:
+def _node_fields(node: NodeStatus, commit: int, lag_ms: float | None) -> dict[str, object]:
     if node.error:
         return {"endpoint": node.endpoint, "error": node.error}
     fields: dict[str, object] = msgspec.to_builtins(node)
@@ -152,6 +151,7 @@ def _node_fields(node: NodeStatus, commit: int) -> dict[str, object]:
         fields[key] = f"{getattr(node, key):016x}"
     fields["rights"] = [str(right) for right in node.rights]
     fields["lag"] = max(0, commit - node.applied_index)
+    fields["visibility_lag_ms"] = lag_ms
     return fields
 
 
@@ -178,12 +178,13 @@ def _database_table(store: NodeStatus) -> Table:
 
 def _progress_table(nodes: list[NodeStatus]) -> Table:
     """The progress and contents of each node."""
-    commit = _highest_commit(nodes)
+    lags_ms = follower_lags_ms(nodes)
     numbers = (*_COUNTERS, "lag", *_CONTENTS, "log", "state")
     table = new_table("node", "endpoint", "role", *numbers, right=numbers)
     for node in nodes:
         if node.error:
-            table.add_row("?", node.endpoint, f"[red]unreachable[/]: {escape(node.error)}")
+            role = f"[red]unreachable[/]: {escape(node.error)}"
+            table.add_row("?", node.endpoint, role, *[""] * len(_COUNTERS), lag_text(None))
             continue
         counters = (node.term, node.commit_index, node.applied_index, node.durable_applied_index)
         contents = (node.revision, node.compacted_revision, node.keys, node.leases, node.watches)
@@ -192,7 +193,7 @@ def _progress_table(nodes: list[NodeStatus]) -> Table:
             node.endpoint,
             f"[bold green]{node.role}" if node.role == "leader" else node.role,
             *map(str, counters),
-            str(max(0, commit - node.applied_index)),
+            lag_text(lags_ms[node.node_id]) if node.node_id in lags_ms else "-",
             *map(str, contents),
             megabytes(node.log_bytes),
             megabytes(node.state_bytes),

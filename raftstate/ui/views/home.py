@@ -10,6 +10,7 @@ import msgspec
 from raftstate._util.threads import to_thread
 from raftstate.admin.doctor import access, cluster
 from raftstate.admin.doctor.finding import Finding, Verdict, failed, note, warning
+from raftstate.admin.follower_lag import follower_lags_ms
 from raftstate.client import NodeStatus
 from raftstate.client.connection.engine import POSTGRES, engine_of
 from raftstate.errors import ConfigError, RaftstateError, UnimplementedError
@@ -34,7 +35,8 @@ _WORST_FIRST = (Verdict.FAILED, Verdict.WARNING, Verdict.NOTE, Verdict.OK)
 class Node(msgspec.Struct, frozen=True):
     """A member. `role` is "unreachable" if it does not answer. Numbers are null if they are not known.
 
-    `lag`: the committed entries that it has not applied yet.
+    `visibility_lag_ms`: a follower's lag, the time from a write's acknowledgement until it shows the write;
+    the highest of the last 5 s. `lag`: the committed entries that it has not applied yet.
     """
 
     name: str
@@ -44,6 +46,7 @@ class Node(msgspec.Struct, frozen=True):
     lag: int | None = None
     used_bytes: int | None = None
     free_bytes: int | None = None
+    visibility_lag_ms: float | None = None
 
 
 class Check(msgspec.Struct, frozen=True):
@@ -166,6 +169,7 @@ def _nodes(known: list[NodeStatus], current: list[NodeStatus]) -> list[Node]:
     members = max(known, key=lambda node: node.applied_index).members if known else ()
     commit = max((node.commit_index for node in current), default=0)
     by_id = {node.node_id: node for node in current}
+    lags_ms = follower_lags_ms(current)
     nodes = []
     for member in members:
         node = by_id.get(member.id)
@@ -173,7 +177,8 @@ def _nodes(known: list[NodeStatus], current: list[NodeStatus]) -> list[Node]:
             nodes.append(Node(member.name, member.client_address, "unreachable"))
             continue
         free_bytes = None if engine_of([node.endpoint]) is POSTGRES else node.disk_free_bytes
-        numbers = commit - node.applied_index, node.log_bytes + node.state_bytes, free_bytes
+        used_bytes = node.log_bytes + node.state_bytes
+        numbers = commit - node.applied_index, used_bytes, free_bytes, lags_ms.get(member.id)
         role = "learner" if member.learner else node.role
         nodes.append(
             Node(member.name, node.endpoint, role, node.version, *(() if node.restricted else numbers))

@@ -13,6 +13,7 @@ import pytest
 
 import raftstate
 from raftstate.admin import lag_probe
+from raftstate.cli.cluster import lag
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.supervisor import LocalCluster
 from tests.support.commands import Run
@@ -38,6 +39,51 @@ def test_a_store_without_followers_is_refused_and_not_made(
     assert "has no followers to measure" in refused.err
 
 
+@pytest.fixture(scope="module")
+def one_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with LocalCluster(tmp_path_factory.mktemp("lag"), nodes=1, port=0) as cluster:
+        cluster.wait_for_leader()
+        yield cluster.url
+
+
+@pytest.mark.gate
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("n2_ms", "n3_ms", "code", "last_line"),
+    [
+        (3, 50, 0, "ok: the slowest follower, n3, lags 50.0 ms (p99) at 200 writes a second"),
+        (51, 3, 0, "high: the slowest follower, n2, lags 51.0 ms (p99) at 200 writes a second"),
+        (3, None, 1, "unknown: the lag of n3 was not measured"),
+        (51, None, 1, "high: the slowest follower, n2,"),
+    ],
+)
+def test_the_verdict_is_about_the_slowest_follower_and_a_high_lag_is_no_failure(
+    n2_ms: int,
+    n3_ms: int | None,
+    code: int,
+    last_line: str,
+    one_node: str,
+    run: Run,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    rows = [
+        {"name": name, "role": role, "error": "" if lag_ms else "no answer"}
+        | {kind: lag_probe.summary([999]) for kind in ("propagation_ms", "bound_ms")}
+        | {"after_acknowledgement_ms": {"p50": 1, "p99": lag_ms}}
+        for name, role, lag_ms in (("n1", "leader", 99), ("n2", "follower", n2_ms), ("n3", "learner", n3_ms))
+    ]
+
+    async def measure(*_: object) -> dict[str, float]:
+        return {"load_per_s": 200, "unwritten": 0, "seconds": 10}
+
+    monkeypatch.setattr(lag, "_nodes", lambda _: rows)
+    monkeypatch.setattr(lag, "_measure", measure)
+    done = run("lag", "--url", one_node)
+    assert done.code == code
+    assert done.out.decode().splitlines()[-1].startswith(last_line)
+    assert json.loads(run("lag", "--url", one_node, "--json").out)["verdict"] == last_line.split(":")[0]
+
+
 @pytest.mark.gate
 @pytest.mark.processes
 def test_each_node_that_is_up_is_measured_and_nothing_stays(
@@ -59,7 +105,7 @@ def test_each_node_that_is_up_is_measured_and_nothing_stays(
         nodes.kill(down)
         monkeypatch.setattr(lag_probe, "UNDER_WAY_MAX", 1)
         done = run("lag", "--seconds", 1, "--rate", 5_000)
-        cells = {line.split()[0]: line.split()[1:] for line in done.out.decode().splitlines()[1:]}
+        cells = {line.split()[0]: line.split()[1:] for line in done.out.decode().splitlines()[1:-1]}
         assert (done.code, cells.pop(down), [len(row) for row in cells.values()]) == (1, ["down"], [7, 7])
         assert f"{down} was not measured" in done.err
         assert "of 5,000 writes a second were reached" in done.err

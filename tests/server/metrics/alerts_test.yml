@@ -29,6 +29,7 @@ tests:
       - {series: 'grpc_server_handled_total{grpc_code="Unavailable", grpc_method="Put", grpc_service="raftstate.v1.KV", grpc_type="unary", instance="n1:7201", job="raftstate-RaftstateGrpcErrors"}', values: '0+100x60'}
       - {series: 'grpc_server_handled_total{grpc_code="InvalidArgument", grpc_method="Put", grpc_service="raftstate.v1.KV", grpc_type="unary", instance="n1:7201", job="raftstate-RaftstateGrpcErrors"}', values: '0+500x60'}
       - {series: 'raftstate_server_access_refused_total{instance="n1:7201", job="raftstate-RaftstateRefusedUsers", reason="permission_denied"}', values: '0+10x60'}
+      - {series: 'raftstate_server_follower_visibility_lag_seconds{To="2", instance="n1:7201", job="raftstate-RaftstateHighLag"}', values: '0.08x60'}
       - {series: 'raftstate_server_follower_lag_seconds{To="2", instance="n1:7201", job="raftstate-RaftstateFollowerLag"}', values: '40x60'}
       - {series: 'raftstate_raft_commit_index{instance="n1:7201", job="raftstate-RaftstateApplyBehind"}', values: '100000x60'}
       - {series: 'raftstate_raft_applied_index{instance="n1:7201", job="raftstate-RaftstateApplyBehind"}', values: '90000x60'}
@@ -111,6 +112,10 @@ tests:
         eval_time: 30m
         exp_samples:
           - {labels: 'ALERTS{alertname="RaftstateRefusedUsers", alertstate="firing", instance="n1:7201", job="raftstate-RaftstateRefusedUsers", reason="permission_denied", severity="warning"}', value: 1}
+      - expr: ALERTS{alertname="RaftstateHighLag", alertstate="firing", job="raftstate-RaftstateHighLag"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="RaftstateHighLag", alertstate="firing", To="2", instance="n1:7201", job="raftstate-RaftstateHighLag", severity="warning"}', value: 1}
       - expr: ALERTS{alertname="RaftstateFollowerLag", alertstate="firing", job="raftstate-RaftstateFollowerLag"}
         eval_time: 30m
         exp_samples:
@@ -217,6 +222,7 @@ tests:
       - {series: 'grpc_server_handled_total{grpc_code="Unavailable", grpc_method="Put", grpc_service="raftstate.v1.KV", grpc_type="unary", instance="n1:7201", job="raftstate-RaftstateGrpcErrors"}', values: '0+10x60'}
       - {series: 'grpc_server_handled_total{grpc_code="InvalidArgument", grpc_method="Put", grpc_service="raftstate.v1.KV", grpc_type="unary", instance="n1:7201", job="raftstate-RaftstateGrpcErrors"}', values: '0+500x60'}
       - {series: 'raftstate_server_access_refused_total{instance="n1:7201", job="raftstate-RaftstateRefusedUsers", reason="permission_denied"}', values: '0x25 50x35'}
+      - {series: 'raftstate_server_follower_visibility_lag_seconds{To="2", instance="n1:7201", job="raftstate-RaftstateHighLag"}', values: '0.02x60'}
       - {series: 'raftstate_server_follower_lag_seconds{To="2", instance="n1:7201", job="raftstate-RaftstateFollowerLag"}', values: '2x60'}
       - {series: 'raftstate_raft_commit_index{instance="n1:7201", job="raftstate-RaftstateApplyBehind"}', values: '100000x60'}
       - {series: 'raftstate_raft_applied_index{instance="n1:7201", job="raftstate-RaftstateApplyBehind"}', values: '99990x60'}
@@ -285,6 +291,9 @@ tests:
         eval_time: 30m
         exp_samples: []
       - expr: ALERTS{alertname="RaftstateRefusedUsers", alertstate="firing", job="raftstate-RaftstateRefusedUsers"}
+        eval_time: 30m
+        exp_samples: []
+      - expr: ALERTS{alertname="RaftstateHighLag", alertstate="firing", job="raftstate-RaftstateHighLag"}
         eval_time: 30m
         exp_samples: []
       - expr: ALERTS{alertname="RaftstateFollowerLag", alertstate="firing", job="raftstate-RaftstateFollowerLag"}

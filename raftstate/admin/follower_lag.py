@@ -1,0 +1,37 @@
+"""Finds the followers' lags in the nodes' statuses, for `status`, `doctor` and the web UI."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raftstate.client import NodeStatus
+
+
+def follower_lags_ms(nodes: Sequence[NodeStatus]) -> dict[int, float | None]:
+    """Return the lag of each member but the leader, by its id; None: unknown.
+
+    A figure counts only if its follower has answered, too, and follows the leader that has measured it.
+    """
+    nodes_up = [node for node in nodes if not node.error]
+    if not nodes_up:
+        return {}
+    newest = max(nodes_up, key=lambda node: (node.term, node.role == "leader"))
+    ids = [*(member.id for member in newest.members), *(node.node_id for node in nodes_up)]
+    lags_ms: dict[int, float | None] = dict.fromkeys(ids)
+    if newest.role == "leader":
+        del lags_ms[newest.node_id]
+        following = {node.node_id for node in nodes_up if node.leader_id == newest.node_id}
+        lags_ms |= {peer.id: peer.visibility_lag_ms for peer in newest.progress if peer.id in following}
+    return lags_ms
+
+
+def highest_lag_ms(nodes: Sequence[NodeStatus]) -> float | None:
+    """Return the lag of the slowest follower; None: there is no follower, or the lag of one is unknown."""
+    lags_ms = follower_lags_ms(nodes).values()
+    known_ms = [lag_ms for lag_ms in lags_ms if lag_ms is not None]
+    return None if None in lags_ms else max(known_ms, default=None)
+
+
+def lag_text(lag_ms: float | None) -> str:
+    """Return a lag with its unit, or "unknown"."""
+    return "unknown" if lag_ms is None else f"{lag_ms:,.1f} ms"
