@@ -66,6 +66,18 @@ class Answer(NamedTuple):
     answered: bool = True
 
 
+def written_value(write: Operation) -> int:
+    """Return the value that a write or a compare-and-set stores."""
+    value: int = write.value[1] if write.f == "cas" else write.value
+    return value
+
+
+def ended_ns(operation: Operation) -> int:
+    """Return the end of an operation that has ended."""
+    assert operation.end_ns is not None
+    return operation.end_ns
+
+
 class Load:
     """All clients of a run.
 
@@ -91,8 +103,8 @@ class Load:
         self.client = AsyncClient(tuple(endpoints.values()), timeout=TIMEOUT_S)
         self._endpoints = endpoints
         self._channels: list[grpc.aio.Channel] = []
-        self.acknowledged = 0
-        """Number of acknowledged writes."""
+        self.acknowledged: list[Operation] = []
+        """The acknowledged writes, in the order of their ends."""
         self._stubs: dict[str, kv_pb2_grpc.KVStub] = {}
         self.unanswered: set[int] = set()
         """`invoke_order` of the pinned clients' writes that their node did not answer before the timeout."""
@@ -185,7 +197,7 @@ class Load:
         is_read = operation.f == "read"
         if answer.revision is not None:
             operation.revision = answer.revision
-            self.acknowledged += 1
+            self.acknowledged.append(operation)
         if is_read and answer.outcome == "ok":
             self._seen[operation.key] = answer.value
         if not answer.answered and not is_read:

@@ -18,11 +18,14 @@ from chaos import recorded
 from chaos.arguments import positive_float, why_not_written
 from chaos.folder import command as shared_folder
 from chaos.history import write_history
+from chaos.live.freshness import NodeReads
 from chaos.live.play import play
+from chaos.live.readers import LAG_MS
 from chaos.live.released import RELEASE, released_command
 from chaos.live.report import render
 from chaos.live.scenarios import SCENARIOS, TIMINGS_MS, Scenario
-from chaos.live.verdict import Run, Verdict, judge
+from chaos.live.timeline import milliseconds, percent
+from chaos.live.verdict import Cut, Run, Verdict, judge
 from chaos.logs import keeping_logs
 from chaos.models import command as models
 from cluster.docker import DockerNodes
@@ -206,7 +209,12 @@ def write(folder: Path, found: Run, verdict: Verdict, *, about: str, command: st
         about: what happened in the run, in a few words.
         command: repeats the run.
     """
-    histories = {"history.jsonl": found.operations, "counts.jsonl": found.counts, "locks.jsonl": found.locks}
+    histories = {
+        "history.jsonl": found.operations,
+        "counts.jsonl": found.counts,
+        "locks.jsonl": found.locks,
+        "reads.jsonl": found.reads,
+    }
     for name, operations in histories.items():
         write_history(folder / name, operations)
     (folder / "verdict.json").write_bytes(msgspec.json.format(msgspec.json.encode(verdict)) + b"\n")
@@ -226,7 +234,7 @@ def figures(found: Run, verdict: Verdict) -> dict[str, Any]:
     names = ("scenario", "seed", "valid", "reasons", "operations", "acknowledged", "lost", "duplicated")
     return {
         "seconds": round(found.length_ns / 1e9),
-        **{name: told[name] for name in (*names, "violations", "unknown", "equal", "faults")},
+        **{name: told[name] for name in (*names, "violations", "unknown", "equal", "faults", "readers")},
     }
 
 
@@ -242,8 +250,9 @@ def summary(verdict: Verdict) -> str:
         lines.append(
             f"  {cut.node} cut off: {cut.invoked} writes begun there, {cut.acknowledged} acknowledged,"
             f" {cut.acknowledged_later} after the heal, {cut.refused} refused, {cut.unknown} unknown;"
-            f" it led for {_ms(cut.stepped_down_ms)} more, others went on after {_ms(cut.resumed_ms)}"
+            f" {_describe_takeover(cut)}"
         )
+    lines += map(_describe_reads, verdict.readers)
     if (fair := verdict.fairness) is not None:
         lines.append(
             f"  beside {fair.written:,} bulk writes: {fair.plain_served:,} of {fair.plain_calls:,} plain"
@@ -253,5 +262,23 @@ def summary(verdict: Verdict) -> str:
     return "\n".join(lines)
 
 
-def _ms(value: float | None) -> str:
-    return "?" if value is None else f"{value:.0f} ms"
+def _describe_takeover(cut: Cut) -> str:
+    led, others = "it was not seen to lead during the cut", "others acknowledged no write begun in the cut"
+    if cut.stepped_down_ms is not None:
+        led = f"it led for {cut.stepped_down_ms:.0f} ms more"
+    if cut.resumed_ms is not None:
+        others = f"others went on after {cut.resumed_ms:.0f} ms"
+    return f"{led}, {others}"
+
+
+def _describe_reads(seen: NodeReads) -> str:
+    lag = "unknown"
+    if seen.lag_ms is not None:
+        lag = (
+            f"under {LAG_MS} ms for {percent(seen.timely_share)}, at most {milliseconds(seen.lag_ms['max'])}"
+        )
+    return (
+        f"  at {seen.node}: {seen.bounded:,} bounded reads and {seen.mirrored:,} of a mirror,"
+        f" {seen.stale:,} stale; {seen.events:,} events, {seen.missed:,} missed, {seen.repeated:,} repeated;"
+        f" lag {lag}"
+    )

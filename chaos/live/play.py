@@ -6,6 +6,7 @@ import random
 from collections.abc import Awaitable, Callable
 
 from chaos.live.clients import KEY_PREFIX
+from chaos.live.readers import END_KEY
 from chaos.live.scenarios import SCENARIOS, play_rounds
 from chaos.live.stage import Stage
 from chaos.live.verdict import Run
@@ -42,10 +43,15 @@ async def perform(stage: Stage, name: str, act: Callable[[], Awaitable[None]]) -
     """
     stage.start()
     try:
+        # Waiting for the readers, here and below, gives a short run on a busy machine enough observations. If
+        # they don't get there, the verdict says what is missing.
+        await stage.settle(lambda: stage.readers.have_read(0))
         await act()
         await stage.stop()
+        stopped_ns = stage.now_ns()
         await stage.caught_up()
         stored = await _stored(stage)
+        await stage.settle(lambda: stage.readers.have_read(stopped_ns) and stage.readers.have_watched_all())
         agree = await stage.agree()
     finally:
         await stage.close()
@@ -64,6 +70,8 @@ async def perform(stage: Stage, name: str, act: Callable[[], Awaitable[None]]) -
         fault_counts={kind: dict(counts) for kind, counts in stage.counts.items()},
         skipped=stage.skipped,
         overloads=stage.overloads,
+        reads=stage.readers.reads.operations,
+        watches=stage.readers.watches,
         stored=stored[0],
         agree=agree and all(each == stored[0] for each in stored),
     )
@@ -72,7 +80,7 @@ async def perform(stage: Stage, name: str, act: Callable[[], Awaitable[None]]) -
 async def _stored(stage: Stage) -> list[list[int]]:
     """Return for each node all values that were ever stored, in order."""
     async with stage.new_client() as client:
-        last = (await client.put(f"{KEY_PREFIX}end", b"0", timeout=STORED_TIMEOUT_S)).revision
+        last = (await client.put(END_KEY, b"0", timeout=STORED_TIMEOUT_S)).revision
     found = []
     for endpoint in stage.endpoints.values():
         async with AsyncClient((endpoint,), timeout=STORED_TIMEOUT_S) as client:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import jinja2
 
+from chaos.live.readers import LAG_MS
 from chaos.live.timeline import (
     Answers,
     Timeline,
@@ -17,6 +18,8 @@ from chaos.live.timeline import (
     draw,
     fault_end_ns,
     milliseconds,
+    percent,
+    scale_height,
     seconds,
     side_name,
 )
@@ -97,6 +100,8 @@ def render(run: Run, verdict: Verdict, *, scenario: str, command: str, files: It
         closeups=found,
         shown=next((number for number, each in enumerate(found) if each.faults), 0) if is_long else None,
         link_at=link_at,
+        lag_ms=LAG_MS,
+        lag_height=round(scale_height(LAG_MS), 1),
         scenario=scenario,
         command=command,
         files=list(files),
@@ -112,7 +117,7 @@ def _template() -> jinja2.Template:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    environment.filters |= {"ms": milliseconds, "seconds": seconds, "side": side_name}
+    environment.filters |= {"ms": milliseconds, "seconds": seconds, "side": side_name, "percent": percent}
     return environment.get_template("report.html")
 
 
@@ -124,7 +129,7 @@ def headline(run: Run, verdict: Verdict) -> str:
     elif not verdict.valid:
         came = f", and the store broke its promise: {verdict.reasons[0]}"
     elif verdict.cuts:
-        came = f"{nothing_lost}, and no leader acknowledged a write while cut off"
+        came = f"{nothing_lost}, and no cut-off leader acknowledged a new write"
     else:
         came = nothing_lost
     done = _done(run, verdict)
@@ -208,6 +213,15 @@ def checks(run: Run, verdict: Verdict) -> list[Fact]:
     if verdict.both_acknowledged is not None:
         both = verdict.both_acknowledged
         found.append(Fact(f"{both:,}", "writes that a cut-off leader acknowledged", not both))
+    if verdict.readers:
+        stale = sum(each.stale for each in verdict.readers)
+        wrong = sum(each.wrong_events for each in verdict.readers)
+        found += [
+            Fact(
+                f"{stale:,}", "bounded reads and reads of mirrors that were older than they said", not stale
+            ),
+            Fact(f"{wrong:,}", "events that a watch missed, repeated or got out of place", not wrong),
+        ]
     if (fair := verdict.fairness) is not None:
         found += [
             Fact(f"{fair.locks_lost:,}", f"of {fair.overloads:,} overloads cost a holder its lock"),

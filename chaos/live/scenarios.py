@@ -10,6 +10,7 @@ from itertools import combinations
 from typing import NamedTuple
 
 from chaos.live.progress import check_progress
+from chaos.live.readers import DISTANT_LAG_MS
 from chaos.live.stage import Stage
 from cluster.interface import around, between
 
@@ -22,8 +23,6 @@ SHORT_OVERLOAD_S = 3.0
 
 TO_MIDDLE_MS = (0, 10, 25, 40, 40)
 """The delay between two distant nodes is the sum of their times, so up to 80 ms each way."""
-DISTANT_LAG_MS = 1_200
-"""The manual's `max_lag_ms` for that distance."""
 TIMINGS_MS = ((80, 400), (80, 1_000), (600, 3_000))
 """Choices for `heartbeat_ms` and `election_timeout_ms`."""
 
@@ -63,12 +62,14 @@ async def play_rounds(stage: Stage, scenario: Scenario, seconds: float, rng: ran
 async def _cut_off_leader(stage: Stage, _rng: random.Random) -> None:
     leader = await stage.leader()
     await stage.isolate(leader)
+    cut_ns = stage.now_ns()
     begun = stage.load.writes_begun[leader]
     stage.load.burst(leader, 2 * EARLY_MIN)
     await asyncio.sleep(FAULT_S)
     # Rounds take longer on a busy machine.
     while stage.load.writes_begun[leader] < begun + MINORITY_MIN:  # noqa: ASYNC110
         await asyncio.sleep(LOOK_S)
+    await stage.settle(lambda: stage.readers.have_tried(cut_ns))
     await stage.heal()
 
 

@@ -16,6 +16,7 @@ from chaos.live.clients import TIMEOUT_S, Load
 from chaos.live.observer import Observer
 from chaos.live.overload import Overload, overload
 from chaos.live.programs import Programs
+from chaos.live.readers import Readers
 from cluster.interface import Cluster, Link, around
 from raftstate.client import AsyncClient
 from raftstate.errors import FailedPreconditionError, RaftstateError
@@ -52,7 +53,7 @@ class Stage:
         cluster: a running cluster.
         seed: the seed for the load.
         tell: called with a text for each step.
-        pinned: whether each node gets clients that know only this node.
+        pinned: whether each node gets clients and readers that know only this node.
     """
 
     def __init__(
@@ -69,6 +70,7 @@ class Stage:
         self.recorder = Recorder()
         self.load = Load(self.recorder, self.now_ns, self.endpoints, seed)
         self.programs = Programs(self.load.client, self.now_ns, seed)
+        self.readers = Readers(self.load.acknowledged, self.now_ns, seed, tell)
         self.observer = Observer(self.now_ns)
         self.faults: list[Fault] = []
         self.counts: dict[str, Counter[Installed]] = {}
@@ -107,6 +109,7 @@ class Stage:
         await self.stop()
         await self.observer.stop()
         await self.load.close()
+        await self.readers.close()
 
     async def leader(self) -> str:
         """Return the name of the leader, as soon as there is one.
@@ -171,15 +174,25 @@ class Stage:
         Raises `FailedPreconditionError` if this machine is too busy to tell.
         """
         began_ns = self.now_ns()
+
+        def are_equal() -> bool:
+            told = self.observer.all_since(began_ns).values()
+            return len({(each.header.applied_index, each.digest) for each in told}) == 1
+
+        return await self.settle(are_equal)
+
+    async def settle(self, is_settled: Callable[[], bool]) -> bool:
+        """Wait for a condition that healthy nodes soon meet. Return whether they met it in time.
+
+        Raises `FailedPreconditionError` if this machine is too busy to tell.
+        """
         try:
             async with self._in_time(SETTLE_S):
-                while True:
-                    told = self.observer.all_since(began_ns).values()
-                    if len({(each.header.applied_index, each.digest) for each in told}) == 1:
-                        return True
+                while not is_settled():  # noqa: ASYNC110 - others change it
                     await asyncio.sleep(LOOK_S)
         except TimeoutError:
             return False
+        return True
 
     async def isolate(self, name: str) -> None:
         """Cut a node off from all others. Its clients still reach it."""
@@ -284,11 +297,13 @@ class Stage:
         self.observer.add(name, endpoint)
         if self._pinned:
             self.load.add(name, endpoint)
+            self.readers.add(name, endpoint)
 
     def _part(self, name: str) -> None:
         self.observer.remove(name)
         if self._pinned:
             self.load.remove(name)
+            self.readers.remove(name)
 
     def _over(self, which: Callable[[Fault], bool]) -> None:
         for fault in self.faults:

@@ -1,6 +1,6 @@
 """The data for the report's timeline.
 
-For each node, it has the faults, the node's role, and the answers to its clients.
+For each node, it has the faults, the node's role, the answers to its clients, and its lag.
 
 Everything is counted in a few hundred steps, so that half an hour takes no more room than ten seconds.
 Positions are percentages, and the page scales them to its width.
@@ -16,6 +16,8 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from chaos.history import Operation
+from chaos.live.clients import written_value
+from chaos.live.freshness import Writes
 from chaos.live.observer import Spell
 from chaos.live.stage import Fault
 from chaos.live.verdict import Run
@@ -36,10 +38,13 @@ LETTER = 0.8
 TICK_ROOM = 0.05
 """Share of the timeline's width that the text of a tick takes."""
 SLOWEST_MS = 10_000
-"""End of the logarithmic scale of waiting times, which begins at 1 ms."""
+"""End of the logarithmic scale of waiting times and lags, which begins at 1 ms."""
 MINUTES_FROM_S = 180
 EVERYWHERE = "all"
 """Name for the clients that know all nodes."""
+CUT_OFF = "cut off"
+BEGUN_BEFORE = "begun before"
+"""Counted beside the outcomes: writes that were acknowledged during a cut, but began before it."""
 
 FAULTS = {
     "kill": "killed",
@@ -68,8 +73,8 @@ class Bar(NamedTuple):
 class Lane(NamedTuple):
     """A node, or the clients that know all nodes, which have no roles.
 
-    The last five fields are SVG paths with a width of 1,000. Writes reach up or down to 100, waiting times
-    up.
+    The fields after `counts` are SVG paths with a width of 1,000. Writes reach up or down to 100, waiting
+    times and lags up.
     """
 
     name: str
@@ -77,11 +82,15 @@ class Lane(NamedTuple):
     roles: list[Bar]
     counts: dict[str, int]
     acknowledged: str
+    begun_before: str
+    """The part of `acknowledged` that began before the node was cut off, and ended during the cut."""
     refused: str
     unknown: str
     """Area of the writes that were refused or unknown. It lies behind that of the refused ones."""
     slowest: str
     median: str
+    highest_lag: str
+    median_lag: str
 
 
 class Timeline(NamedTuple):
@@ -103,6 +112,8 @@ class _Step:
     def __init__(self) -> None:
         self.outcomes: Counter[str] = Counter()
         self.waits_ms: list[float] = []
+        self.lags_ms: list[float] = []
+        """This node's lags for the writes that any node acknowledged in the step."""
 
 
 class Answers:
@@ -118,6 +129,26 @@ class Answers:
         for side, writes in self._writes.items():
             writes.sort(key=_end_ns)
             self._ends[side] = [_end_ns(each) for each in writes]
+        written = Writes(run.operations, run.stored)
+        self._lags = {side: written.lags(side, run.watches) for side in self._writes}
+        self._run = run
+        self._begun_before = {
+            written_value(write)
+            for node in run.nodes
+            for fault in run.faults
+            for write in self.begun_before(fault, node)
+        }
+
+    def begun_before(self, fault: Fault, node: str) -> list[Operation]:
+        """Return the writes that a node acknowledged while a fault cut it off, but that began earlier."""
+        if describe_fault(fault, node, self._run.nodes) != CUT_OFF:
+            return []
+        ended = self._ended(node, fault.from_ns, fault_end_ns(self._run, fault))
+        return [write for write in ended if write.outcome == "ok" and write.invoke_ns < fault.from_ns]
+
+    def _ended(self, side: str, begin_ns: int, end_ns: int) -> list[Operation]:
+        ends = self._ends[side]
+        return self._writes[side][bisect_left(ends, begin_ns) : bisect_left(ends, end_ns)]
 
     @property
     def sides(self) -> list[str]:
@@ -126,13 +157,18 @@ class Answers:
 
     def steps(self, side: str, edges: Sequence[int]) -> list[_Step]:
         """Return the answers to a side's clients, for each step between two edges."""
-        ends, steps = self._ends[side], []
+        lags, steps = self._lags[side], []
         for begin_ns, end_ns in itertools.pairwise(edges):
             step = _Step()
-            for write in self._writes[side][bisect_left(ends, begin_ns) : bisect_left(ends, end_ns)]:
+            for write in self._ended(side, begin_ns, end_ns):
                 step.outcomes[write.outcome] += 1
+                step.outcomes[BEGUN_BEFORE] += written_value(write) in self._begun_before
                 step.waits_ms.append((_end_ns(write) - write.invoke_ns) / 1e6)
             step.waits_ms.sort()
+            first, last = (
+                bisect_left(lags, at, key=lambda lag: lag.acknowledged_ns) for at in (begin_ns, end_ns)
+            )
+            step.lags_ms = sorted(lag.ms for lag in lags[first:last])
             steps.append(step)
         return steps
 
@@ -160,7 +196,7 @@ def draw(run: Run, answers: Answers, from_ns: int, to_ns: int) -> Timeline:
     }
     lanes = []
     for side, told in steps.items():
-        marks = _marks(run, faults, side, from_ns, to_ns) if side in roles else []
+        marks = _marks(run, answers, faults, side, from_ns, to_ns) if side in roles else []
         lanes.append(_lane(side, marks, roles.get(side, []), told, lengths_s, rate))
     moments = [
         (edges[number], _moment(edges[number], edges[number + 1], number, steps, roles))
@@ -186,23 +222,30 @@ def describe_fault(fault: Fault, node: str, nodes: Sequence[str]) -> str:
     mute = {there for here, there in fault.links if here == node}
     deaf = {here for here, there in fault.links if there == node}
     if mute & deaf == set(nodes) - {node}:
-        return "cut off"
+        return CUT_OFF
     parts = {"cut off from": mute & deaf, "can't reach": mute - deaf, "doesn't hear": deaf - mute}
     return ", ".join(f"{what} {', '.join(sorted(which))}" for what, which in parts.items() if which)
 
 
-def _marks(run: Run, faults: Iterable[Fault], node: str, from_ns: int, to_ns: int) -> list[Bar]:
+def _marks(
+    run: Run, answers: Answers, faults: Iterable[Fault], node: str, from_ns: int, to_ns: int
+) -> list[Bar]:
     """Return the faults of a node, each in the first free row, so that the names of a few can be read."""
     labels = [(fault, describe_fault(fault, node, run.nodes)) for fault in faults]
-    own = sorted((fault.from_ns, fault_end_ns(run, fault), label) for fault, label in labels if label)
+    own = sorted(
+        (fault.from_ns, fault_end_ns(run, fault), label, len(answers.begun_before(fault, node)))
+        for fault, label in labels
+        if label
+    )
     marks: list[Bar] = []
     ends: list[float] = []
-    for begin_ns, end_ns, label in own:
+    for begin_ns, end_ns, label, earlier in own:
+        more = f"{earlier} acknowledged that began before" if earlier else ""
         left, width = _place(begin_ns, end_ns, from_ns, to_ns)
         row = next((row for row, end in enumerate(ends) if end <= left), len(ends))
-        room = len(label) * LETTER if len(own) <= NAMED_FAULTS else 0
+        room = len(label + more) * LETTER if len(own) <= NAMED_FAULTS else 0
         ends[row : row + 1] = [left + max(width, room)]
-        marks.append(Bar(left, width, "named" if room else "", label, row=row))
+        marks.append(Bar(left, width, "named" if room else "", label, more, row))
     return marks
 
 
@@ -277,18 +320,24 @@ def _lane(
         roles=roles,
         counts={"acknowledged": total["ok"], "refused": total["fail"], "unknown": total["info"]},
         acknowledged=_area(ends, [-each for each in heights("ok")]),
+        begun_before=_area(ends, [-each for each in heights(BEGUN_BEFORE)]),
         refused=_area(ends, heights("fail")),
         unknown=_area(ends, heights("fail", "info")),
         slowest=_area(ends, [-_wait_height(step.waits_ms[-1:]) for step in told]),
         median=_area(ends, [-_wait_height(step.waits_ms[len(step.waits_ms) // 2 :]) for step in told]),
+        highest_lag=_area(ends, [-_wait_height(step.lags_ms[-1:]) for step in told]),
+        median_lag=_area(ends, [-_wait_height(step.lags_ms[len(step.lags_ms) // 2 :]) for step in told]),
     )
 
 
 def _wait_height(waits_ms: Sequence[float]) -> float:
     """Return the height on the scale of the first of these waiting times; 0: there is none."""
-    if not waits_ms:
-        return 0.0
-    return 100 * math.log10(min(max(waits_ms[0], 1.1), SLOWEST_MS)) / math.log10(SLOWEST_MS)
+    return scale_height(waits_ms[0]) if waits_ms else 0.0
+
+
+def scale_height(duration_ms: float) -> float:
+    """Return the height of a duration on the logarithmic scale, up to 100."""
+    return 100 * math.log10(min(max(duration_ms, 1.1), SLOWEST_MS)) / math.log10(SLOWEST_MS)
 
 
 def _area(ends: Sequence[int], heights: Sequence[float]) -> str:
@@ -319,8 +368,12 @@ def _moment(
         )
         words = {"acknowledged": "ok", "refused": "fail", "unknown": "info"}
         parts = [f"{step.outcomes[key]} {word}" for word, key in words.items() if step.outcomes[key]]
+        if step.outcomes[BEGUN_BEFORE]:
+            parts[0] += f" ({step.outcomes[BEGUN_BEFORE]} began before the cut)"
         if step.waits_ms:
             parts.append(f"in {milliseconds(step.waits_ms[-1])} or less")
+        if step.lags_ms:
+            parts.append(f"lag up to {milliseconds(step.lags_ms[-1])}")
         who = side_name(side) + (f" ({said})" if said else "")
         lines.append(f"{who}: {', '.join(parts) or 'nothing'}")
     return "\n".join(lines)
@@ -347,6 +400,11 @@ def milliseconds(value: float | None) -> str:
     if value is None:
         return "not known"
     return f"{value:.0f} ms" if value < 1000 else f"{value / 1000:.1f} s"
+
+
+def percent(share: float | None) -> str:
+    """Return a share as text. It is rounded down, so that 100 % means all."""
+    return "not known" if share is None else f"{math.floor(100 * share)} %"
 
 
 def _ticks(from_ns: int, to_ns: int) -> list[tuple[float, str]]:

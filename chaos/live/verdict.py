@@ -13,8 +13,11 @@ import msgspec
 from chaos.checker.check import Budget, check_history
 from chaos.checker.search import Outcome
 from chaos.history import Operation
+from chaos.live.clients import ended_ns, written_value
+from chaos.live.freshness import NodeReads, Writes, percentiles
 from chaos.live.observer import SILENT, Spell
 from chaos.live.overload import Overload
+from chaos.live.readers import Watched, has_served, was_tried
 from chaos.live.scenarios import EARLY_MIN, MINORITY_MIN
 from chaos.live.stage import Fault, Installed
 
@@ -57,6 +60,10 @@ class Run(msgspec.Struct, kw_only=True):
     agree: bool
     """Whether all nodes ended with the same content."""
     overloads: list[Overload] = []
+    reads: list[Operation] = []
+    """Bounded reads and reads of mirrors, in the order of their start."""
+    watches: list[Watched] = []
+    """Empty: the nodes had no readers of their own."""
 
 
 class Fairness(msgspec.Struct):
@@ -110,7 +117,7 @@ class Cut(msgspec.Struct):
     refused_ms: float
     """The longest time that a client there waited for an answer."""
     stepped_down_ms: float | None
-    """Time until the cut-off node no longer claimed to lead."""
+    """Time until the cut-off node no longer claimed to lead; None: it made no such claim during the cut."""
     resumed_ms: float | None
     """Time until another node acknowledged a write that began after the cut."""
     others_invoked: int
@@ -133,7 +140,7 @@ class Verdict(msgspec.Struct, kw_only=True):
     valid: bool | None
     """None: the run does not show enough to tell."""
     operations: int
-    """Everything that clients did, including reads."""
+    """Operations on registers, counters and locks, including reads. Those of `readers` are not counted."""
     acknowledged: int
     """Acknowledged writes."""
     lost: int
@@ -163,6 +170,8 @@ class Verdict(msgspec.Struct, kw_only=True):
     cuts: list[Cut] = []
     fairness: Fairness | None = None
     """None: there was no overload. Only the scenario `overload` is judged by it."""
+    readers: list[NodeReads] = []
+    """The bounded reads, the mirror, the watch and the lag of each node."""
 
 
 def judge_overloads(run: Run) -> Fairness | None:
@@ -197,10 +206,10 @@ def judge_cut(fault: Fault, run: Run) -> Cut:
     inside = [each for each in during if each.node == fault.node]
     outside = [each for each in during if each.node != fault.node]
     # A write that was acknowledged only after the cut had a quorum.
-    both = [each for each in inside if each.outcome == "ok" and _end(each) < end_ns]
-    resumed = [_end(each) for each in outside if each.outcome == "ok"]
+    both = [each for each in inside if each.outcome == "ok" and ended_ns(each) < end_ns]
+    resumed = [ended_ns(each) for each in outside if each.outcome == "ok"]
     served = (
-        _end(each)
+        ended_ns(each)
         for each in itertools.islice(run.operations, _first_from(end_ns, run), None)
         if each.f == "write" and each.node == fault.node and each.outcome == "ok"
     )
@@ -208,9 +217,11 @@ def judge_cut(fault: Fault, run: Run) -> Cut:
     claims = [
         spell.to_ns
         for spell in run.spells
-        if spell.node == fault.node and spell.role == "leader" and spell.from_ns < begin_ns <= spell.to_ns
+        if (spell.node, spell.role) == (fault.node, "leader")
+        and spell.from_ns < end_ns
+        and begin_ns <= spell.to_ns
     ]
-    values = {_value(each) for each in unknown}
+    values = {written_value(each) for each in unknown}
     pauses = [each for each in run.faults if (each.kind, each.node) == ("pause", fault.node)]
     return Cut(
         node=fault.node,
@@ -225,16 +236,16 @@ def judge_cut(fault: Fault, run: Run) -> Cut:
         unanswered=sum(
             each.invoke_order in run.unanswered
             and not any(
-                pause.from_ns < _end(each) and each.invoke_ns < _until(pause, run) for pause in pauses
+                pause.from_ns < ended_ns(each) and each.invoke_ns < _until(pause, run) for pause in pauses
             )
             for each in inside
         ),
-        refused_ms=max(((_end(each) - each.invoke_ns) / 1e6 for each in inside), default=0.0),
+        refused_ms=max(((ended_ns(each) - each.invoke_ns) / 1e6 for each in inside), default=0.0),
         stepped_down_ms=_since(begin_ns, max(claims, default=None)),
         resumed_ms=_since(begin_ns, min(resumed, default=None)),
         others_invoked=sum(each.node != "all" for each in outside),
         others_acknowledged=sum(
-            each.node != "all" and each.outcome == "ok" and _end(each) < end_ns for each in outside
+            each.node != "all" and each.outcome == "ok" and ended_ns(each) < end_ns for each in outside
         ),
         rejoined_ms=_since(end_ns, rejoined_ns(run.spells, fault.node, end_ns)),
         served_ms=_since(end_ns, next(served, None)),
@@ -266,25 +277,15 @@ def _since(begin_ns: int, at_ns: int | None) -> float | None:
     return None if at_ns is None else (at_ns - begin_ns) / 1e6
 
 
-def _end(operation: Operation) -> int:
-    assert operation.end_ns is not None
-    return operation.end_ns
-
-
 def gaps_ms(operations: Sequence[Operation]) -> dict[str, float]:
     """Return the times in which no client of the cluster got a write acknowledged: p50, p99 and max."""
     writes = [each for each in operations if each.node == "all" and each.f != "read" and each.end_ns]
     if not writes:
         return {"p50": 0.0, "p99": 0.0, "max": 0.0}
-    ends = sorted(_end(each) for each in writes if each.outcome == "ok")
+    ends = sorted(ended_ns(each) for each in writes if each.outcome == "ok")
     # If nothing is acknowledged at the beginning or the end, the store was unavailable then, too.
-    moments = [min(each.invoke_ns for each in writes), *ends, max(map(_end, writes))]
-    gaps = sorted((after - before) / 1e6 for before, after in itertools.pairwise(moments))
-    return {
-        "p50": gaps[len(gaps) // 2],
-        "p99": gaps[min(len(gaps) - 1, len(gaps) * 99 // 100)],
-        "max": gaps[-1],
-    }
+    moments = [min(each.invoke_ns for each in writes), *ends, max(map(ended_ns, writes))]
+    return percentiles([(after - before) / 1e6 for before, after in itertools.pairwise(moments)])
 
 
 def count_writes(operations: Iterable[Operation], stored: Iterable[int]) -> tuple[int, int]:
@@ -294,7 +295,9 @@ def count_writes(operations: Iterable[Operation], stored: Iterable[int]) -> tupl
     `stored`: all values that were ever stored, in order, as a client's watch read them.
     """
     times = Counter(stored)
-    lost = sum(not times[_value(each)] for each in operations if each.f != "read" and each.outcome == "ok")
+    lost = sum(
+        not times[written_value(each)] for each in operations if each.f != "read" and each.outcome == "ok"
+    )
     return lost, sum(number - 1 for number in times.values() if number > 1)
 
 
@@ -303,7 +306,7 @@ def refused_but_stored(operations: Iterable[Operation], stored: Iterable[int]) -
 
     The checker finds such a write only if somebody has read it.
     """
-    refused = {_value(each) for each in operations if each.f != "read" and each.outcome == "fail"}
+    refused = {written_value(each) for each in operations if each.f != "read" and each.outcome == "fail"}
     return len(refused.intersection(stored))
 
 
@@ -313,17 +316,34 @@ def revisions_given_twice(operations: Iterable[Operation]) -> int:
     return len(given) - len(set(given))
 
 
-def _value(write: Operation) -> int:
-    value: int = write.value[1] if write.f == "cas" else write.value
-    return value
-
-
 def check_keys(operations: Sequence[Operation], model: str, seconds: float) -> tuple[int, int]:
     """Return how many keys have a history that is illegal under the model, and how many could not be
     judged.
     """
     verdict = check_history(operations, model, budget=Budget(seconds=seconds), explain=False)
     return len(verdict.of(Outcome.VIOLATION)), len(verdict.of(Outcome.UNKNOWN))
+
+
+def judge_readers(run: Run) -> tuple[list[NodeReads], list[str]]:
+    """Return what each node's readers saw, and the reasons why that is too little to tell."""
+    writes = Writes(run.operations, run.stored)
+    nodes = dict.fromkeys(watched.node for watched in run.watches)
+    # Other scenarios have cuts that are over before a reader's next turn.
+    cuts = run.faults if run.scenario == "split-brain" else []
+    unclear = []
+    for watched in (each for each in run.watches if each.removed_ns is None):
+        node = watched.node
+        if not all(
+            was_tried(run.reads, _begun_during(cut, run), node, cut.from_ns, _until(cut, run)) for cut in cuts
+        ):
+            unclear.append(
+                f"too few bounded reads or reads of the mirror began at {node} beside writes in a cut"
+            )
+        if not has_served(run.reads, node, writes.last_acknowledged_ns):
+            unclear.append(f"too few bounded reads or reads of the mirror at {node} were current at the end")
+        if not watched.values:
+            unclear.append(f"the watch at {node} received no event")
+    return [writes.judge(node, run.reads, run.watches) for node in nodes], unclear
 
 
 def judge(run: Run) -> Verdict:
@@ -363,6 +383,9 @@ def judge(run: Run) -> Verdict:
         and run.scenario == "split-brain",
     }
     found, unclear = ([what for what, is_so in each.items() if is_so] for each in (bad, open_questions))
+    readers, unobserved = judge_readers(run)
+    found += [complaint for each in readers for complaint in each.complaints()]
+    unclear += unobserved
     fairness = judge_overloads(run)
     if fairness is not None and run.scenario == "overload":
         found += fairness.complaints()
@@ -386,6 +409,7 @@ def judge(run: Run) -> Verdict:
         unavailable_ms=gaps_ms(operations),
         reasons=found + unclear,
         fairness=fairness,
+        readers=readers,
     )
     if cuts:
         _add_cuts(verdict, cuts)

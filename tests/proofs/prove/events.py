@@ -172,10 +172,10 @@ class Player:
             while await asyncio.to_thread(self.cluster.is_starting):  # noqa: ASYNC110 - processes send no event
                 await asyncio.sleep(LOOK_S)
         load = self._stage.load
-        before, end_ns = load.acknowledged, self._stage.now_ns() + int(WRITE_S * 1e9)
-        while load.acknowledged < before + WRITES and self._stage.now_ns() < end_ns:  # noqa: ASYNC110
+        before, end_ns = len(load.acknowledged), self._stage.now_ns() + int(WRITE_S * 1e9)
+        while len(load.acknowledged) < before + WRITES and self._stage.now_ns() < end_ns:  # noqa: ASYNC110
             await asyncio.sleep(LOOK_S)
-        self._tell(f"  {load.acknowledged - before} writes acknowledged")
+        self._tell(f"  {len(load.acknowledged) - before} writes acknowledged")
 
     async def _add(self, name: str) -> None:
         """Add a member, wait until it is a voter, and follow the advice that the first node may log."""

@@ -8,6 +8,7 @@ from html.parser import HTMLParser
 import pytest
 
 from chaos.history import Operation
+from chaos.live.command import summary
 from chaos.live.observer import Spell
 from chaos.live.report import render
 from chaos.live.stage import Fault
@@ -124,7 +125,7 @@ def test_the_page_begins_with_the_faults_and_the_results() -> None:
     page = Page(page_of(one_cut()))
     assert page.text.startswith(
         "Valid cuts, seed 7, 6.0 s The leader was cut off while clients wrote on both sides:"
-        " none of 5 acknowledged writes was lost, and no leader acknowledged a write while cut off."
+        " none of 5 acknowledged writes was lost, and no cut-off leader acknowledged a new write."
         " 0 of 5 acknowledged writes were lost"
         " 0 of 3 writes to a cut-off leader were acknowledged"
         " 2 of 2 writes to the other nodes were, meanwhile"
@@ -176,6 +177,35 @@ def test_acknowledgements_before_a_cut_are_drawn_before_it() -> None:
     lane = draw(run, Answers(run), 0, run.length_ns).lanes[0]
     cut_at = round(1000 * 2_030 / 6_000)
     assert re.fullmatch(rf"M0 0H\d+V-100H{cut_at}V0.*Z", lane.acknowledged)
+
+
+def test_a_write_that_is_acknowledged_in_a_cut_is_marked_only_if_it_began_before() -> None:
+    run = one_cut()
+    run.operations = [write(1, "n1", 1_990, 30), write(2, "n2", 1_990, 30), write(3, "n1", 3_000, 5)]
+    assert "<b>cut off</b><b>, 1 acknowledged that began before</b>" in page_of(run)
+    timeline = draw(run, Answers(run), 0, run.length_ns)
+    assert [lane.begun_before for lane in timeline.lanes] == ["M0 0H333V-100H350V0H1000V0Z", "", ""]
+    assert "1 acknowledged (1 began before the cut)" in dict(timeline.moments)[2_000 * MS]
+
+
+def test_times_that_were_not_observed_are_explained_in_words() -> None:
+    run = one_cut()
+    assert summary(judge(run)).endswith("; it led for 600 ms more, others went on after 800 ms")
+    run.spells[0].to_ns = 1_990 * MS
+    run.operations = [each for each in run.operations if each.node == "n1"]
+    assert summary(judge(run)).endswith(
+        "; it was not seen to lead during the cut, others acknowledged no write begun in the cut"
+    )
+    assert "not seen to lead" in Page(page_of(run)).text
+
+
+def test_a_claim_to_lead_counts_if_the_node_was_silent_when_it_was_cut_off() -> None:
+    run = one_cut()
+    run.spells[:1] = [
+        Spell("n1", "leader", 1, 0, 1_500 * MS),
+        Spell("n1", "leader", 1, 2_300 * MS, 2_600 * MS),
+    ]
+    assert "it led for 600 ms more" in summary(judge(run))
 
 
 def test_a_lost_write_comes_first() -> None:
