@@ -165,6 +165,8 @@ TITLES: dict[int, str] = {
     133: "a follower's question confirms no other read",
     134: "the short way for a batch of puts runs no serial twice",
     135: "a checkpoint contains the changes that waited in memory",
+    # Lag
+    136: "a real node that is cut off serves no bounded read that is older than it says",
 }
 """A new case gets the next free number, and stands below its topic. No number is used twice."""
 

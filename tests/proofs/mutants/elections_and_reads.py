@@ -200,4 +200,14 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         caught_by="test_a_slow_question_confirms_no_read_that_began_later",
     ),
+    Mutant(
+        136,
+        "a confirmation stops ageing when its renewal is due, so a cut-off node serves stale bounded reads",
+        Edit(
+            "raftstate/server/node/consensus/freshness.py",
+            "passed_ns = self.clock.boot_ns() - confirmed.asked_ns",
+            "passed_ns = min(self.clock.boot_ns() - confirmed.asked_ns, CALM_NS)",
+        ),
+        caught_by="test_real_nodes_serve_no_stale_read_through_a_partition",
+    ),
 )
