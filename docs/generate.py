@@ -372,6 +372,21 @@ def _figures(run: dict[str, Any]) -> list[tuple[str, str]]:
         ("keys with an illegal history", f"{run['violations']:,}"),
         ("keys that could not be judged in time", f"{run['unknown']:,}"),
         ("all nodes ended with equal digests", "yes" if run["equal"] else "**no**"),
+        *_reader_rows(run.get("readers", [])),
+    ]
+
+
+def _reader_rows(readers: list[dict[str, Any]]) -> list[tuple[str, str]]:
+    if not readers:  # records of older releases have none
+        return []
+    rows = {
+        "bounded reads and reads of mirrors": ("bounded", "mirrored"),
+        "of these older than they said": ("bounded_stale", "mirrored_stale"),
+        "events of watches": ("events",),
+        "events missed, repeated or out of place": ("missed", "repeated", "misplaced"),
+    }
+    return [
+        (text, f"{sum(node[name] for node in readers for name in names):,}") for text, names in rows.items()
     ]
 
 

@@ -16,6 +16,7 @@ from chaos.live.command import figures
 from chaos.live.verdict import judge
 from chaos.recorded import replace
 from raftstate.errors import NoLeaderError
+from tests.tools.chaos.test_freshness import read_run
 from tests.tools.chaos.test_verdict import good_run
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -42,6 +43,17 @@ def test_the_docs_show_the_newest_run_even_if_its_verdict_is_unknown(tmp_path: P
     assert "abc1" not in second
     assert second.partition("<!--")[0] == page.partition("<!--")[0]
     assert second.rpartition("-->")[2] == page.rpartition("-->")[2]
+
+
+def test_the_docs_show_the_readers_only_if_the_record_has_them(tmp_path: Path) -> None:
+    page, ledger = (ROOT / "docs/evidence/chaos.md").read_text("utf-8"), tmp_path / "live.jsonl"
+    run = read_run()
+    record = figures(run, judge(run))
+    replace(ledger, record, "abc1")
+    assert "| bounded reads and reads of mirrors | 60 |" in chaos_page(page, ledger)
+    del record["readers"]
+    replace(ledger, record, "abc1")
+    assert "| all nodes ended with equal digests | yes |\n\n" in chaos_page(page, ledger)
 
 
 @pytest.mark.parametrize(
