@@ -167,6 +167,11 @@ class SnapshotDisk(Protocol):
         """Let readers and writers use a state that has become current: see `Applier.replace`."""
 
 
+LAZY_S = 0.040
+"""How long a follower lets entries wait for more, if no read, write or watch waits for them. A transaction
+costs more than a put in it. This is half the default heartbeat, which such a follower may have waited for."""
+
+
 class Applier(Protocol):
     """Applies committed entries, in order."""
 

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING
 from raftstate.server.machine.types import EntryResult
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.consensus.replication import LogAges
-from raftstate.server.node.files.applier import LAZY_S
+from raftstate.server.node.environment import LAZY_S
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import Message, MessageType
 

@@ -22,7 +22,7 @@ from raftstate._util.threads import Workers
 from raftstate.errors import DataLossError, RaftstateError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.types import BatchResult, EntryResult, LongApply
-from raftstate.server.node.environment import Clock, Done, Thread, Timer
+from raftstate.server.node.environment import LAZY_S, Clock, Done, Thread, Timer
 from raftstate.server.node.files.checkpoints import FULL_RETRY_S, Checkpoints
 from raftstate.server.node.files.log_compaction import LogCompaction
 from raftstate.server.node.files.state_queue import StateQueue
@@ -34,9 +34,6 @@ from raftstate.server.storage.state.state import StateStore
 
 log = get_logger("raftstate.node.files.applier")
 
-LAZY_S = 0.040
-"""How long a follower lets entries wait for more, if no read, write or watch waits for them. A transaction
-costs more than a put in it. This is half the default heartbeat, which such a follower may have waited for."""
 KEYS_ON_LOOP_MAX = 2_000
 """The most keys that ranges and revoked leases may cover in a transaction on the event loop. Four operations
 of client transactions count as one key. This takes about 20 ms. A longer transaction runs on a thread."""
