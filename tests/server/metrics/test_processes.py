@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,6 +19,7 @@ from raftstate import Put, where
 from raftstate.errors import RaftstateError
 from raftstate.pb.v1 import kv_pb2, kv_pb2_grpc
 from raftstate.supervisor import LocalCluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.gate, pytest.mark.processes]
 
@@ -100,6 +103,23 @@ def test_without_a_majority_only_the_cluster_service_is_healthy(cluster: LocalCl
         assert stub.Check(request).status == SERVING
         cluster.restart(others[0])
         assert (next(kv), next(whole)) == (SERVING, SERVING)
+
+
+def test_the_metrics_have_the_lag_of_each_follower_until_it_dies(cluster: LocalCluster) -> None:
+    with raftstate.connect(cluster.url) as store:
+
+        def lags() -> list[float]:
+            store.put("k", b"v")
+            text = ""
+            for address in filter(None, (node.metrics_address for node in store.status())):
+                with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as answer:
+                    text += answer.read().decode()
+            return list(map(float, re.findall(r"_visibility_lag_\w+{.*} (.*)", text)))
+
+        until(lambda: sum(lag > 0 for lag in lags()) == 4)  # two metrics for each follower
+        leader = cluster.wait_for_leader()
+        cluster.kill(next(node.name for node in cluster.nodes if node.name != leader))
+        until(lambda: len(lags()) == 2)
 
 
 def test_doctor_and_status_report_a_running_cluster(cluster: LocalCluster) -> None:
