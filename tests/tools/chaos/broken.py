@@ -21,7 +21,7 @@ SYNC_S = 1.0
 
 def reads_without_asking() -> None:
     """Answer reads from the node's own state, without asking whether there is a newer leader."""
-    Driver.read = lambda self, _timeout_ns, done: done(self.applied_index)  # type: ignore[method-assign]
+    Driver.read = lambda self, _timeout_ns, done: done(self._clock.boot_ns())  # type: ignore[method-assign]
 
 
 def forgets_answers() -> None:

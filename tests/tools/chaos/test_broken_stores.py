@@ -42,6 +42,7 @@ async def find(folder: Path, kind: str, scenario: str, seconds: float) -> Verdic
 async def test_a_leader_that_answers_reads_without_a_quorum_is_found(tmp_path: Path) -> None:
     verdict = await find(tmp_path, broken.reads_without_asking.__name__, "split-brain", 1)
     assert verdict.violations
+    assert any(each.bounded_stale for each in verdict.readers)
     assert not verdict.lost
 
 
