@@ -1,6 +1,6 @@
 """Describes the public interface of the installed raftstate as JSON: names, arguments, commands and more.
 
-This module describes 99c2b6cc and later commits. If the modules that define these names move, only
+This module describes 434de23a and later commits. If the modules that define these names move, only
 this file must change.
 """
 
@@ -51,7 +51,7 @@ NOT_OUR_OWN = {
 MADE_BY_PROGRAMS = {"JobDriver", "Keyring", "LocalCluster", "Topic"}
 
 INTEGRATIONS = {
-    "agents": ["openai_agents.RaftSession"],
+    "agents": ["openai_agents.RaftSession", "openai_agents.run_agent"],
     "claude_agent_sdk": ["claude_agent_sdk.RaftSessionStore"],
     "django": [
         "django_cache.RaftCache",
@@ -67,6 +67,7 @@ INTEGRATIONS = {
         "langgraph.RaftSaver",
         "langgraph.RaftStore",
         "langgraph.copy_threads",
+        "langgraph.run_graph",
         "langgraph_cache.RaftCache",
         "langgraph_copying.copy_threads",
         "langgraph_store.RaftStore",
@@ -77,6 +78,7 @@ INTEGRATIONS = {
         "pydantic_ai.durable",
         "pydantic_ai.fail_external_event",
         "pydantic_ai.resolve_external_event",
+        "pydantic_ai.run_agent",
         "pydantic_ai_conversations.RaftConversationStore",
         "pydantic_ai_events.fail_external_event",
         "pydantic_ai_events.resolve_external_event",
@@ -303,7 +305,9 @@ def _described(thing: Any) -> Any:
         return _class(thing)
     if inspect.isfunction(thing):
         return _signature(thing)
-    return {"choices": [*typing.get_args(thing)]} if typing.get_args(thing) else type(thing).__name__
+    if typing.get_origin(thing) is typing.Literal:
+        return {"choices": [*typing.get_args(thing)]}
+    return "type alias" if typing.get_args(thing) else type(thing).__name__
 
 
 def _class(kind: type) -> dict[str, Any]:

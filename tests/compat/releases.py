@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 
 FOLDER = Path(__file__).parent
-OLDEST, NEWEST = "591387e", "99c2b6cc"
+OLDEST, NEWEST = "591387e", "434de23a"
 UNTYPED = "ef8d5cf5"
 """The last release that knows no typed jobs."""
+UNORDERED = "99c2b6cc"
+"""The last release whose jobs don't store the order of their outcomes."""
 
 
 def with_file(name: str) -> list[Path]:

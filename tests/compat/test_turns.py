@@ -22,13 +22,13 @@ from chaos.live.released import released_command
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.queue.run import journal
 from tests.compat import turns
-from tests.compat.releases import NEWEST, UNTYPED
+from tests.compat.releases import UNORDERED, UNTYPED
 from tests.compat.with_models import ROOT
 from tests.support.commands import Run
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
 
-KINDS = {UNTYPED: ("plain",), NEWEST: ("plain", "typed", "strict")}
+KINDS = {UNTYPED: ("plain",), UNORDERED: ("plain", "typed", "strict")}
 ORDERED = "gathers", "two_errors", "dies_in_gather"
 """The programs that note the order of their outcomes."""
 
@@ -198,7 +198,7 @@ def table(release: str, releases: dict[str, Release], tmp_path: Path) -> Iterato
 
 
 both = pytest.mark.parametrize("release", KINDS)
-newest = pytest.mark.parametrize("release", [NEWEST])
+unordered = pytest.mark.parametrize("release", [UNORDERED])
 
 
 @both
@@ -219,7 +219,7 @@ def test_jobs_repeat_no_step_while_workers_take_turns(release: str, table: Table
             assert orders in allowed, (queue, label)
 
 
-@newest
+@unordered
 def test_strict_refuses_a_renamed_step_whoever_has_stored_it(table: Table) -> None:
     for schedule in ("rn", "nn", "nr"):
         table.add("strict", schedule, ["renamed"])
@@ -285,7 +285,7 @@ def test_code_is_not_blamed_if_the_release_has_repeated_a_step_whose_error_was_f
     table.check(also=("ship",))  # in a plain job, only a wait keeps an error
 
 
-@newest
+@unordered
 def test_a_job_goes_on_if_the_release_has_gone_another_way_after_a_retry_from_a_step(table: Table) -> None:
     for schedule in ("nrnn", "nRnn"):
         table.add("typed", schedule, ["other_way"])

@@ -12,7 +12,7 @@ import pytest
 
 import raftstate
 from tests.compat import typed, with_typed
-from tests.compat.releases import each_with
+from tests.compat.releases import UNORDERED, each_with
 from tests.compat.typed import Era, Receipt
 from tests.compat.waits import TIMEOUT_S
 from tests.support.postgres_server import ON_POSTGRES
@@ -142,8 +142,7 @@ def check_stream(job: raftstate.Job, recorded: dict[str, Any]) -> None:
         assert list(job.events(after=old[-1].id)) == new
 
 
-@pytest.mark.parametrize("release", each_with("typed.json"))
-@pytest.mark.parametrize(
+places = pytest.mark.parametrize(
     "place",
     [
         pytest.param("sqlite", marks=pytest.mark.sqlite),
@@ -152,13 +151,17 @@ def check_stream(job: raftstate.Job, recorded: dict[str, Any]) -> None:
         pytest.param("postgres", marks=ON_POSTGRES),
     ],
 )
+
+
+@pytest.mark.parametrize("release", each_with("typed.json", quick=(UNORDERED,)))
+@places
 def test_typed_jobs_go_on_with_their_steps_errors_and_streams(
     release: Path, place: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     recorded = json.loads((release / "typed.json").read_text())[place]
     server = request.getfixturevalue("postgres") if place == "postgres" else None
     with (
-        with_typed.opened(release, place, tmp_path, server) as (url, effects),
+        with_typed.opened(release / "typed.tar.xz", place, tmp_path, server) as (url, effects),
         raftstate.connect(url, timeout=60) as store,
     ):
         programs, old_effects = typed.Programs(effects, Era.AFTER), effects.read_text().splitlines()

@@ -36,7 +36,7 @@ def test_pickled_values_of_an_earlier_release_can_be_loaded(release: Path) -> No
         (OLDEST, "Checkpoint"),
         *(
             pytest.param(release, name, marks=pytest.mark.slow)
-            for release in ("05b4839f", NEWEST)
+            for release in ("05b4839f", "99c2b6cc", NEWEST)
             for name in ("KeyValue", "Checkpoint", "Transition")
         ),
     ],

@@ -43,7 +43,7 @@ def main() -> None:
             with_waits.pack(scratch / "typed", target)
         for place in FORMS:
             with (
-                opened(target, place, scratch / place, server) as (url, effects),
+                opened(target / "typed.tar.xz", place, scratch / place, server) as (url, effects),
                 raftstate.connect(url, timeout=60) as store,
             ):
                 programs = typed.Programs(effects, typed.Era.AFTER)
@@ -54,13 +54,13 @@ def main() -> None:
 
 
 def make(folder: Path, server: PostgresServer, scratch: Path) -> None:
-    """Make the file, its export, the folder and the dump."""
+    """Make the file, its export, the folder and the dump. `folder` is named after the module of jobs."""
     folder.mkdir()
     urls = {place: with_waits.url_of(folder, place, None) for place in ("sqlite", "folder")}
     urls["postgres"] = with_waits.new_database(server)
     for place, url in urls.items():
         with keys_of(FORMS[place]):
-            with_waits.run_until_killed("typed", url, folder / f"{place}.effects")
+            with_waits.run_until_killed(folder.name, url, folder / f"{place}.effects")
     (folder / "postgres.sql").write_text(with_waits.dump_of(urls["postgres"]))
     # The export opens a copy, so the file stays as the kill has left it.
     copy = shutil.copytree(folder, scratch, ignore=shutil.ignore_patterns("folder"))
@@ -80,13 +80,13 @@ def events_so_far(job: raftstate.Job) -> dict[str, Any]:
 
 @contextmanager
 def opened(
-    release: Path, place: str, scratch: Path, server: PostgresServer | None
+    archive: Path, place: str, scratch: Path, server: PostgresServer | None
 ) -> Iterator[tuple[str, Path]]:
     """Yield the URL of a copy of a stored store, and the file with its effects so far.
 
     The environment has its master key meanwhile. Only the place "postgres" needs a server.
     """
-    folder = held.unpack(release / "typed.tar.xz", scratch)
+    folder = held.unpack(archive, scratch)
     with keys_of(FORMS[place]):
         yield with_waits.url_of(folder, place, server), folder / f"{place}.effects"
 
