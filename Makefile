@@ -64,9 +64,9 @@ docker: $(VENV)/.dev  ## Kill, cut off and upgrade three nodes in containers und
 # at a time, in the order that tests/conftest.py gives them.
 PYTEST := $(PY) -m pytest -q -n 4 --dist loadfile --no-loadscope-reorder
 
-# ONLY="not processes" narrows the tests by their marks.
-test: $(VENV)/.dev  ## Run the tests: under five minutes.
-	@$(PYTEST) -m 'not gate and not slow and not prove$(if $(ONLY), and ($(ONLY)))' $(ARGS)
+# ONLY="not processes" narrows the tests by their marks. These tests seldom wait, and each worker collects all.
+test: $(VENV)/.dev  ## Run the quick tests of every feature.
+	@$(PYTEST) -n 3 -m 'not gate and not slow and not prove$(if $(ONLY), and ($(ONLY)))' $(ARGS)
 
 # ARGS="--one-in 3 --draw TEXT" takes a third of them.
 test-slow: $(VENV)/.dev  ## Run what `make test` leaves out for its length: more kinds of damage, kills and changes of members.

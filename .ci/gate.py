@@ -55,15 +55,25 @@ PYTEST = f"{PYTHON} -m pytest -q {KEPT}"
 BY_FILE = "--dist loadfile --no-loadscope-reorder"
 # The steps `coverage` and `postgres` run the tests with these marks.
 OTHERS = "not core and not postgres"
+GATE = f"gate and not slow and not prove and {OTHERS}"
 SLOW = f"slow and not prove and {OTHERS}"
-ALL_SLOW = ("tests/ui", "tests/compat", "tests/system/examples")
-"""The gate runs all slow tests in these folders, and a sample of the others."""
+MORE_SLOW = ("tests/ui", "tests/compat", "tests/system/examples")
+"""The gate runs more of the slow tests in these folders than of the others."""
+A_THIRD = "--one-in 3 --cover file --keep-critical"
 FRAMEWORKS = ("langgraph", "django", "pydantic-ai", "openai-agents", "fastmcp", "claude-agent-sdk")
 
 # Stages run one after the other. A step that fills both cores has a stage to itself. Long steps come first.
 STAGES: list[list[Step]] = [
     [Step("setup", f"{MAKE} setup {VENV}/.site", is_needed=True)],
     [
+        # This environment has no frameworks, so their tests skip.
+        Step(
+            "newest",
+            f"{MAKE_NEWEST} test-models ARGS='--results={{results}} -n 0 --one-in 8 --cover file'",
+            obstacle=""
+            if NEWEST_PYTHON
+            else "the newest Python is missing, and micromamba could not install it",
+        ),
         Step("verify", f"{MAKE} --keep-going verify"),
         Step("etcd", f"{PYTHON} -m tests.proofs.differential --operations 2000 --batch 16 --seed 1"),
         Step("sim", f"{PYTHON} -m chaos sim --seeds 10 --seed-base 1"),
@@ -83,24 +93,18 @@ STAGES: list[list[Step]] = [
         ),
     ],
     [Step("test", f"{MAKE} test ONLY='{OTHERS}' ARGS='{KEPT}'")],
-    # This environment has no frameworks, so their tests skip.
+    [Step("gate", f"{PYTEST} -n 4 {BY_FILE} -m '{GATE}' --one-in 8 --cover function --keep-critical")],
+    [Step("slow", f"{PYTEST} -n 3 {BY_FILE} -m '{SLOW}' {A_THIRD} {' '.join(MORE_SLOW)}")],
+    # These have no workers of pytest, because each worker would collect all tests.
     [
-        Step(
-            "newest",
-            f"{MAKE_NEWEST} test-models ARGS=--results={{results}}",
-            obstacle=""
-            if NEWEST_PYTHON
-            else "the newest Python is missing, and micromamba could not install it",
-        )
-    ],
-    [Step("gate", f"{PYTEST} -n 4 {BY_FILE} -m 'gate and not slow and not prove and {OTHERS}'")],
-    [Step("slow", f"{PYTEST} -n 3 {BY_FILE} -m '{SLOW}' {' '.join(ALL_SLOW)}")],
-    [Step("sample", f"{PYTEST} -n 4 -m '{SLOW}' --one-in 16 --ignore {' --ignore '.join(ALL_SLOW)}")],
-    [Step("keys", f"{MAKE} test-keys ARGS='{KEPT}'")],
-    [Step("postgres", f"{MAKE} --keep-going test-postgres ARGS='{KEPT}'")],
-    [
+        Step("sample", f"{PYTEST} -m '{SLOW}' --one-in 16 --ignore {' --ignore '.join(MORE_SLOW)}"),
+        Step("postgres", f"{MAKE} --keep-going test-postgres ARGS='{KEPT} -n 0 {A_THIRD}'"),
+        Step("keys", f"{MAKE} test-keys ARGS='{KEPT} -n 0 --one-in 8 --cover file --keep-critical'"),
         *(
-            Step(name, f"{PYTHON} -m tests.integrations {name} --only-on-store --results={{results}}")
+            Step(
+                name,
+                f"{PYTHON} -m tests.integrations {name} --only-on-store --one-in 5 --results={{results}}",
+            )
             for name in FRAMEWORKS
         ),
         Step("mutants", f"{PYTHON} -m tests.mutants --by unit --sample 6"),

@@ -7,7 +7,6 @@ import os
 import signal
 import threading
 from collections.abc import Generator, Iterator
-from zlib import crc32
 
 import pytest
 from hypothesis import HealthCheck, is_hypothesis_test, settings
@@ -19,7 +18,12 @@ from tests.support.commands import run  # noqa: F401 (a fixture)
 from tests.support.ports import keep_to_own_ports
 from tests.support.postgres_server import postgres  # noqa: F401 (a fixture)
 
-pytest_plugins = ["tests.support.results", "tests.support.skips", "tests.support.stores"]
+pytest_plugins = [
+    "tests.support.results",
+    "tests.support.samples",
+    "tests.support.skips",
+    "tests.support.stores",
+]
 collect_ignore = [] if os.name == "nt" else ["windows"]
 
 # A deadline and that health check would fail a test because the machine is slow at the moment. CI draws the
@@ -31,9 +35,7 @@ settings.load_profile("any machine")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add options to run only a random part of the tests, and to run them on encrypted stores."""
-    parser.addoption("--one-in", type=int, default=1, metavar="N", help="run one test in N, chosen by --draw")
-    parser.addoption("--draw", default="", metavar="TEXT", help="another TEXT chooses other tests")
+    """Add options to run the tests on other stores."""
     parser.addoption(
         "--with-keys", action="store_true", help="give all clients a master key, and use folders"
     )
@@ -81,11 +83,6 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Run the tests with real processes first. They take longest, so all workers then end at about the same
     time. Skip the tests marked `root` for other users."""
-    one_in, draw = config.getoption("one_in"), config.getoption("draw")
-    if one_in > 1:
-        drawn = [item for item in items if crc32(f"{draw} {item.nodeid}".encode()) % one_in == 0]
-        config.hook.pytest_deselected(items=[item for item in items if item not in drawn])
-        items[:] = drawn
     items.sort(key=lambda item: item.get_closest_marker("processes") is None)
     for item in items if config.getoption("with_keys") else ():
         if item.get_closest_marker("in_clear"):

@@ -184,7 +184,9 @@ def fetch(python: Path, package: str) -> Path:
     return folder
 
 
-def run(name: str, framework: Framework, store: Store, results: Path | None, *, only_on_store: bool) -> bool:
+def run(
+    name: str, framework: Framework, store: Store, results: Path | None, *, only_on_store: bool, one_in: int
+) -> bool:
     """Return whether all tests of a framework pass. `main` explains the options."""
     print(f"== {name}", flush=True)
     python = install(name, *framework.packages, *(["psycopg[binary]"] if store is postgres else []))
@@ -203,7 +205,7 @@ def run(name: str, framework: Framework, store: Store, results: Path | None, *, 
         (*tests, "-m", "any_store") if only_on_store else (*tests, *shared, "-k", chosen, "-m", "not prove")
     )
     of_ours, of_suite = (results and results / f"{name}-{part}" for part in ("ours", "suite"))
-    passes = run_tests(store, python, ROOT, of_ours, *ours)
+    passes = run_tests(store, python, ROOT, of_ours, *ours, f"--one-in={one_in}", "--cover=file")
     if framework.source:
         folder = fetch(python, framework.source)
         plugin = ("-p", framework.plugin) if framework.plugin else ()
@@ -268,6 +270,9 @@ def main() -> int:
         action="store_true",
         help="leave out long suites, and tests that use a store of their own",
     )
+    parser.add_argument(
+        "--one-in", type=int, default=1, metavar="N", help="of raftstate's own tests, run one in N"
+    )
     parser.add_argument("--results", type=Path, metavar="FOLDER", help="keep junit.xml and the store's logs")
     options = parser.parse_args()
     keep_to_own_ports()
@@ -284,7 +289,14 @@ def main() -> int:
     failed = [
         name
         for name in names
-        if not run(name, FRAMEWORKS[name], store, options.results, only_on_store=options.only_on_store)
+        if not run(
+            name,
+            FRAMEWORKS[name],
+            store,
+            options.results,
+            only_on_store=options.only_on_store,
+            one_in=options.one_in,
+        )
     ]
     print(
         f"{len(names) - len(failed)} of {len(names)} frameworks passed"

@@ -1,7 +1,9 @@
-"""With `--strict-skips`, a test that skips fails, unless its reason is listed here."""
+"""Sums up the skips by reason. With `--strict-skips`, a skip fails, unless its reason is listed here."""
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Generator
 from typing import Any
 
@@ -22,6 +24,7 @@ ALLOWED = {
     "before PostgreSQL 17": "Debian 12 has version 15, whose queue of notifications no test can fill",
 }
 """A part of a skip's message -> why that skip is acceptable."""
+_MISSING_PACKAGE = re.compile("could not import|needs the (package|extra)|pip install|is not installed$")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -45,3 +48,18 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
     return _judged((yield), collector.config)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    skipped = terminalreporter.stats.get("skipped", [])
+    reasons = Counter(_reason_in_short(report.longrepr[2]) for report in skipped)
+    if reasons:
+        terminalreporter.section("skipped tests and files; -rs lists them")
+    for reason, count in reasons.most_common():
+        terminalreporter.line(f"{count:5} {reason}")
+
+
+def _reason_in_short(message: str) -> str:
+    if _MISSING_PACKAGE.search(message):
+        return "a framework or another package is missing; `make test-all` installs them"
+    return message.removeprefix("Skipped: ")
