@@ -13,7 +13,7 @@ def test_not_listed(): pytest.skip("no browser")""",
 }
 
 
-def test_only_listed_skips_pass_and_are_summed_up(tmp_path):
+def test_only_listed_skips_pass(tmp_path):
     for name, text in TESTS.items():
         (tmp_path / name).write_text(text)
     options = ["-p", "tests.support.skips", "--strict-skips", "--continue-on-collection-errors", "-q"]

@@ -125,6 +125,7 @@ def test_a_new_cluster_from_a_backup_has_all(site: Site) -> None:
     site.check(f"embedded:{site.folder / 'new'}")
 
 
+@pytest.mark.gate
 @WITH_AND_WITHOUT_KEYS
 def test_an_owner_s_jobs_come_back_over_changed_and_deleted_ones(site: Site) -> None:
     site.run("backup", site.backup, "--url", site.url)
@@ -179,6 +180,7 @@ def test_a_move_to_another_engine_and_back_keeps_all(
 # ---- export and import
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("site", "target_has_keys"),
     [
@@ -218,6 +220,7 @@ def test_an_import_replaces_jobs_with_other_labels(site: Site) -> None:
 # ---- keys
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("site", ["encrypted"], indirect=True)
 def test_no_file_has_a_label_and_a_rotation_keeps_all(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.run("backup", site.backup, "--url", site.url)
@@ -300,6 +303,7 @@ def _forget(site: Site, *owners: str, plain: bool = False) -> None:
     assert [names for names in left if names[0] != "workers" and not others & set(names)] == []
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("site", [pytest.param("plain", marks=gate), "encrypted"], indirect=True)
 def test_forget_leaves_no_row(site: Site, request: pytest.FixtureRequest) -> None:
     is_plain = request.node.callspec.params["site"] == "plain"

@@ -34,6 +34,7 @@ def test_get_returns_exactly_the_bytes_that_were_put(run: Run, client: FakeClien
     assert run("get", "k") == (0, b"v\n", "")
 
 
+@pytest.mark.gate
 def test_a_new_embedded_store_in_an_empty_folder_is_reported(run: Run, tmp_path: Path) -> None:
     folder = tmp_path / "store"
     url = ("--url", f"embedded:{folder}")
@@ -42,6 +43,7 @@ def test_a_new_embedded_store_in_an_empty_folder_is_reported(run: Run, tmp_path:
     assert run("get", "k", *url).out == b"v"
 
 
+@pytest.mark.gate
 def test_only_a_terminal_is_told_that_a_list_is_empty(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -53,6 +55,7 @@ def test_only_a_terminal_is_told_that_a_list_is_empty(
     assert run("queue", "show", "--json", *url) == (0, b"", "")
 
 
+@pytest.mark.gate
 def test_the_help_shows_flags_without_a_value(run: Run) -> None:
     shown = run("queue", "retry", "--help").out.decode()
     flags = [line for line in shown.splitlines() if "--dry-run " in line or "--json " in line]
@@ -317,6 +320,7 @@ def test_system_errors_and_interrupts_give_no_traceback(
     assert run("get", "k") == (code, b"", err)
 
 
+@pytest.mark.gate
 def test_version_and_help_show_the_version_and_the_exit_codes(run: Run) -> None:
     assert run("--version") == (0, f"raftstate {raftstate.__version__}\n".encode(), "")
     assert "3 a write was sent" in " ".join(run("--help").out.decode().split())
@@ -331,6 +335,7 @@ def test_a_mistyped_command_gets_a_suggestion(run: Run) -> None:
     assert (code, "Did you mean 'get'?" in err) == (2, True)
 
 
+@pytest.mark.gate
 def test_the_help_names_every_command(run: Run) -> None:
     rows = [line.removeprefix("│ ").split(" ")[0] for line in run("--help").out.decode().splitlines()]
     assert set(_COMMANDS) - set(rows) == set()

@@ -28,6 +28,7 @@ SERVERS = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("server", SERVERS)
 def test_a_folder_opens_in_a_servers_environment(run, tmp_path, monkeypatch, server):
     old, new = ("--url", f"embedded:{tmp_path}/old"), ("--url", f"embedded:{tmp_path}/new")

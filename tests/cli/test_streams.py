@@ -24,6 +24,7 @@ write_out(bytes({SIZE_BYTES}))
 """
 
 
+@pytest.mark.gate
 def test_all_of_a_large_output_reaches_a_slow_reader() -> None:
     process = subprocess.Popen(
         [sys.executable, "-c", WRITE_OUT],
@@ -63,17 +64,20 @@ def test_a_closed_stdout_is_reported_before_the_command_runs() -> None:
     )
 
 
+@pytest.mark.gate
 def test_a_closed_stdin_is_reported_if_the_value_should_come_from_it() -> None:
     code, err = shell("$R put k - --url 127.0.0.1:1 <&-")
     assert (code, err) == (2, "raftstate: VALUE is -, but stdin is closed\n")
 
 
+@pytest.mark.gate
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs a device that is always full")
 def test_a_failed_output_gives_an_error_of_one_line() -> None:
     code, err = shell("$R --version >/dev/full")
     assert (code, err) == (1, "raftstate: No space left on device\n")
 
 
+@pytest.mark.gate
 def test_a_closed_pipe_gives_exit_code_1_and_no_message() -> None:
     reader, writer = os.pipe()
     os.close(reader)
@@ -86,6 +90,7 @@ def test_a_closed_pipe_gives_exit_code_1_and_no_message() -> None:
     assert (done.returncode, done.stderr) == (1, b"")
 
 
+@pytest.mark.gate
 def test_put_imports_no_modules_of_the_server() -> None:
     program = (
         "import sys; import raftstate.cli.app as a; a._Commands(name='r').get_command(None, 'put');"
@@ -96,6 +101,7 @@ def test_put_imports_no_modules_of_the_server() -> None:
     assert done.stdout == "\n"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("module", ["raftstate", "raftstate.cli"])
 def test_python_dash_m_runs_the_command(module: str) -> None:
     done = subprocess.run(

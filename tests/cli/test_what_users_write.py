@@ -14,6 +14,7 @@ from tests.support.commands import Run
 TEXT = "a\x1b[2J\x9b2J\u202eb\r"
 
 
+@pytest.mark.gate
 def test_control_characters_never_reach_the_terminal(run: Run, tmp_path: Path) -> None:
     url = f"embedded:{tmp_path}"
     with raftstate.connect(url, timeout=60) as store:

@@ -21,6 +21,7 @@ async def filled(store: raftstate.AsyncClient) -> raftstate.AsyncClient:
     return store
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("page_size", [1, 3, 7, 10_000])
 async def test_a_scan_sees_one_revision_despite_later_writes(
     cluster: FakeCluster, filled: raftstate.AsyncClient, page_size: int

@@ -52,6 +52,7 @@ async def test_a_sync_client_has_every_call(cluster: FakeCluster) -> None:
     await asyncio.to_thread(use)
 
 
+@pytest.mark.gate
 async def test_many_threads_share_a_client_and_a_session(cluster: FakeCluster) -> None:
     def use() -> None:
         with raftstate.connect(cluster.url) as store, ThreadPoolExecutor(8) as pool:
@@ -101,6 +102,7 @@ async def test_a_client_that_is_garbage_collected_ends_its_thread(
     assert cluster.sessions == []
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("end", ["", "del store", "store.close()"])
 async def test_a_process_ends_cleanly_with_or_without_close(cluster: FakeCluster, end: str) -> None:
     script = (
@@ -158,12 +160,14 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.gate
 @pytest.mark.case(74)
 def test_a_child_forked_in_a_coroutine_shares_no_connections_and_does_without_grpcio() -> None:
     done = run(FORK_IN_A_COROUTINE, "")
     assert (done.stdout, done.stderr) == ("0 True\n", "")
 
 
+@pytest.mark.gate
 @pytest.mark.case(74)
 async def test_a_child_forked_before_the_first_call_has_a_session_of_its_own(cluster: FakeCluster) -> None:
     done = await asyncio.to_thread(run, FORK_BEFORE_USE, cluster.url)
@@ -183,6 +187,7 @@ async def test_a_child_forked_after_the_first_call_has_a_session_of_its_own_and_
     assert len({batch.session.nonce for batch in cluster.batches}) == 2
 
 
+@pytest.mark.gate
 def test_importing_the_package_does_not_import_grpc() -> None:
     script = (
         "import sys, raftstate; raftstate.NoLeaderError; print('grpc' in sys.modules, raftstate.__version__)"

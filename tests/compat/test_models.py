@@ -23,6 +23,7 @@ def recorded(release: Path, name: str) -> dict[str, Any]:
     return json.loads((release / "models.json").read_text())[name]
 
 
+@pytest.mark.gate
 @releases
 @forms
 def test_every_model_reads_what_a_release_has_stored(release: Path, form: str, tmp_path: Path) -> None:

@@ -29,6 +29,7 @@ def test_pickled_values_of_an_earlier_release_can_be_loaded(release: Path) -> No
     check_kept(release.name, before, now)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("release", "name"),
     [

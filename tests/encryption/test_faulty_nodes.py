@@ -49,6 +49,7 @@ def test_the_key_of_another_owner_is_refused(store, other, raw, monkeypatch):
         other.put("ann", b"1", owner="ann")
 
 
+@pytest.mark.gate
 def test_the_phase_goes_back_only_for_a_new_move(url, raw):
     raw.put("payee", b"Ann")
     with raftstate.connect(url, timeout=30, keys=keyring()) as store:

@@ -43,6 +43,7 @@ def test_all_things_of_an_owner_go_and_nothing_else(store, other, raw, sweep):
     assert data_keys(raw) == rows
 
 
+@pytest.mark.gate
 def test_nodes_refuse_a_client_that_still_trusts_the_key(store, other, monkeypatch):
     other.put("a", b"1", owner=ANN)
     flow = other.workflow("w", owner=ANN)
@@ -68,6 +69,7 @@ def test_no_read_after_a_forget_uses_a_key_from_memory(store, other, monkeypatch
         assert behind.next(30).key == b"b"
 
 
+@pytest.mark.gate
 def test_objects_that_have_met_an_owner_can_not_write_it_back(store, other, raw):
     session_id = fill(store, "hers", ANN)
     row, chat, flow = other.get("hers"), other.conversation("hers"), other.workflow("hers")
@@ -91,6 +93,7 @@ def test_objects_that_have_met_an_owner_can_not_write_it_back(store, other, raw)
     assert len(raw.range(prefix=KEYS)) == 1
 
 
+@pytest.mark.gate
 def test_a_hand_over_leaves_each_thing_under_its_own_key(store):
     store.put("k", b"", owner=ANN)
     ann = store.get("k").owner
@@ -111,6 +114,7 @@ def test_a_hand_over_leaves_each_thing_under_its_own_key(store):
     assert list(store.scan()) == []
 
 
+@pytest.mark.gate
 def test_a_thing_has_one_owner(store, other):
     early = other.workflow("w")
     early.delete()
@@ -131,6 +135,7 @@ def test_a_thing_has_one_owner(store, other):
     assert list(store.workflows()) == ["nobody's"]
 
 
+@pytest.mark.gate
 def test_a_write_that_loses_the_race_for_a_new_thing_gets_the_winners_owner(store, other):
     chat = other.conversation("c")
     assert chat.messages() == []
@@ -165,6 +170,7 @@ def test_a_write_keeps_its_owner_and_its_compare_together_while_another_task_rea
     assert {row.owner for row in store.scan()} == {ANN}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("named", [None, BOB])
 def test_a_fork_gets_the_owner_of_what_it_copies(store, named):
     flow = store.workflow("w", owner=named)
@@ -187,6 +193,7 @@ def test_an_expired_file_has_no_owner(store, monkeypatch, mode, owner):
     assert {row.owner for row in store.scan()} == {owner}
 
 
+@pytest.mark.gate
 def test_a_file_takes_no_pieces_of_another_owner(store, other):
     late = other.file("f", "wb")
     late.write(bytes(CHUNK_BYTES + 1))
@@ -233,6 +240,7 @@ def test_forks_lose_her_words_and_keep_what_others_added(store, raw, sweep):
     assert not data_keys(raw)
 
 
+@pytest.mark.gate
 def test_followers_and_mirrors_learn_of_a_forget(store, other):
     store.conversation("c", owner=ANN).append("hers")
     store.put("m/a", b"hers", owner=ANN)
@@ -243,6 +251,7 @@ def test_followers_and_mirrors_learn_of_a_forget(store, other):
         assert (updates.next(30).kind, len(mirror)) == ("deleted", 0)
 
 
+@pytest.mark.gate
 def test_an_interrupted_forget_counts_and_upkeep_finishes_it(store, other, raw, monkeypatch):
     async def dies(*arguments, **named):
         raise raftstate.NoLeaderError("no leader")

@@ -35,6 +35,7 @@ def test_keys_come_from_the_environment_a_file_or_a_function(url, tmp_path, monk
     assert asked == ["old"]
 
 
+@pytest.mark.gate
 def test_a_wrong_missing_or_damaged_master_key_is_named_with_its_source(url, store, tmp_path, monkeypatch):
     def unreachable(name):
         raise ConnectionError("no route")
@@ -72,6 +73,7 @@ def test_a_wrong_missing_or_damaged_master_key_is_named_with_its_source(url, sto
             _read(url, make())
 
 
+@pytest.mark.gate
 def test_a_damaged_or_deleted_row_of_a_key_is_never_taken_for_a_forget(url, store, raw):
     store.put("a", b"1", owner="ann")
     row = raw.get(KEYS + store.get("a").owner.key_id)
@@ -88,6 +90,7 @@ def test_a_damaged_or_deleted_row_of_a_key_is_never_taken_for_a_forget(url, stor
         _read(url, keyring())
 
 
+@pytest.mark.gate
 def test_a_rotation_changes_the_master_key_and_the_secrets_but_no_value(url, raw):
     with raftstate.connect(url, timeout=30, keys=keyring("first", "second")) as store:
         store.put("a", b"1", owner="ann")
@@ -160,6 +163,7 @@ def test_a_client_without_keys_is_not_told_that_an_owner_has_nothing(store, plai
         ask(plain)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("step", ["_renew", "pages"])
 def test_a_rotation_ends_when_one_to_another_master_key_overtakes_it(url, monkeypatch, step):
     async def overtake():

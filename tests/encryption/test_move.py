@@ -30,6 +30,7 @@ def _move(store):
     return store._run(migration.move(store._async, lambda _: None))
 
 
+@pytest.mark.gate
 def test_deleted_memories_are_not_learned_again_after_the_move(plain, store):
     (chat := plain.conversation("c", owner=ANN)).append("secret")
     plain.memory(ANN).learn_from(chat, lambda _: ["secret"])
@@ -90,6 +91,7 @@ def test_all_models_are_as_before_and_their_owners_can_be_forgotten(plain, store
     assert seen(other, "his", BOB) == his
 
 
+@pytest.mark.gate
 def test_lists_are_whole_while_a_store_moves(plain, store, other, raw):
     session_id = fill(plain, "hers", ANN, only_old=True)
     _init(store)
@@ -107,6 +109,7 @@ def test_lists_are_whole_while_a_store_moves(plain, store, other, raw):
     assert not data_keys(raw)
 
 
+@pytest.mark.gate
 def test_the_index_of_workflows_and_the_timeouts_of_agents_move_to_their_owner(plain, store, other, raw):
     with pytest.raises(ValueError, match="secret"), plain.workflow("hers", owner=ANN, keep=3600).claim():
         raise ValueError("secret")
@@ -167,6 +170,7 @@ def test_no_answer_that_is_kept_for_an_idle_client_holds_a_value_in_clear(plain,
     assert files_with(tmp_path, b"secret of a") == set()
 
 
+@pytest.mark.gate
 def test_a_store_is_called_encrypted_only_once_its_history_is_erased(plain, store, monkeypatch):
     execute = store._async._execute
 
@@ -293,6 +297,7 @@ def test_what_forks_of_two_owners_share_is_not_forgotten_with_one_of_them(plain,
     assert [each.content for each in store.conversation(kept).messages()] == ["shared"]
 
 
+@pytest.mark.gate
 def test_a_move_does_not_shorten_the_life_of_what_an_older_release_has_written(plain, store, monkeypatch):
     clock = Clock(monkeypatch)
     plain.workflow("w", keep=100).checkpoint(1)
@@ -325,6 +330,7 @@ def test_jobs_that_run_while_a_store_moves_get_their_owner_s_key(plain, store, r
     assert data_keys(raw) == {queue._async._rows.limits_key}
 
 
+@pytest.mark.gate
 def test_an_owner_s_jobs_and_groups_are_whole_while_a_store_moves(plain, store):
     plain.queue("q").add(id="a", owner=ANN, group="g")
     _init(store)

@@ -14,6 +14,7 @@ from raftstate.encryption.writing import VALUE_BYTES_MAX
 from tests.encryption.conftest import data_keys, keyring, plant, stored
 
 
+@pytest.mark.gate
 def test_values_are_sealed_and_equal_ones_differ(store, other, raw):
     store.put("a", b"a secret")
     first = raw.get("a").value
@@ -36,6 +37,7 @@ def test_a_writer_changes_its_cipher_before_nonces_could_repeat(store, raw, monk
     assert [row.value for row in store.range(prefix="k")] == [b"v"] * 6
 
 
+@pytest.mark.gate
 def test_a_value_that_was_moved_changed_or_written_in_clear_is_refused(store, raw):
     store.put("a", b"yes", owner="ann")
     value = raw.get("a").value
@@ -56,6 +58,7 @@ def test_a_value_that_was_moved_changed_or_written_in_clear_is_refused(store, ra
     assert store.get("clear").value == b"new"
 
 
+@pytest.mark.gate
 def test_a_client_without_keys_neither_writes_nor_returns_sealed_values(store, plain):
     revision = store.put("a", b"1").revision
     with plain.watch("a", start_revision=revision) as watch:
@@ -77,6 +80,7 @@ def test_a_client_without_keys_neither_writes_nor_returns_sealed_values(store, p
             write()
 
 
+@pytest.mark.gate
 def test_a_watch_that_is_behind_opens_all_events_with_their_previous_values(store, other):
     first = store.put("k", b"0", owner="ann").revision
     for number in range(1, 40):
@@ -89,6 +93,7 @@ def test_a_watch_that_is_behind_opens_all_events_with_their_previous_values(stor
     assert [each.prev_kv and each.prev_kv.value for each in events] == [None, *values]
 
 
+@pytest.mark.gate
 def test_the_rows_of_the_keys_are_neither_shown_nor_deleted(store, raw):
     store.put_many((key, b"v") for key in (b"\x01", b"z"))
     for number in range(5):
@@ -105,6 +110,7 @@ def test_the_rows_of_the_keys_are_neither_shown_nor_deleted(store, raw):
     store.put("a", b"goes on", owner="owner 1")
 
 
+@pytest.mark.gate
 def test_what_nodes_can_not_do_with_sealed_values_is_refused_with_the_reason(store):
     store.put("large", bytes(VALUE_BYTES_MAX))
     for call, says in (
@@ -118,6 +124,7 @@ def test_what_nodes_can_not_do_with_sealed_values_is_refused_with_the_reason(sto
             call()
 
 
+@pytest.mark.gate
 def test_locks_elections_mirrors_and_together_work(store, other, raw):
     with store.election("boss").campaign(b"secret name"), store.lock("l") as lock:
         assert other.election("boss").leader().value == b"secret name"
@@ -130,6 +137,7 @@ def test_locks_elections_mirrors_and_together_work(store, other, raw):
     assert store.get("m/b").owner == "ann"
 
 
+@pytest.mark.gate
 async def test_compares_of_values_lose_no_update(url):
     async def count(store):
         for _ in range(10):
@@ -154,6 +162,7 @@ async def test_compares_of_values_lose_no_update(url):
         assert [(row.key, row.value) for row in await one.range()] == [(b"n", b"30")]
 
 
+@pytest.mark.gate
 async def test_any_number_of_tasks_may_compare_one_value_that_they_all_write(url, monkeypatch):
     async def stalls(*arguments):
         await all_have_left_the_queue.wait()

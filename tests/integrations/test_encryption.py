@@ -49,6 +49,7 @@ def _config(thread, **more):
     return {"configurable": {"thread_id": thread, **more}}
 
 
+@pytest.mark.gate
 def test_a_thread_of_langgraph_keeps_its_owner_and_goes_with_her(store, raw):
     pytest.importorskip("langgraph.graph")
     from raftstate.integrations.langgraph import RaftSaver
@@ -76,6 +77,7 @@ def test_a_thread_of_langgraph_keeps_its_owner_and_goes_with_her(store, raw):
     assert graph.invoke({"said": ["new"]}, _config("hers", owner="ann")) == {"said": ["new", TEXT]}
 
 
+@pytest.mark.gate
 def test_a_run_whose_owner_is_forgotten_stores_nothing_more(store, raw):
     pytest.importorskip("langgraph.graph")
     from raftstate.integrations.langgraph import RaftSaver
@@ -91,6 +93,7 @@ def test_a_run_whose_owner_is_forgotten_stores_nothing_more(store, raw):
     assert not data_keys(raw)
 
 
+@pytest.mark.gate
 def test_a_look_at_a_new_thread_does_not_take_its_owner_away(store, monkeypatch):
     pytest.importorskip("langgraph.graph")
     from raftstate.integrations.langgraph import RaftSaver, threads
@@ -106,6 +109,7 @@ def test_a_look_at_a_new_thread_does_not_take_its_owner_away(store, monkeypatch)
     assert {row.owner for row in store.scan()} == {"ann"}
 
 
+@pytest.mark.gate
 def test_a_saver_serves_a_thread_after_a_wrong_owner_and_after_it_has_begun_anew_elsewhere(store):
     pytest.importorskip("langgraph.graph")
     from raftstate.integrations.langgraph import RaftSaver
@@ -124,6 +128,7 @@ def test_a_saver_serves_a_thread_after_a_wrong_owner_and_after_it_has_begun_anew
     assert {row.owner for row in store.scan()} == {"ann"}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("durability", ["sync", "exit"])
 def test_a_subgraph_stores_nothing_after_a_forget(store, raw, durability):
     pytest.importorskip("langgraph.graph")
@@ -142,6 +147,7 @@ def test_a_subgraph_stores_nothing_after_a_forget(store, raw, durability):
     assert not data_keys(raw)
 
 
+@pytest.mark.gate
 def test_a_run_waits_for_silent_nodes_also_when_it_reads_keys(store, silence, monkeypatch):
     pytest.importorskip("langgraph.graph")
     from raftstate.integrations.langgraph import RaftSaver
@@ -156,6 +162,7 @@ def test_a_run_waits_for_silent_nodes_also_when_it_reads_keys(store, silence, mo
     assert graph.invoke({"said": []}, _config("t", owner="ann"), durability="sync") == {"said": [TEXT]}
 
 
+@pytest.mark.gate
 def test_items_of_langgraphs_store_get_their_owner_from_their_namespace(store):
     pytest.importorskip("langgraph.graph")
     from raftstate.integrations.langgraph import RaftStore
@@ -170,6 +177,7 @@ def test_items_of_langgraphs_store_get_their_owner_from_their_namespace(store):
     )
 
 
+@pytest.mark.gate
 def test_a_put_keeps_the_owner_that_another_worker_has_just_given_an_item(store, monkeypatch):
     pytest.importorskip("langgraph.graph")
     from raftstate.integrations.langgraph import RaftStore

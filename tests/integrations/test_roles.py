@@ -249,6 +249,7 @@ def test_every_row_of_the_table_is_tried() -> None:
     assert list(ROWS) == list(USES)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("what", USES)
 async def test_the_rights_in_the_docs_are_enough(closed: Closed, what: str) -> None:
     if USES[what] is one_memory and closed.root._async.encryption is not None:
@@ -262,6 +263,7 @@ async def test_the_rights_in_the_docs_are_enough(closed: Closed, what: str) -> N
             await USES[what](store, async_store)
 
 
+@pytest.mark.gate
 def test_a_role_without_the_keys_of_a_queue_is_told_the_right(closed: Closed) -> None:
     token = closed.token_for("mailer", shlex.split(ROWS["the queue `mail`: to add jobs and to work"]))
     with raftstate.connect(closed.address, token=token) as store:
@@ -293,6 +295,7 @@ def test_whoever_may_read_a_prefix_may_mirror_it(closed: Closed) -> None:
         assert mirror["colour"] == b"blue"
 
 
+@pytest.mark.gate
 def test_keep_and_lists_take_no_other_rights(closed: Closed, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch)
     rights = [
@@ -313,6 +316,7 @@ def test_keep_and_lists_take_no_other_rights(closed: Closed, monkeypatch: pytest
     assert (cleared["workflows"], cleared["conversations"]) == (1, 1)
 
 
+@pytest.mark.gate
 def test_a_worker_without_rights_to_events_can_t_delete_a_workflow_that_has_some(closed: Closed) -> None:
     token = closed.token_for("worker", shlex.split(ROWS["a worker of the workflow `ingest`, without events"]))
     closed.root.workflow("ingest").events.append("begun")

@@ -108,6 +108,7 @@ async def test_wrong_options_are_refused_at_the_start(options: dict[str, Any]) -
             SessionMiddleware(look, **{"store": unused, **options})
 
 
+@pytest.mark.gate
 def test_fastapi_has_the_session_in_all_kinds_of_endpoints(url: str) -> None:
     fastapi = pytest.importorskip("fastapi")
     from contextlib import asynccontextmanager

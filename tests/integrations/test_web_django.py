@@ -79,6 +79,7 @@ def log_in(request: Any) -> None:
     auth.login(request, user, "a backend")
 
 
+@pytest.mark.gate
 def test_a_login_keeps_the_cart_changes_the_key_and_names_the_owner(store: raftstate.Client) -> None:
     assert ask(lambda request: request.session.get("cart")) is None
     old = ask(lambda request: request.session.update({"cart": ["book"]}))
@@ -91,6 +92,7 @@ def test_a_login_keeps_the_cart_changes_the_key_and_names_the_owner(store: rafts
     assert list(store.sessions()) == []
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("late", [lambda session: session.update({"a": 1}), SessionStore.cycle_key])
 def test_a_late_request_does_not_undo_a_logout_everywhere(store: raftstate.Client, late: Any) -> None:
     def view(request: Any) -> None:
@@ -128,6 +130,7 @@ def test_a_fixed_end_holds_and_clearsessions_deletes(store: raftstate.Client, cl
     assert store.range(prefix="\x07web session").kvs == ()
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("store")
 def test_add_and_incr_are_atomic() -> None:
     cache = RaftCache("", {"TIMEOUT": None})
@@ -141,6 +144,7 @@ def test_add_and_incr_are_atomic() -> None:
     assert sorted(asyncio.run(count())) == [17, 18, 19, 20]
 
 
+@pytest.mark.gate
 def test_expired_entries_go_with_new_ones_and_upkeep(store: raftstate.Client, clock_ms: list[int]) -> None:
     cache = RaftCache("", {})
     cache.set_many({f"{'long' * 30}{number}": number for number in range(5)}, 60)
@@ -173,6 +177,7 @@ def test_wrong_settings_are_explained() -> None:
         RaftCache("", {"OPTIONS": {"SERIALIZER": "math"}})
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("store")
 def test_a_number_as_key_comes_back_as_text() -> None:
     key = ask(lambda request: request.session.update({7: 1}))

@@ -101,6 +101,7 @@ def test_transactions(store: raftstate.Client) -> None:
     assert [pair.key for pair in store.scan()] == [b"b"]
 
 
+@pytest.mark.gate
 def test_a_watch_reports_each_change_once_and_in_order(store: raftstate.Client) -> None:
     first = store.put("w/0", b"").revision
     with store.watch(prefix="w/", start_revision=first) as past, store.watch("w/1", kinds="delete") as now:
@@ -168,6 +169,7 @@ def test_checkpoints_are_listed_restored_pruned_and_deleted(store: raftstate.Cli
     assert list(store.workflows()) == []
 
 
+@pytest.mark.gate
 def test_a_checkpoint_stores_step_results_and_events_in_the_same_transaction(store: raftstate.Client) -> None:
     with store.workflow("w").claim() as run:
         for number in range(60):  # the last ones depend on many others, which their transactions compare
@@ -179,6 +181,7 @@ def test_a_checkpoint_stores_step_results_and_events_in_the_same_transaction(sto
         assert [event.id for event in run.events.list()] == [event["id"] for event in events]
 
 
+@pytest.mark.gate
 def test_a_step_with_a_stored_result_is_not_repeated(store: raftstate.Client) -> None:
     done: list[str] = []
 
@@ -198,6 +201,7 @@ def test_a_step_with_a_stored_result_is_not_repeated(store: raftstate.Client) ->
     assert done == ["a", "b", "b", "c"]
 
 
+@pytest.mark.gate
 def test_a_second_worker_takes_over_from_one_that_was_paused_for_longer_than_its_lease(
     url: str, store: raftstate.Client
 ) -> None:
@@ -238,6 +242,7 @@ def test_a_second_worker_takes_over_from_one_that_was_paused_for_longer_than_its
 # ---- conversations
 
 
+@pytest.mark.gate
 async def test_messages_of_two_clients_are_stored_once_and_in_one_order(
     url: str, sync_store: raftstate.Client
 ) -> None:
@@ -261,6 +266,7 @@ def test_an_erased_conversation_starts_again_at_position_one(store: raftstate.Cl
     assert store.conversation("c").append("new", id="m1").position == 1
 
 
+@pytest.mark.gate
 def test_a_conversation_is_answered_edited_forked_and_erased(store: raftstate.Client) -> None:
     chat = store.conversation("c", owner="ann")
     for number in range(60):

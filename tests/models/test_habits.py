@@ -224,6 +224,7 @@ def test_owners_that_were_named_in_clear_are_forgotten_after_a_move_to_encryptio
             assert left_in(store) == []
 
 
+@pytest.mark.gate
 def test_forgetting_in_clear_leaves_no_row_and_says_what_stays(url, caplog):
     with raftstate.connect(url, timeout=60, keys=False) as store:
         for model in MODELS.values():
@@ -247,6 +248,7 @@ def test_durations_are_seconds_or_timedeltas(url, time):
         store.queue("a", wait=time, timeout=time).add(1, delay=time)
 
 
+@pytest.mark.gate
 def test_forgetting_in_clear_says_when_another_s_fork_would_keep_messages(url):
     with raftstate.connect(url, timeout=60, keys=False) as store:
         chat = store.conversation("a", owner="ann")

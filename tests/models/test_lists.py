@@ -158,6 +158,7 @@ async def test_checkpoints_are_filtered() -> None:
         ]
 
 
+@pytest.mark.gate
 async def test_events_are_filtered(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events, "PAGE", 5)
     log = AsyncWorkflow(Store(), "w", now=days(1)).events

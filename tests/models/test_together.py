@@ -18,6 +18,7 @@ from tests.models.queue.queues import echo
 MARKS = b"\x07together"
 
 
+@pytest.mark.gate
 @pytest.mark.in_clear
 async def test_all_models_write_in_one_revision_and_see_each_other(store: raftstate.AsyncClient) -> None:
     async def save(t: AsyncTogether) -> object:
@@ -53,6 +54,7 @@ async def test_an_error_writes_nothing_and_ends_what_the_function_has_opened(
     assert (await store.range(prefix="")).kvs == ()
 
 
+@pytest.mark.gate
 @pytest.mark.case(97)
 async def test_functions_that_meet_run_again(store: raftstate.AsyncClient) -> None:
     async def add(t: AsyncTogether) -> None:
@@ -205,6 +207,7 @@ async def test_a_new_mark_deletes_those_of_past_days(store: raftstate.AsyncClien
     assert not mark.key.endswith(b"old")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.in_clear
 async def test_calls_for_keys_give_what_they_give_on_the_store(
@@ -239,6 +242,7 @@ async def test_calls_for_keys_give_what_they_give_on_the_store(
     assert outcomes[0] == outcomes[1]
 
 
+@pytest.mark.gate
 def test_threads_have_it_too_and_what_can_t_be_a_part_is_refused(url: str) -> None:
     def save(t: Together) -> bool:
         assert t.txn().when(where("k").missing()).then(Put("k", b"v")).commit().succeeded

@@ -58,6 +58,7 @@ async def errors_of(waits: Waits, timeout: float) -> dict[str, type]:
     return dict(zip(waits, map(type, errors), strict=True))
 
 
+@pytest.mark.gate
 @engines.with_seeds
 @pytest.mark.usefixtures("slow_machine")
 async def test_a_store_that_answers_gives_a_wait_timeout(shared_url: str, seeds: range) -> None:

@@ -79,6 +79,7 @@ def test_the_ports_of_the_nodes_follow_the_given_port(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.gate
 def test_nodes_are_started_and_stopped(tmp_path: Path) -> None:
     with cluster(tmp_path) as running:
         pids = [node.pid for node in running.nodes]
@@ -87,6 +88,7 @@ def test_nodes_are_started_and_stopped(tmp_path: Path) -> None:
     assert not any(is_alive(pid) for pid in pids if pid is not None)
 
 
+@pytest.mark.gate
 def test_only_the_first_start_has_bootstrap(tmp_path: Path) -> None:
     with cluster(tmp_path):
         pass
@@ -95,6 +97,7 @@ def test_only_the_first_start_has_bootstrap(tmp_path: Path) -> None:
     assert [run["bootstrap"] for run in said(tmp_path, "n2")] == [True, False]
 
 
+@pytest.mark.gate
 def test_after_a_failed_first_start_the_next_one_has_bootstrap_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,6 +127,7 @@ def test_a_resumed_cluster_includes_nodes_that_joined_later(tmp_path: Path) -> N
         cluster(tmp_path, nodes=1)
 
 
+@pytest.mark.gate
 def test_a_node_that_was_killed_from_outside_is_reported_once(tmp_path: Path) -> None:
     with cluster(tmp_path) as running:
         pid = running.node("n2").pid
@@ -137,6 +141,7 @@ def test_a_node_that_was_killed_from_outside_is_reported_once(tmp_path: Path) ->
         assert [node.pid is None for node in running.nodes] == [False, True, False]
 
 
+@pytest.mark.gate
 def test_killing_a_node_on_purpose_is_not_reported_as_a_death(tmp_path: Path) -> None:
     with cluster(tmp_path) as running:
         old = running.node("n2").pid
@@ -151,6 +156,7 @@ def test_killing_a_node_on_purpose_is_not_reported_as_a_death(tmp_path: Path) ->
         assert running.node("n2").pid not in (None, old)
 
 
+@pytest.mark.gate
 def test_nodes_are_restarted_by_several_threads_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -177,6 +183,7 @@ def test_nodes_are_restarted_by_several_threads_at_once(
         again.stop()
 
 
+@pytest.mark.gate
 def test_if_a_node_fails_at_the_first_start_all_nodes_are_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -191,6 +198,7 @@ def test_if_a_node_fails_at_the_first_start_all_nodes_are_stopped(
     assert [node.pid for node in starting.nodes] == [None] * 3
 
 
+@pytest.mark.gate
 def test_a_cluster_resumes_without_a_node_that_ends_at_its_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -223,6 +231,7 @@ def test_if_a_node_never_serves_all_nodes_are_stopped(
     assert starting.node("n1").pid is None
 
 
+@pytest.mark.gate
 def test_a_node_that_ignores_the_request_to_stop_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -234,6 +243,7 @@ def test_a_node_that_ignores_the_request_to_stop_is_killed(
     assert not any(is_alive(pid) for pid in pids if pid is not None)
 
 
+@pytest.mark.gate
 def test_nodes_do_not_inherit_the_settings_of_their_parent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -340,6 +350,7 @@ def test_port_0_has_no_effect_on_an_existing_cluster_and_that_is_reported(tmp_pa
     assert "keeps the ports it has (17001, 17002)" in told[0]
 
 
+@pytest.mark.gate
 def test_only_one_process_can_run_the_cluster_of_a_directory(tmp_path: Path) -> None:
     with cluster(tmp_path, nodes=1) as running:
         with pytest.raises(

@@ -24,7 +24,7 @@ ALLOWED = {
     "before PostgreSQL 17": "Debian 12 has version 15, whose queue of notifications no test can fill",
 }
 """A part of a skip's message -> why that skip is acceptable."""
-_MISSING_PACKAGE = re.compile("could not import|needs the (package|extra)|pip install|is not installed$")
+_MISSING_PACKAGE = re.compile("could not import|needs the (package|extra)|pip install|its framework")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -92,6 +92,7 @@ def test_new_test_files_count_and_deleted_ones_and_helpers_do_not(file):
     assert changed_tests(None) == ["tests/deep/test_untracked.py", "tests/test_staged.py"]
 
 
+@pytest.mark.gate
 def test_commits_count_since_the_merge_base_with_the_upstream_branch(file):
     git("branch", "topic")
     file.write_text(TESTS.replace("assert 1", "assert 4"))

@@ -52,6 +52,7 @@ def logged_in(server, token):
     return server.having(Cookie=log_in(server, token).headers["set-cookie"].partition(";")[0])
 
 
+@pytest.mark.gate
 def test_without_a_login_nothing_is_shown(server, tokens):
     for name, path in shop.pages(bearing(server, tokens["alice"])).items():
         if name != "login":

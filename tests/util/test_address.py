@@ -85,6 +85,7 @@ def test_other_texts_stay(text: str) -> None:
     assert hide_secrets(text) == text
 
 
+@pytest.mark.gate
 def test_long_texts_take_linear_time() -> None:
     """With a pattern that takes quadratic time, this runs into the timeout of the tests."""
     for part in ("://a:", "/", "/?", "&", "&a", "pwd={", "pwd ", "\\", "http://a"):

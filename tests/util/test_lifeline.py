@@ -46,6 +46,7 @@ def test_a_child_that_ignores_sigterm_is_ended() -> None:
     assert process.wait(10) == 1
 
 
+@pytest.mark.gate
 def test_children_do_not_keep_each_other_alive() -> None:
     with Lifeline() as lifeline:
         first, second = child(lifeline), child(lifeline)

@@ -40,6 +40,7 @@ def test_an_exception_in_one_of_the_store_s_threads_is_logged_with_its_traceback
     assert 'raise ValueError("why")' in caplog.text
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("set_up", "told"),
     [
@@ -58,6 +59,7 @@ def test_a_program_gets_only_warnings_and_a_server_logs_everything_to_stderr(set
     assert ("serving" in ended.stderr) == bool(set_up)
 
 
+@pytest.mark.gate
 def test_the_log_shows_the_names_of_nodes_in_place_of_their_ids() -> None:
     program = (
         "import raftstate._util.logs as logs\nlogs.to_stderr('info')\nlogs.name_nodes({1: 'a', 2: 'b'})\n"
@@ -67,6 +69,7 @@ def test_the_log_shows_the_names_of_nodes_in_place_of_their_ids() -> None:
     assert ended.stderr.endswith(" leader=b members=['a', 'b', 3] node=a term=1\n")
 
 
+@pytest.mark.gate
 def test_a_json_log_has_one_object_per_line_with_the_logger_and_the_values() -> None:
     program = (
         "import logging, warnings, raftstate._util.logs\n"

@@ -126,6 +126,7 @@ def test_a_call_that_was_cancelled_before_its_start_never_runs(other: Loop) -> N
         call.result()
 
 
+@pytest.mark.gate
 def test_a_call_that_never_ran_is_not_kept_in_memory(other: Loop) -> None:
     call, later = Call(answer(1)), Call(answer(2))
     call.cancel()

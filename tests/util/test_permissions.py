@@ -54,6 +54,7 @@ def test_a_new_node_is_private(tmp_path: Path) -> None:
     assert modes(tmp_path / "n") == {}
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("wide_umask")
 def test_files_that_are_copied_after_a_disk_failed_are_private(tmp_path: Path) -> None:
     write(tmp_path / "n")

@@ -90,6 +90,7 @@ async def test_aside_runs_work_on_another_thread() -> None:
     assert here not in there
 
 
+@pytest.mark.gate
 def test_the_store_uses_no_thread_pools_that_python_closes_with_the_main_thread() -> None:
     others = re.compile(r"ThreadPoolExecutor\(|asyncio\.to_thread\((?!\))|run_in_executor\(None")
     # Adapters may use such pools: there, the threads of the framework's event loop wait for the store.

@@ -93,6 +93,7 @@ async def test_a_restored_revision_equals_a_read_at_that_revision(
         assert found == await pairs(client, revision), f"seed {seed}, revision {revision}"
 
 
+@pytest.mark.gate
 async def test_a_backup_has_every_write_acknowledged_before(client: AsyncClient, files: Files) -> None:
     await client.put("a", b"1")
     await take(client, files)
@@ -104,6 +105,7 @@ async def test_a_backup_has_every_write_acknowledged_before(client: AsyncClient,
     assert [point.revision for point in chain.points] == sorted({point.revision for point in chain.points})
 
 
+@pytest.mark.gate
 async def test_a_restore_by_time_selects_the_last_revision_before_it(
     client: AsyncClient, files: Files
 ) -> None:
@@ -121,6 +123,7 @@ async def test_a_restore_by_time_selects_the_last_revision_before_it(
         select(catalog, time_ms=1)
 
 
+@pytest.mark.gate
 async def test_a_restore_by_time_finds_revisions_made_while_a_new_copy_was_prepared(
     client: AsyncClient, files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,6 +146,7 @@ async def test_a_restore_by_time_finds_revisions_made_while_a_new_copy_was_prepa
         assert select(Catalog(files), time_ms=time_ms + 1_000).revision == revision
 
 
+@pytest.mark.gate
 async def test_a_restore_by_time_works_after_a_fast_clock_was_corrected(
     client: AsyncClient, files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -170,6 +174,7 @@ async def test_a_backup_waits_longer_for_a_cluster_that_has_answered(
         assert client.timeout_s == used_s
 
 
+@pytest.mark.gate
 async def test_leases_are_only_read_if_new_changes_name_unknown_ones(
     client: AsyncClient, files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -204,6 +209,7 @@ async def test_changes_are_stored_while_they_are_followed(client: AsyncClient, f
     assert select(Catalog(files), revision).revision == revision
 
 
+@pytest.mark.gate
 async def test_a_new_full_copy_leaves_no_gap_between_revisions(
     client: AsyncClient, files: Files, tmp_path: Path
 ) -> None:
@@ -215,6 +221,7 @@ async def test_a_new_full_copy_leaves_no_gap_between_revisions(
     assert Catalog(files).chains()[-1] == chain
 
 
+@pytest.mark.gate
 async def test_everything_is_copied_again_if_changes_were_compacted(
     client: AsyncClient, files: Files
 ) -> None:
@@ -230,6 +237,7 @@ async def test_everything_is_copied_again_if_changes_were_compacted(
         select(Catalog(files), second.base_revision - 1)
 
 
+@pytest.mark.gate
 async def test_backups_continue_after_the_last_part_was_damaged(
     client: AsyncClient, files: Files, tmp_path: Path
 ) -> None:
@@ -244,6 +252,7 @@ async def test_backups_continue_after_the_last_part_was_damaged(
     assert restored(files, tmp_path / "restored") == await pairs(client, chain.last)
 
 
+@pytest.mark.gate
 async def test_backups_continue_beside_a_chain_whose_list_is_damaged(
     client: AsyncClient, files: Files, tmp_path: Path
 ) -> None:
@@ -270,6 +279,7 @@ def lose(files: Files, path: str, *, is_cut: bool) -> None:
     files.write(path, files.read(path)[:-1]) if is_cut else files.remove(path)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_cut", [False, True])
 async def test_a_chain_with_a_missing_or_truncated_part_is_not_extended(
     client: AsyncClient, files: Files, tmp_path: Path, is_cut: bool
@@ -299,6 +309,7 @@ async def interrupt_backup(client: AsyncClient, files: Files, at: str, **options
             await take(client, failing, **options)
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("small_parts")
 async def test_an_unfinished_copy_with_a_missing_part_is_not_continued(
     client: AsyncClient, files: Files, tmp_path: Path
@@ -310,6 +321,7 @@ async def test_an_unfinished_copy_with_a_missing_part_is_not_continued(
     assert restored(files, tmp_path / "restored") == await pairs(client, chain.last)
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("small_parts")
 async def test_a_copy_that_is_completed_late_does_not_hide_newer_changes(
     client: AsyncClient, files: Files
@@ -322,6 +334,7 @@ async def test_a_copy_that_is_completed_late_does_not_hide_newer_changes(
     assert select(Catalog(files)).revision == chain.last
 
 
+@pytest.mark.gate
 @everywhere
 async def test_parts_that_a_restore_reads_are_not_removed_when_changes_are_merged(
     client: AsyncClient, files: Files
@@ -341,6 +354,7 @@ async def test_parts_that_a_restore_reads_are_not_removed_when_changes_are_merge
         assert files.read(selection.chain.path(selection.chain.changes[0])) is None
 
 
+@pytest.mark.gate
 @everywhere
 async def test_old_backups_are_removed_unless_there_are_readers(client: AsyncClient, files: Files) -> None:
     catalog = Catalog(files)
@@ -360,6 +374,7 @@ async def test_old_backups_are_removed_unless_there_are_readers(client: AsyncCli
     assert verify(catalog) == (whole, [])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_cut", [False, True])
 async def test_damaged_backups_do_not_count_when_old_ones_are_removed(
     client: AsyncClient, files: Files, is_cut: bool
@@ -373,6 +388,7 @@ async def test_damaged_backups_do_not_count_when_old_ones_are_removed(
         assert [chain.base for chain in await backup.prune(1)] == [older.base, damaged.base]
 
 
+@pytest.mark.gate
 @everywhere
 async def test_a_second_backup_into_a_place_is_refused(
     client: AsyncClient, files: Files, monkeypatch: pytest.MonkeyPatch
@@ -404,6 +420,7 @@ async def test_a_backup_writes_nothing_after_losing_its_lock(client: AsyncClient
     assert files.list() == before
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_saved", [False, True])
 async def test_a_backup_asks_the_cluster_for_its_lock_because_its_clock_may_have_stopped(
     client: AsyncClient, files: Files, monkeypatch: pytest.MonkeyPatch, is_saved: bool
@@ -434,6 +451,7 @@ async def test_a_backup_asks_the_cluster_for_its_lock_because_its_clock_may_have
     assert (catalog.chains() == before) is not is_saved
 
 
+@pytest.mark.gate
 async def test_a_stalled_write_does_not_change_the_next_backup(
     client: AsyncClient, place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -519,6 +537,7 @@ async def test_a_backup_raises_its_first_error_and_not_that_of_the_lock(
         await go_on_without_rights()
 
 
+@pytest.mark.gate
 async def test_a_cluster_that_went_back_to_an_old_copy_needs_another_place(
     files: Files, tmp_path: Path
 ) -> None:

@@ -39,6 +39,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         yield url
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("place", ["gs://gs/a/place", "az://az/a/place"])
 async def test_a_backup_in_a_bucket_of_google_or_azure_is_complete(place: str, tmp_path: Path) -> None:
     files = open_place(place)

@@ -122,6 +122,7 @@ def test_a_backup_and_the_note_of_its_failure_share_an_event_loop(
     assert loops == [loops[0]] * 2
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("place", ["file", "ftp://user:secret@host/x", "gs://bucket/x"])
 def test_a_failed_backup_is_noted_until_one_into_the_same_place_succeeds(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, place: str
@@ -154,6 +155,7 @@ def test_only_recent_failures_of_the_same_cluster_count() -> None:
     ]
 
 
+@pytest.mark.gate
 def test_old_backups_are_removed_before_the_next_one_is_stored(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -172,6 +174,7 @@ def test_old_backups_are_removed_before_the_next_one_is_stored(
     assert len(Catalog(files).chains()[0].points) == 2
 
 
+@pytest.mark.gate
 def test_a_backup_that_follows_changes_continues_after_a_part_was_damaged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -190,6 +193,7 @@ def test_a_backup_that_follows_changes_continues_after_a_part_was_damaged(
     assert len(Catalog(files).chains()) == 2
 
 
+@pytest.mark.gate
 def test_a_backup_that_follows_changes_removes_an_unfinished_copy_if_there_is_no_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -214,6 +218,7 @@ def test_a_backup_that_follows_changes_removes_an_unfinished_copy_if_there_is_no
     assert len(parts) > 2
 
 
+@pytest.mark.gate
 def test_a_restore_says_what_belongs_into_the_settings_files(tmp_path: Path, run: Run) -> None:
     place, folder = tmp_path / "backup", tmp_path / "restored"
     done(run("backup", place, "--url", new_store(tmp_path)))
@@ -227,6 +232,7 @@ def test_a_restore_says_what_belongs_into_the_settings_files(tmp_path: Path, run
     assert "is not empty" in done(run("restore", place, folder, *nodes), 1)
 
 
+@pytest.mark.gate
 def test_a_restored_node_leaves_its_port_to_a_cluster_whose_first_node_is_down(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -237,6 +243,7 @@ def test_a_restored_node_leaves_its_port_to_a_cluster_whose_first_node_is_down(
     assert told["endpoint"] != f"{HOST}:7001"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("letter", "is_named"), [("n", True), ("r", False)])
 def test_a_restore_names_raftstate_dev_only_where_it_can_start_the_nodes(
     letter: str, is_named: bool, tmp_path: Path, run: Run
@@ -247,6 +254,7 @@ def test_a_restore_names_raftstate_dev_only_where_it_can_start_the_nodes(
     assert (f"dev --data {folder}" in done(run("restore", place, folder, *nodes))) is is_named
 
 
+@pytest.mark.gate
 def test_a_restore_by_time_prints_the_time_of_the_revision(tmp_path: Path, run: Run) -> None:
     place = tmp_path / "backup"
     done(run("backup", place, "--url", new_store(tmp_path)))
@@ -254,6 +262,7 @@ def test_a_restore_by_time_prints_the_time_of_the_revision(tmp_path: Path, run: 
     assert re.search(r"before 2999-01-01 00:00:00 UTC is \d+, of 20\d\d-", told)
 
 
+@pytest.mark.gate
 def test_a_restore_from_a_damaged_backup_advises_to_verify_it(tmp_path: Path, run: Run) -> None:
     place = tmp_path / "backup"
     done(run("backup", place, "--url", new_store(tmp_path)))
@@ -264,6 +273,7 @@ def test_a_restore_from_a_damaged_backup_advises_to_verify_it(tmp_path: Path, ru
     assert f"backup verify {place}" in told
 
 
+@pytest.mark.gate
 def test_verify_says_where_a_new_backup_can_go(tmp_path: Path, run: Run) -> None:
     place = tmp_path / "backup"
     done(run("backup", place, "--url", new_store(tmp_path)))
@@ -276,6 +286,7 @@ def test_verify_says_where_a_new_backup_can_go(tmp_path: Path, run: Run) -> None
     assert "--full" not in told
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("command", [["backup", "verify"], ["restore"]])
 def test_a_terminated_reader_removes_its_mark(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, command: list[str]
@@ -340,6 +351,7 @@ def test_wrong_arguments_are_refused(
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.gate
 def test_a_restore_says_that_logouts_are_undone(tmp_path: Path, run: Run) -> None:
     done(run("backup", tmp_path / "backup", "--url", new_store(tmp_path)))
     told = done(run("restore", tmp_path / "backup", tmp_path / "restored"))

@@ -51,6 +51,7 @@ async def values(files: Files, folder: Path, revision: int | None = None) -> dic
     return {pair.key: pair.value for pair in pairs if not pair.key.startswith(b"raftstate/")}
 
 
+@pytest.mark.gate
 async def test_after_an_erase_and_one_more_run_no_file_gives_the_key_back(
     client: AsyncClient, files: Files, tmp_path: Path
 ) -> None:
@@ -82,6 +83,7 @@ async def test_the_last_key_leaves_the_place_even_if_its_erase_is_compacted(
     assert select(Catalog(files)).keys.records == []
 
 
+@pytest.mark.gate
 async def test_following_replaces_the_key_file_when_a_key_changes(client: AsyncClient, files: Files) -> None:
     async def follow(chain, revision: int):
         while chain.last < revision:
@@ -160,6 +162,7 @@ async def test_a_run_removes_the_key_files_of_killed_ones_and_not_those_of_later
     assert holding(files, ANNS) == [later]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "harm",
     [
@@ -201,6 +204,7 @@ async def test_verify_names_a_bad_copy_and_a_restore_needs_one_good_one(
     assert verify(catalog)[1] == []
 
 
+@pytest.mark.gate
 async def test_keys_that_an_earlier_release_copied_are_named_and_not_restored(
     client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -221,6 +225,7 @@ async def test_keys_that_an_earlier_release_copied_are_named_and_not_restored(
     assert holding(files, ANNS) == []
 
 
+@pytest.mark.gate
 async def test_keys_are_given_back_only_to_another_cluster_without_keys(
     client: AsyncClient, files: Files, tmp_path: Path
 ) -> None:
@@ -245,6 +250,7 @@ async def test_keys_are_given_back_only_to_another_cluster_without_keys(
         assert (await other.get(ANN)).value == ANNS
 
 
+@pytest.mark.gate
 async def test_a_restore_as_of_a_time_before_the_first_key_is_a_plain_store(
     client: AsyncClient, files: Files, tmp_path: Path
 ) -> None:
@@ -255,6 +261,7 @@ async def test_a_restore_as_of_a_time_before_the_first_key_is_a_plain_store(
     assert await values(files, tmp_path / "then", plain.last) == {b"words": b"in clear"}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_emptied", [False, pytest.param(True, marks=pytest.mark.slow)])
 async def test_a_cluster_that_lost_keys_leaves_the_key_file_alone_and_can_get_them_back(
     files: Files, tmp_path: Path, is_emptied: bool
@@ -280,6 +287,7 @@ async def test_a_cluster_that_lost_keys_leaves_the_key_file_alone_and_can_get_th
         assert [pair.value async for pair in client.scan(prefix=PREFIX)] == [ANNS, BOBS]
 
 
+@pytest.mark.gate
 async def test_backups_go_on_when_their_notes_were_deleted_and_no_key_is_lost(
     client: AsyncClient, files: Files
 ) -> None:

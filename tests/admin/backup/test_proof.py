@@ -85,6 +85,7 @@ async def put_often(client: AsyncClient, count: int) -> None:
         await client.put("same", b"")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_compacted", [False, True])
 async def test_a_store_that_went_back_and_repeated_nearly_the_same_writes_is_copied_again(
     store: Store, files: Files, tmp_path: Path, is_compacted: bool
@@ -115,6 +116,7 @@ async def test_a_store_that_went_back_and_repeated_nearly_the_same_writes_is_cop
     assert (len(chains), problems) == (2, [])
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("small_parts")
 async def test_an_unfinished_copy_of_a_lost_past_is_not_continued(store: Store, files: Files) -> None:
     url, save, go_back = store
@@ -132,6 +134,7 @@ async def test_an_unfinished_copy_of_a_lost_past_is_not_continued(store: Store, 
     assert saved(files)[b"a"] == b"kept"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("has_latest_mark", [False, True])
 async def test_a_store_that_goes_back_while_it_is_followed_never_joins_two_histories(
     files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_latest_mark: bool
@@ -171,6 +174,7 @@ async def test_a_store_that_goes_back_while_it_is_followed_never_joins_two_histo
     assert saved(files) == {b"a": b"kept", b"same": b""}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("was_resumed", [False, True])
 async def test_following_outlasts_an_erase_unless_its_watch_has_lost_the_connection(
     client: AsyncClient, files: Files, monkeypatch: pytest.MonkeyPatch, was_resumed: bool
@@ -213,6 +217,7 @@ async def test_backups_that_follow_an_idle_store_stop_writing_to_it(
         assert await revision() == before + 2
 
 
+@pytest.mark.gate
 async def test_a_chain_of_an_earlier_release_is_replaced_and_stays_readable(
     client: AsyncClient, files: Files
 ) -> None:
@@ -244,6 +249,7 @@ async def test_a_full_copy_that_lacks_a_key_does_not_replace_the_older_one(
     assert saved(files) == {b"a": b"", b"b": b""}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("key", [b"b", wrapped_keys.PREFIX + b"b"])
 async def test_a_sqlite_file_that_has_lost_a_row_fails_the_backup(
     files: Files, tmp_path: Path, key: bytes

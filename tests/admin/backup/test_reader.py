@@ -140,6 +140,7 @@ def test_backups_can_be_restored_without_backup_json(
         catalog.claim(7)
 
 
+@pytest.mark.gate
 def test_a_flipped_bit_in_a_list_is_reported_as_damage(
     catalog: Catalog, overlapping: tuple[Chain, Chain]
 ) -> None:

@@ -112,6 +112,7 @@ async def test_an_interrupted_copy_is_continued_by_the_next_backup(
     assert (await take(client, files, full=True)).base == begun.base
 
 
+@pytest.mark.gate
 async def test_an_unfinished_copy_is_continued_if_its_changes_are_damaged(
     client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -133,6 +134,7 @@ async def test_an_unfinished_copy_is_continued_if_its_changes_are_damaged(
     assert restored(files, tmp_path / "restored") == await pairs(client, chain.last)
 
 
+@pytest.mark.gate
 async def test_a_new_copy_continues_if_the_old_chain_is_damaged(
     client: AsyncClient, files: Files, tmp_path: Path
 ) -> None:
@@ -148,6 +150,7 @@ async def test_a_new_copy_continues_if_the_old_chain_is_damaged(
     assert restored(files, tmp_path / "restored") == await pairs(client, task.result().last)
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("small_parts")
 @pytest.mark.parametrize("full", [False, True])
 async def test_the_old_chain_stays_if_history_is_compacted_during_a_new_copy(
@@ -170,6 +173,7 @@ async def test_the_old_chain_stays_if_history_is_compacted_during_a_new_copy(
     assert restored(files, tmp_path / "restored", revision) == await pairs(client, revision)
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("small_parts")
 @pytest.mark.parametrize("left", ["nothing", "a copy", "a part"])
 async def test_the_old_chain_gets_the_changes_if_there_is_no_room_for_a_new_copy(
@@ -201,6 +205,7 @@ async def test_the_old_chain_gets_the_changes_if_there_is_no_room_for_a_new_copy
     assert restored(files, tmp_path / "restored", revision) == await pairs(client, revision)
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("small_parts")
 async def test_the_first_copy_is_continued_when_there_is_room_again(
     client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -49,6 +49,7 @@ async def test_damage_is_found_before_anything_is_written(
         assert not (tmp_path / "restored").exists()
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("small_parts")
 async def test_damaged_changes_leave_the_revisions_before_them(
     client: AsyncClient, files: Files, tmp_path: Path
@@ -64,6 +65,7 @@ async def test_damaged_changes_leave_the_revisions_before_them(
     assert restored(files, tmp_path / "restored", whole) == await pairs(client, whole)
 
 
+@pytest.mark.gate
 async def test_a_restore_refuses_a_folder_that_another_restore_has_filled(
     client: AsyncClient, files: Files, tmp_path: Path
 ) -> None:
@@ -78,6 +80,7 @@ async def test_a_restore_refuses_a_folder_that_another_restore_has_filled(
         assert list(store.scan()) == pairs
 
 
+@pytest.mark.gate
 async def test_a_restore_that_was_killed_twice_can_be_run_again(
     client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -105,6 +108,7 @@ async def test_a_restore_that_was_killed_twice_can_be_run_again(
     assert restored(files, folder) == await pairs(client, chain.last)
 
 
+@pytest.mark.gate
 async def test_a_lease_that_ended_before_a_backup_keeps_its_time_to_live(
     client: AsyncClient, files: Files, tmp_path: Path
 ) -> None:
@@ -119,6 +123,7 @@ async def test_a_lease_that_ended_before_a_backup_keeps_its_time_to_live(
         assert [each.ttl_s for each in store.leases() if each.id == lease.id] == [600]
 
 
+@pytest.mark.gate
 async def test_a_store_larger_than_the_default_is_restored(
     client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,6 +133,7 @@ async def test_a_store_larger_than_the_default_is_restored(
     assert len(restored(files, tmp_path / "restored")) >= 400
 
 
+@pytest.mark.gate
 async def test_revisions_go_on_above_those_of_earlier_restores(
     client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -148,6 +154,7 @@ async def test_revisions_go_on_above_those_of_earlier_restores(
     assert all(later - earlier > 1_000 * 200_000 for earlier, later in pairwise(given_out))
 
 
+@pytest.mark.gate
 async def test_revisions_go_on_above_those_of_a_cluster_that_was_restored_twice(
     client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

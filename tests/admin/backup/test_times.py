@@ -50,6 +50,7 @@ async def test_a_break_takes_a_few_questions(break_ms: int, is_compacted: bool) 
     assert node.asked <= 3
 
 
+@pytest.mark.gate
 async def test_the_writes_of_an_hour_get_times_some_seconds_apart() -> None:
     points = [Point(number, START_MS + number * SECOND_MS) for number in range(3_600)]
     node = Node(points)

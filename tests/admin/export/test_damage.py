@@ -36,6 +36,7 @@ def exported(run, url, file):
     return names, damaged
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("engine", [pytest.param("folder", marks=pytest.mark.gate), "sqlite"])
 def test_damaged_things_are_named_and_the_others_are_exported(run, tmp_path, engine):
     place, file = tmp_path / "store", tmp_path / "all.jsonl"
@@ -52,6 +53,7 @@ def test_damaged_things_are_named_and_the_others_are_exported(run, tmp_path, eng
     )
 
 
+@pytest.mark.gate
 def test_a_damaged_list_costs_nothing_and_a_value_that_is_no_record_only_its_job(run, tmp_path):
     place = tmp_path / "state.db"
     with connect(f"sqlite:///{place}") as store:

@@ -29,6 +29,7 @@ def test_plain_data_comes_back_from_json_unchanged() -> None:
     )
 
 
+@pytest.mark.gate
 def test_files_of_the_first_format_and_of_the_manual_can_be_read(source: Place) -> None:
     sample = Path(__file__).with_name("format-1.jsonl").read_bytes()
     assert {*source.take(sample, "--check")} == {kind.kind() for kind in KINDS} - {"store item"}
@@ -38,6 +39,7 @@ def test_files_of_the_first_format_and_of_the_manual_can_be_read(source: Place) 
     }
 
 
+@pytest.mark.gate
 def test_a_state_is_edited_while_a_program_has_the_old_one_in_memory(source: Place) -> None:
     workflow, filler = source.store.workflow("w"), [*range(500)]
     workflow.checkpoint({"sum": 84, "filler": filler})
@@ -52,6 +54,7 @@ def test_a_state_is_edited_while_a_program_has_the_old_one_in_memory(source: Pla
         assert "runs it; stop that first" in source.attempt(lines, "--replace").err
 
 
+@pytest.mark.gate
 def test_a_dead_job_gets_other_data_and_a_waiting_one_keeps_its_turn(source: Place) -> None:
     queue, done = source.store.queue("q", retries=0), []
     queue.add(0, id="dead")
@@ -64,6 +67,7 @@ def test_a_dead_job_gets_other_data_and_a_waiting_one_keeps_its_turn(source: Pla
     assert done == [("dead", 4), ("b", 2), ("a", 1)]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("id", ["a", "b"])
 def test_a_job_with_many_rows_keeps_its_turn_even_if_the_import_is_cut_off(
     source: Place, id: str, monkeypatch: pytest.MonkeyPatch
@@ -87,11 +91,13 @@ def test_a_job_with_many_rows_keeps_its_turn_even_if_the_import_is_cut_off(
     assert done == ["a", "b", "c"]
 
 
+@pytest.mark.gate
 def test_a_thing_that_is_kept_for_ages_can_be_exported_and_imported_again(source: Place) -> None:
     source.take([{"type": "file", "name": "f", "expires_at": "9998-01-01T00:00:00Z"}])
     assert source.take(source.export(), "--replace") == {"file": {"replaced": 1}}
 
 
+@pytest.mark.gate
 def test_an_export_says_where_it_met_a_damaged_thing(source: Place) -> None:
     job = source.store.queue("q").add("x" * 2_000, id="big")
     source.store.put(job._async._rows.key_in("big", "data"), b"\xc1")
@@ -100,12 +106,14 @@ def test_an_export_says_where_it_met_a_damaged_thing(source: Place) -> None:
     assert "stopped at job 'q' 'big', or at the thing after it" in done.err
 
 
+@pytest.mark.gate
 def test_a_damaged_head_of_a_thread_is_named(source: Place) -> None:
     source.store.put(pack(("graph", "t", "head", "")), b"\xff")
     for command in (("export", "-"), ("thread", "show", "t")):
         assert "the head of thread 't' is damaged" in source.run(*command).err
 
 
+@pytest.mark.gate
 def test_an_edited_memory_loses_its_embedding(source: Place) -> None:
     source.store.memory("ann", embed=embed).add("likes tea")
     lines = source.export()
@@ -118,6 +126,7 @@ def test_an_edited_memory_loses_its_embedding(source: Place) -> None:
     }
 
 
+@pytest.mark.gate
 def test_separate_facts_and_what_was_learned_survive_an_import(source: Place) -> None:
     memory, chat = source.store.memory("ann"), source.store.conversation("c")
     chat.append("hello")
@@ -177,6 +186,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.gate
 def test_a_bad_line_is_named_and_nothing_is_stored(source: Place) -> None:
     for line, message in MISTAKES.items():
         done = source.attempt(CHAT + line)
@@ -188,6 +198,7 @@ def test_a_bad_line_is_named_and_nothing_is_stored(source: Place) -> None:
     assert source.export() == []
 
 
+@pytest.mark.gate
 def test_the_file_is_private_and_never_half_written_or_overwritten(source: Place, tmp_path: Path) -> None:
     (folder := tmp_path / "exports").mkdir()
     file = folder / "all.jsonl"

@@ -44,6 +44,7 @@ def in_order(lines: list[dict[str, Any]]) -> list[str]:
     return sorted(json.dumps(each, sort_keys=True) for each in lines)
 
 
+@pytest.mark.gate
 def test_every_model_comes_back_from_a_file_that_windows_has_saved(source: Place, target: Place) -> None:
     session = fill(source.store, "ann")
     threads.store(source.url, "t")
@@ -151,6 +152,7 @@ def refund(job: Any) -> object:
     return [charged, answer, job.receive("note"), *job.join("checked", [child])]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_child_first", [False, pytest.param(True, marks=pytest.mark.gate)])
 def test_a_job_that_waits_goes_on_with_its_steps_messages_and_children(
     source: Place, target: Place, is_child_first: bool
@@ -176,6 +178,7 @@ def test_a_job_that_waits_goes_on_with_its_steps_messages_and_children(
     assert refunds.job("r").result(timeout=0) == [1, "yes", "early", 42]
 
 
+@pytest.mark.gate
 def test_a_running_job_comes_back_as_waiting_and_loses_no_retry(source: Place, target: Place) -> None:
     source.store.queue("q").add(1, id="j")
     begun, exported = threading.Event(), threading.Event()
@@ -310,6 +313,7 @@ def check_cuts(lines: list[dict[str, Any]], target: Place, folder: Path, model: 
     assert in_order(target.export()) == in_order(lines)
 
 
+@pytest.mark.gate
 def test_an_export_shows_one_moment(source: Place) -> None:
     store = source.store
     for name in "ab":

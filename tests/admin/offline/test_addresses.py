@@ -41,6 +41,7 @@ def folder(tmp_path: Path) -> Path:
     return made
 
 
+@pytest.mark.gate
 def test_check_and_recover_accept_the_node_s_folder_and_its_data_folder(folder: Path) -> None:
     assert check(folder).findings == check(folder / "data").findings == []
     assert (folder / "data" / "founding").exists()
@@ -103,6 +104,7 @@ def served(*arguments: str) -> Iterator[str]:
             process.wait(20)
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 def test_a_recovered_node_starts_without_new_settings(folder: Path, run: Run) -> None:
     done = run("recover", str(folder), "--accept-loss")

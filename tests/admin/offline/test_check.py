@@ -43,6 +43,7 @@ def lose_last_write(data_file: Path) -> None:
     data_file.write_bytes(content.replace(newer, older))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("make", [stopped, killed])
 def test_an_intact_directory_has_no_findings_and_stays_unchanged(tmp_path: Path, make) -> None:  # type: ignore[no-untyped-def]
     folder = make(tmp_path / "node")
@@ -122,6 +123,7 @@ def test_each_kind_of_damage_is_found_and_explained(
     assert image(folder) == before
 
 
+@pytest.mark.gate
 @pytest.mark.case(56)
 def test_damage_to_applied_records_is_reported_as_harmless(tmp_path: Path) -> None:
     folder = stopped(tmp_path / "node")

@@ -34,6 +34,7 @@ def keys_of(folder: Path) -> set[str]:
         return {pair.key.decode() for pair in client.range(b"k", b"l", limit=1_000).kvs}
 
 
+@pytest.mark.gate
 def test_without_accept_loss_the_command_only_lists_possible_losses(tmp_path: Path, run: Run) -> None:
     folder = killed(tmp_path / "node")
     before = image(folder)
@@ -207,6 +208,7 @@ def test_data_that_a_replacement_was_about_to_discard_can_be_recovered(tmp_path:
     assert keys_of(folder) == {f"key{number}" for number in range(KEYS)}
 
 
+@pytest.mark.gate
 def test_a_replaced_node_that_has_received_no_data_yet_can_not_be_recovered(tmp_path: Path) -> None:
     folder = stopped(tmp_path / "node")
     directory = DataDirectory.open(folder / "data")
@@ -218,6 +220,7 @@ def test_a_replaced_node_that_has_received_no_data_yet_can_not_be_recovered(tmp_
         recover(folder)
 
 
+@pytest.mark.gate
 def test_a_quarantined_state_can_be_recovered(tmp_path: Path) -> None:
     folder = stopped(tmp_path / "node")
     state = StateStore.open(folder / "data")

@@ -58,6 +58,7 @@ def test_watches_and_reads_from_a_lost_revision_are_refused(survivor: Survivor) 
                 client.get("kept", revision=revision)
 
 
+@pytest.mark.gate
 def test_new_revisions_and_lock_tokens_are_higher_than_the_lost_ones(survivor: Survivor) -> None:
     highest = max(survivor.lost_revision, survivor.lost_token)
     for _ in range(3):  # a recovered cluster may have to be recovered again
@@ -69,6 +70,7 @@ def test_new_revisions_and_lock_tokens_are_higher_than_the_lost_ones(survivor: S
             assert client.put("more", b"").revision > highest
 
 
+@pytest.mark.gate
 def test_a_recovered_store_is_intact_and_records_history_again(survivor: Survivor) -> None:
     recover(survivor.folder)
     assert check(survivor.folder).findings == []

@@ -65,6 +65,7 @@ def zero_root(file, table):
         os.pwrite(opened_file.fileno(), bytes(BLOCK), (page - 1) * BLOCK)
 
 
+@pytest.mark.gate
 def test_the_command_names_a_lost_job_and_saves_the_others(file, run):
     with opened(file) as store:
         for id in "789":
@@ -114,6 +115,7 @@ def flipped(content, at):
     return bytes(changed)
 
 
+@pytest.mark.gate
 def test_a_damaged_wal_is_told_from_a_torn_last_commit(file):
     wal = crashed_with_a_job(file)[0].read_bytes()
     for whole in (wal, wal[:-100], flipped(wal, -100), wal[:40], b""):
@@ -122,6 +124,7 @@ def test_a_damaged_wal_is_told_from_a_torn_last_commit(file):
         assert has_lost_commits(flipped(wal, at)), at
 
 
+@pytest.mark.gate
 def test_a_recovery_names_the_lost_commits_of_a_damaged_wal_and_holds_the_jobs(file):
     wal, size = crashed_with_a_job(file)
     wal.write_bytes(flipped(wal.read_bytes(), size + 200))
@@ -234,6 +237,7 @@ def test_a_file_that_is_in_use_or_no_store_stays_as_it_is(file):
         program.communicate(b"\n")
 
 
+@pytest.mark.gate
 def test_an_interrupted_recovery_can_be_repeated(file, tmp_path):
     with opened(file) as store:
         store.put("key", b"value")
@@ -251,6 +255,7 @@ def test_an_interrupted_recovery_can_be_repeated(file, tmp_path):
     assert syncs == 3
 
 
+@pytest.mark.gate
 def test_an_encrypted_file_stays_as_it_is_without_its_keys(file):
     with keys_of("encrypted"), opened(file) as store:
         store.queue(order).add("7", id="7", owner="ann")
@@ -270,6 +275,7 @@ def test_an_encrypted_file_stays_as_it_is_without_its_keys(file):
     assert [what for what, _ in effects] == ["reserve 7", "charge 7", "thank 7"]
 
 
+@pytest.mark.gate
 def test_the_lost_key_of_an_owner_costs_only_that_owners_things(file):
     with keys_of("encrypted"):
         with opened(file) as store:
@@ -293,6 +299,7 @@ def test_leases_and_the_setting_of_the_history_stay(file):
         assert store.get("held").lease == lease.id
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("kinds", "missing", "again"),
     [
@@ -322,6 +329,7 @@ def test_a_job_that_has_lost_a_part_waits_for_a_retry_and_keeps_its_keys(file, k
     assert effects[:-1] == [(what, before[what]) for what in again]
 
 
+@pytest.mark.gate
 def test_only_a_retry_from_its_name_replaces_a_child_that_is_lost_without_a_trace(file):
     with opened(file) as store:
         store.queue(order).add("7", id="7")
@@ -341,6 +349,7 @@ def test_only_a_retry_from_its_name_replaces_a_child_that_is_lost_without_a_trac
     assert [what for what, _ in effects] == ["charge 7", "thank 7"]
 
 
+@pytest.mark.gate
 def test_a_step_that_a_retry_has_dropped_keeps_its_newer_key(file):
     with opened(file) as store:
         store.queue(payment).add("7", id="7")

@@ -23,6 +23,7 @@ def doubt(folder: Path) -> Path:
     return generation.distrust_file
 
 
+@pytest.mark.gate
 def test_a_state_without_damage_is_trusted_again(tmp_path: Path, run: Run) -> None:
     folder = stopped(tmp_path / "node")
     marker = doubt(folder)

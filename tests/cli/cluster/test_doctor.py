@@ -301,6 +301,7 @@ def test_without_a_url_it_says_that_it_has_checked_no_store(
     assert (last["verdict"], last["found"]) == ("note", "no store was checked")
 
 
+@pytest.mark.gate
 def test_the_exit_code_is_1_if_a_check_failed(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

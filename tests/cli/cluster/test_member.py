@@ -237,6 +237,7 @@ def test_each_error_has_its_exit_code(run: Run, client: FakeClient, failure: Exc
         assert run("member", *command) == (code, b"", f"raftstate: {failure}\n")
 
 
+@pytest.mark.gate
 def test_the_help_lists_all_member_commands(run: Run, client: FakeClient) -> None:
     code, out, _ = run("member", "--help")
     assert code == 0
@@ -256,6 +257,7 @@ def test_an_unwritable_folder_is_refused_before_the_cluster_is_changed(
     assert client.calls == []
 
 
+@pytest.mark.gate
 def test_every_command_is_named_in_the_help(run: Run) -> None:
     shown = run("--help").out.decode()
     assert all(f" {name} " in shown for name in ("member", "lease", "check", "recover", "erase", "doctor"))

@@ -24,6 +24,7 @@ def node(tmp_path: Path) -> Iterator[tuple[str, str]]:
         yield address, str(tmp_path)
 
 
+@pytest.mark.gate
 def test_commands_close_a_cluster_and_manage_its_users(
     node: tuple[str, str], run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -82,6 +83,7 @@ def test_a_new_token_is_printed_even_if_the_next_request_fails(
     assert (added.code, added.out.startswith(b"raftstate_")) == (0, True)
 
 
+@pytest.mark.gate
 def test_data_selects_the_owner_s_node_even_if_the_url_names_the_whole_cluster(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -94,6 +96,7 @@ def test_data_selects_the_owner_s_node_even_if_the_url_names_the_whole_cluster(
             assert added.code == 0, added.err
 
 
+@pytest.mark.gate
 def test_the_owner_of_a_node_with_tls_needs_no_certificate(tmp_path: Path, run: Run) -> None:
     certs.init(tmp_path / "certs")
     certs.issue("n1", ["127.0.0.1"], tmp_path / "certs")
@@ -104,6 +107,7 @@ def test_the_owner_of_a_node_with_tls_needs_no_certificate(tmp_path: Path, run: 
         assert (added.code, "raftstate_" in added.out.decode()) == (0, True), added.err
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("other", ["sqlite", "embedded", "node"])
 def test_data_and_the_url_of_another_store_are_refused(
     node: tuple[str, str], run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path_factory, other: str

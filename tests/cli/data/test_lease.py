@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from raftstate.errors import LeaseNotFoundError
 from tests.cli.fake_client import FakeClient
 from tests.support.commands import Run
@@ -18,6 +20,7 @@ def test_grant_prints_the_lease_s_id(run: Run, client: FakeClient) -> None:
     assert client.leases_held == {CHOSEN: 10.0, 7: 2.5}
 
 
+@pytest.mark.gate
 def test_a_lease_is_renewed_and_revoked(run: Run, client: FakeClient) -> None:
     client.leases_held = {7: 10.0}
     assert run("lease", "renew", "7") == (0, b"lease 7 lives for 10 s from now on\n", "")

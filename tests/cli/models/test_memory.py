@@ -17,6 +17,7 @@ def noisy_embed(texts):
     return embed(texts)
 
 
+@pytest.mark.gate
 def test_memories_are_added_found_changed_and_forgotten(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,6 +25,7 @@ def url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return url
 
 
+@pytest.mark.gate
 def test_workflow_list_show_prune_and_delete(run: Run, url: str) -> None:
     long = "w" * 300
     with raftstate.connect(url) as store:
@@ -53,6 +54,7 @@ def test_workflow_list_show_prune_and_delete(run: Run, url: str) -> None:
     assert json.loads(run("workflow", "list", "--json").out) == long
 
 
+@pytest.mark.gate
 def test_a_failed_workflow_is_listed_and_shows_its_traceback(run: Run, url: str) -> None:
     with raftstate.connect(url) as store:
         with pytest.raises(ZeroDivisionError), store.workflow("bad").claim() as claimed:
@@ -71,6 +73,7 @@ def test_a_failed_workflow_is_listed_and_shows_its_traceback(run: Run, url: str)
     assert (last["what"], last["name"], last["error"]) == ("run", "failed", error)
 
 
+@pytest.mark.gate
 def test_workflows_checkpoints_and_events_are_filtered(run: Run, url: str) -> None:
     with raftstate.connect(url) as store:
         store.workflow("a").checkpoint(1, {"status": "done", "tries": 2}, tag="t")
@@ -114,6 +117,7 @@ def test_the_newest_conversations_and_upkeep(run: Run, url: str, monkeypatch: py
     assert json.loads(run("upkeep", "--json").out)["conversations"] == 2
 
 
+@pytest.mark.gate
 def test_conversation_list_show_and_erase(run: Run, url: str) -> None:
     with raftstate.connect(url) as store:
         store.conversation("c", owner="ann").append({"role": "user", "content": "h\u00e4"}, id="m1")
@@ -182,6 +186,7 @@ def test_workflow_timeline_diff_restore_fork_and_verify(run: Run, url: str) -> N
     assert run("workflow", "prune", "a", "--with-tagged", "--keep", "1").out == b"1 checkpoints deleted\n"
 
 
+@pytest.mark.gate
 def test_special_characters_in_names_and_messages_are_escaped(run: Run, url: str) -> None:
     step = "load [/data] [bold] :smile:"
     with raftstate.connect(url) as store:
@@ -229,6 +234,7 @@ def test_a_thread_of_langgraph_is_shown_without_langgraph(run: Run, url: str) ->
         assert run("thread", command, "none") == (1, b"", "raftstate: there is no thread 'none'\n")
 
 
+@pytest.mark.gate
 def test_an_unknown_name_is_an_error(run: Run, url: str) -> None:
     with raftstate.connect(url) as store:
         store.workflow("a").events.append("begun")

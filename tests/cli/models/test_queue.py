@@ -47,6 +47,7 @@ def lines(run: Run, *arguments: object) -> list[dict[str, object]]:
     return [json.loads(line) for line in run("queue", *arguments, "--json").out.splitlines()]
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("_worked")
 def test_queues_and_jobs_are_shown(run: Run) -> None:
     [queue] = lines(run, "list")
@@ -73,6 +74,7 @@ def test_jobs_are_retried_and_cancelled(run: Run) -> None:
     assert [job["id"] for job in lines(run, "show", "send", "--status", "waiting")] == ["bad"]
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("_worked")
 def test_a_worker_is_told_how_long_dead_jobs_stay(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     assert lines(run, "retry", "send", "--dead") == [{"retried": ["bad"]}]
@@ -210,6 +212,7 @@ def test_a_retry_from_a_step_shows_its_plan_and_asks(run: Run, monkeypatch: pyte
     assert b"step (dropped)" in run("queue", "timeline", "orders", "a").out
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("_worked")
 def test_jobs_are_found_retried_and_cancelled_by_their_labels(run: Run) -> None:
     assert run("queue", "cancel", "send", "later").code == 0
@@ -235,6 +238,7 @@ def test_jobs_are_found_retried_and_cancelled_by_their_labels(run: Run) -> None:
     assert [job["id"] for job in lines(run, "show", "send", "--status", "waiting")] == ["b"]
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("_worked")
 def test_a_message_adds_its_job_and_the_rounds_are_shown(run: Run) -> None:
     send = "send", "subscription", "ann", "paid", 1
@@ -251,6 +255,7 @@ def test_a_message_adds_its_job_and_the_rounds_are_shown(run: Run) -> None:
     assert "has no round 1" in run("queue", "timeline", "subscription", "ann", "--round", 1).err
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("_worked")
 def test_a_schedule_shows_its_overlap_and_its_last_runs(run: Run) -> None:
     assert (

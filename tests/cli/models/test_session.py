@@ -11,6 +11,7 @@ import raftstate
 from tests.support.commands import Run
 
 
+@pytest.mark.gate
 def test_sessions_are_listed_without_their_cookies_and_ended(run: Run, tmp_path: Path) -> None:
     url = ("--url", f"embedded:{tmp_path}", "--timeout", 60)
     made = []
@@ -50,6 +51,7 @@ def test_end_says_what_it_needs(run: Run, tmp_path: Path, words: tuple[str, ...]
     assert (result.code, said in result.err) == (2, True)
 
 
+@pytest.mark.gate
 def test_all_sessions_can_be_ended(run: Run, tmp_path: Path) -> None:
     url = f"embedded:{tmp_path}"
     with raftstate.connect(url, timeout=60) as store, store.session() as session:

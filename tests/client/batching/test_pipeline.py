@@ -21,12 +21,14 @@ from tests.client.fake_cluster import FakeCluster, hold, never_answer, refuse
 NO_LEADER = common_pb2.ERROR_CODE_NO_LEADER
 
 
+@pytest.mark.gate
 async def test_writes_of_one_turn_share_batches(cluster: FakeCluster, store: raftstate.AsyncClient) -> None:
     results = await asyncio.gather(*(store.put(f"k{number}", b"v") for number in range(1_000)))
     assert [len(serials) for serials in cluster.serials()] == [512, 488]
     assert [result.revision for result in results] == list(range(2, 1_002))
 
 
+@pytest.mark.gate
 async def test_256_concurrent_writers_share_a_few_batches(
     cluster: FakeCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -39,6 +41,7 @@ async def test_256_concurrent_writers_share_a_few_batches(
     assert len(cluster.batches) <= 24
 
 
+@pytest.mark.gate
 async def test_put_many_returns_results_in_the_order_given(
     cluster: FakeCluster, store: raftstate.AsyncClient
 ) -> None:

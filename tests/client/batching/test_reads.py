@@ -41,6 +41,7 @@ def test_a_message_that_could_not_be_sent_does_not_count_as_an_answer() -> None:
     assert failure_of("h:1", refused).status is StatusCode.INTERNAL
 
 
+@pytest.mark.gate
 async def test_get_returns_the_pair_or_none(store: raftstate.AsyncClient) -> None:
     await store.put("k", b"v")
     assert await store.get(b"k") == raftstate.KeyValue(b"k", b"v", 2, 2, 1, 0)
@@ -239,6 +240,7 @@ async def test_a_read_that_meets_a_damaged_copy_is_repeated(
     assert len(cluster.reads) == 4
 
 
+@pytest.mark.gate
 async def test_a_read_whose_copies_are_all_damaged_says_so_within_a_few_attempts(
     cluster: FakeCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -276,6 +278,7 @@ async def test_a_read_with_a_closed_client_is_an_error(cluster: FakeCluster) -> 
         await store.get("k")
 
 
+@pytest.mark.gate
 async def test_the_number_of_reads_under_way_is_limited(store, monkeypatch):
     await store.put_many((f"k{number}", b"%d" % number) for number in range(1_000))
     transport = store._connected().transport
@@ -324,6 +327,7 @@ async def test_the_wait_for_a_turn_does_not_count_while_other_reads_are_answered
     assert all(await gets)
 
 
+@pytest.mark.gate
 async def test_a_read_whose_turn_does_not_come_in_time_says_so(store, monkeypatch):
     await store.put("k", b"v")
     transport = store._connected().transport

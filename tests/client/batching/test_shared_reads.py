@@ -34,6 +34,7 @@ def batches(monkeypatch: pytest.MonkeyPatch) -> list[kv_pb2.ReadBatch]:
     return sent
 
 
+@pytest.mark.gate
 async def test_reads_of_one_turn_share_batches(
     store: raftstate.AsyncClient, batches: list[kv_pb2.ReadBatch]
 ) -> None:
@@ -45,6 +46,7 @@ async def test_reads_of_one_turn_share_batches(
     assert [len(batch.reads) for batch in batches] == [128, 128, 44]
 
 
+@pytest.mark.gate
 async def test_reads_that_have_timed_out_take_no_room(
     cluster: FakeCluster, store: raftstate.AsyncClient
 ) -> None:

@@ -124,6 +124,7 @@ async def test_one_node_that_names_the_others_is_enough(
     assert cluster.executed == [(b"k", b"1")]
 
 
+@pytest.mark.gate
 async def test_a_cluster_of_one_is_used_only_after_the_other_addresses_had_time_to_answer(
     cluster: FakeCluster, other: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -183,6 +184,7 @@ async def test_a_cluster_of_several_nodes_is_used_even_at_addresses_that_it_does
         assert cluster.executed == [(b"k", b"1")]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("cluster_id", [0xC1, 0xC2], ids=["same id, another birth", "another id"])
 async def test_a_client_stays_with_the_cluster_that_it_has_met(
     cluster: FakeCluster, store: AsyncClient, cluster_id: int

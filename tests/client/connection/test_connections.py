@@ -107,6 +107,7 @@ def own_hosts_file(hosts: Path) -> list[str]:
     ]
 
 
+@pytest.mark.gate
 def test_a_node_that_returns_with_another_address_is_found_by_its_name(tmp_path: Path) -> None:
     hosts = tmp_path / "hosts"
     hosts.touch()

@@ -115,6 +115,7 @@ async def connection() -> AsyncIterator[Connection]:
     server.close()
 
 
+@pytest.mark.gate
 async def test_messages_travel_both_ways_and_are_counted(node: Node) -> None:
     stream = (await node.client()).stream(ADDRESS, ECHO)
     sent = [kv_pb2.GetRequest(key=b"x" * size) for size in (0, 1, 100_000, 8 << 20)]
@@ -417,6 +418,7 @@ async def test_other_tasks_run_between_messages(connection: Connection, body: by
     assert done == (["sent"] * in_a_turn + ["received"]) * 3
 
 
+@pytest.mark.gate
 async def test_empty_messages_that_are_not_taken_are_not_read_without_limit(connection: Connection) -> None:
     _, writer = connection
     writer.write(EMPTY * (4 << 20))

@@ -186,6 +186,7 @@ async def test_an_observer_whose_position_was_compacted_continues_with_the_prese
     watcher.cancel()
 
 
+@pytest.mark.gate
 async def test_a_cancelled_or_failed_step_of_an_observer_can_be_repeated(
     store: raftstate.AsyncClient,
 ) -> None:
@@ -240,6 +241,7 @@ async def test_bad_arguments_are_refused(store: raftstate.AsyncClient, name: str
         store.election("e").campaign("text")  # type: ignore[arg-type]
 
 
+@pytest.mark.gate
 async def test_elections_also_work_with_a_sync_client(cluster: WatchedCluster) -> None:
     seen: list[bytes] = []
 

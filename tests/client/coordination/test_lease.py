@@ -140,6 +140,7 @@ async def test_a_lease_that_is_entered_is_renewed_when_a_third_of_it_has_passed(
         assert {command.lease_renew.id for command in cluster.commands("lease_renew")} == {lease.id}
 
 
+@pytest.mark.gate
 async def test_renewals_continue_after_refusals_and_lost_answers(
     cluster: FakeCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -151,6 +152,7 @@ async def test_renewals_continue_after_refusals_and_lost_answers(
         lease.check()
 
 
+@pytest.mark.gate
 async def test_a_renewal_is_sent_before_the_waiting_writes(
     cluster: FakeCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -232,6 +234,7 @@ async def test_a_lease_lives_from_the_time_when_its_renewal_was_sent_and_not_ans
         lease.check()
 
 
+@pytest.mark.gate
 async def test_renewals_stop_when_the_lease_may_have_ended_and_not_before(
     cluster: FakeCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -381,6 +384,7 @@ async def test_a_cancelled_body_still_revokes_its_lease(
     assert not _keepers()
 
 
+@pytest.mark.gate
 async def test_a_cancelled_grant_leaves_no_task_that_renews_the_lease(
     cluster: FakeCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -415,6 +419,7 @@ async def test_closing_the_client_ends_renewals_and_gives_the_reason(cluster: Fa
     assert leases_of(cluster) == 1
 
 
+@pytest.mark.gate
 async def test_a_failed_revoke_is_reported_unless_the_body_failed(
     cluster: FakeCluster,
 ) -> None:
@@ -501,6 +506,7 @@ async def test_a_sync_client_has_leases_too(cluster: FakeCluster) -> None:
     assert leases_of(cluster) == 0
 
 
+@pytest.mark.gate
 async def test_other_tasks_run_while_very_many_writes_are_submitted(
     store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

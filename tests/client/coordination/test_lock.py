@@ -58,6 +58,7 @@ async def test_a_lock_is_a_key_under_a_lease_that_ends_with_it(
         lock.check()
 
 
+@pytest.mark.gate
 async def test_waiting_clients_get_the_lock_in_order_one_at_a_time_with_growing_tokens(
     cluster: WatchedCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -102,6 +103,7 @@ async def test_names_with_the_same_beginning_are_different_locks(store: raftstat
         assert lock.key.startswith(b"a/")
 
 
+@pytest.mark.gate
 async def test_of_many_contenders_only_one_holds_the_lock_at_a_time(
     cluster: WatchedCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -142,6 +144,7 @@ async def test_a_lock_object_can_be_held_only_once(
 # ---- failing to acquire a lock
 
 
+@pytest.mark.gate
 async def test_a_timeout_leaves_nothing_behind_and_names_the_holder(
     cluster: WatchedCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -171,6 +174,7 @@ async def test_a_timeout_of_zero_takes_a_lock_only_if_it_is_free(
     assert cluster.keys() == []
 
 
+@pytest.mark.gate
 async def test_a_cancellation_at_any_moment_leaves_nothing_behind(
     cluster: WatchedCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -229,6 +233,7 @@ async def test_a_place_in_line_is_lost_with_its_key(
     await until_async(lambda: leases(cluster) == 0)
 
 
+@pytest.mark.gate
 async def test_a_place_in_line_is_lost_with_its_lease(
     cluster: WatchedCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -347,6 +352,7 @@ async def test_a_process_that_was_stopped_for_longer_than_the_ttl_finds_the_lock
         lock.check()
 
 
+@pytest.mark.gate
 async def test_a_transaction_of_a_former_holder_does_not_run(
     cluster: WatchedCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -378,6 +384,7 @@ async def test_closing_the_client_ends_waiting_and_held_locks(cluster: WatchedCl
 # ---- faults while waiting
 
 
+@pytest.mark.gate
 async def test_waiting_continues_when_the_watch_breaks(
     cluster: WatchedCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -393,6 +400,7 @@ async def test_waiting_continues_when_the_watch_breaks(
     await second.release()
 
 
+@pytest.mark.gate
 async def test_waiting_continues_when_the_awaited_deletion_was_compacted(
     cluster: WatchedCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -428,6 +436,7 @@ async def test_without_a_watch_a_waiting_client_asks_again_and_again(
     await second.release()
 
 
+@pytest.mark.gate
 async def test_the_locks_of_a_client_share_a_few_watches_and_still_notice_deletions(
     cluster: WatchedCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -458,6 +467,7 @@ def is_lost(lock: AsyncLock) -> bool:
 # ---- threads
 
 
+@pytest.mark.gate
 async def test_threads_take_turns(cluster: WatchedCluster, sync_store: raftstate.Client) -> None:
     count = 0
 
@@ -476,6 +486,7 @@ async def test_threads_take_turns(cluster: WatchedCluster, sync_store: raftstate
     assert cluster.keys() == [b"k"]
 
 
+@pytest.mark.gate
 async def test_a_thread_notices_a_lost_lock_by_check_and_at_the_end_of_the_block(
     sync_store: raftstate.Client,
 ) -> None:

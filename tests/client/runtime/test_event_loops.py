@@ -25,6 +25,7 @@ def url(request, tmp_path) -> Iterator[str]:
             yield cluster.url
 
 
+@pytest.mark.gate
 def test_a_client_and_its_models_work_on_one_loop_after_the_other(url):
     store = raftstate.connect_async(url, timeout=60)
     chat = store.conversation("chat")
@@ -39,6 +40,7 @@ def test_a_client_and_its_models_work_on_one_loop_after_the_other(url):
     asyncio.run(store.close())
 
 
+@pytest.mark.gate
 def test_each_lifespan_opens_the_client_again(url):
     store = raftstate.connect_async(url, timeout=60)
 
@@ -58,6 +60,7 @@ def test_each_lifespan_opens_the_client_again(url):
         asyncio.run(lifespan())
 
 
+@pytest.mark.gate
 def test_a_sync_client_can_be_entered_again_unless_it_was_closed(url):
     store = raftstate.connect(url, timeout=60)
     chat = store.conversation("chat")
@@ -69,6 +72,7 @@ def test_a_sync_client_can_be_entered_again_unless_it_was_closed(url):
         pass
 
 
+@pytest.mark.gate
 async def test_a_test_s_loop_and_the_application_s_use_a_client_at_the_same_time(url):
     async def application():
         async with store:
@@ -80,6 +84,7 @@ async def test_a_test_s_loop_and_the_application_s_use_a_client_at_the_same_time
         assert [(await watch.next(60)).value for _ in range(2)] == [b"1", b"2"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", ["follow", "sse", "watch"])
 def test_a_reader_that_has_left_frees_its_thread(tmp_path, kind, monkeypatch):
     monkeypatch.setattr(sync_wrapper, "CHECK_S", 0.01)
@@ -103,6 +108,7 @@ def test_a_reader_that_has_left_frees_its_thread(tmp_path, kind, monkeypatch):
         assert follower.next(60).data.content == "hi"
 
 
+@pytest.mark.gate
 def test_server_sent_events_have_keep_alives_between_the_updates(tmp_path):
     async def of_asyncio():
         async with raftstate.connect_async(f"embedded:{tmp_path}") as store:

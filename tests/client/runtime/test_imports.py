@@ -43,6 +43,7 @@ def loaded_by(url: str, code: str) -> set[str]:
     return set(loaded)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("code", "models"),
     [
@@ -67,6 +68,7 @@ def test_a_write_to_a_file_loads_only_its_model(tmp_path: Path, code: str, model
     assert {name for name in MODELS if f"raftstate.models.{name}" in loaded} == models
 
 
+@pytest.mark.gate
 def test_a_client_of_a_cluster_loads_grpc_before_its_first_call() -> None:
     assert loaded_by("raftstate://127.0.0.1:7001", "") & OF_NODES == {"grpc"}
 

@@ -62,6 +62,7 @@ threading.Thread(target=work).start()
 """
 
 
+@pytest.mark.gate
 async def test_threads_and_functions_of_atexit_can_still_use_the_store(url: str) -> None:
     assert await run(AFTER_THE_LAST_LINE, url) == ["a thread 1", "a function of atexit 1"]
 
@@ -142,6 +143,7 @@ store.put("k", b"v")
 """
 
 
+@pytest.mark.gate
 async def test_the_error_of_an_atexit_function_that_runs_after_the_store_s_end_says_what_to_do(
     url: str,
 ) -> None:

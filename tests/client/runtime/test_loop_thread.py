@@ -22,6 +22,7 @@ def threads_of_clients() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "raftstate-client"]
 
 
+@pytest.mark.gate
 async def test_many_clients_need_few_more_threads_than_one(cluster: FakeCluster) -> None:
     def use() -> None:
         clients = [raftstate.connect(cluster.url, timeout=HANG_S) for _ in range(60)]

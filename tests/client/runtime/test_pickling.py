@@ -54,6 +54,7 @@ def unopened(store: Any) -> list[object]:
     ]
 
 
+@pytest.mark.gate
 def test_a_client_for_threads_and_its_objects_refuse(options):
     with raftstate.connect(**options) as store:
         assert_refused(*unopened(store))
@@ -71,6 +72,7 @@ def test_a_client_for_threads_and_its_objects_refuse(options):
         assert job.result(timeout=0) is None
 
 
+@pytest.mark.gate
 async def test_a_client_for_asyncio_and_its_objects_refuse(options):
     async def refuse(holder: object) -> None:
         assert_refused(holder)

@@ -126,6 +126,7 @@ def test_an_inbox_is_full_by_its_bytes_and_wants_more_when_a_fourth_is_left(
     assert box.wants_more
 
 
+@pytest.mark.gate
 def test_every_event_comes_once_however_streams_break() -> None:
     for seed in range(300):
         rng = random.Random(seed)

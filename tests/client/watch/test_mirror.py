@@ -39,6 +39,7 @@ async def test_a_mirror_follows_the_changes_under_its_prefix(url: str) -> None:
             store.mirror("config/", max_lag_ms=0)
 
 
+@pytest.mark.gate
 async def test_a_mirror_is_copied_again_if_changes_that_it_missed_were_compacted(url: str) -> None:
     async with raftstate.connect_async(url) as store:
         await store.put("k", b"1")
@@ -57,6 +58,7 @@ async def test_a_mirror_is_copied_again_if_changes_that_it_missed_were_compacted
             assert dict(copy) == {b"k": b"2", b"l": b"3"}
 
 
+@pytest.mark.gate
 async def test_a_mirror_never_understates_its_age(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "PERIOD_S", 0.002)
     monkeypatch.setattr(hub, "PASS_NS", 30_000_000)  # changes reach the mirror with a delay

@@ -126,6 +126,7 @@ async def test_closing_from_another_thread_ends_a_blocked_iteration(cluster: Wat
         await other
 
 
+@pytest.mark.gate
 async def test_threads_can_share_a_watch_that_is_parked_now_and_then(
     cluster: WatchedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -202,6 +202,7 @@ async def test_closing_a_watch_ends_its_iteration_and_the_watch_at_the_node(node
     await until_async(lambda: nodes.nodes[0].stream.cancels() == [1])
 
 
+@pytest.mark.gate
 async def test_a_new_watch_does_not_wait_for_the_cancellation_of_many_closed_ones(
     nodes: FakeWatches,
 ) -> None:

@@ -55,6 +55,7 @@ def data_file(tmp_path: Path) -> Path:
     return tmp_path / "store" / "data" / "log" / "data.mdb"
 
 
+@pytest.mark.gate
 @pytest.mark.case(53)
 @pytest.mark.parametrize("marked", [True, False], ids=["marker written", "marker lost"])
 def test_after_a_failed_commit_of_the_log_the_node_continues_in_a_copy(
@@ -93,6 +94,7 @@ def test_after_a_failed_commit_of_the_log_the_node_continues_in_a_copy(
     assert not (tmp_path / "store" / "data" / "eio").exists()
 
 
+@pytest.mark.gate
 @pytest.mark.case(53)
 @pytest.mark.case(54)
 @pytest.mark.parametrize("marked", [True, False], ids=["marker written", "marker lost"])
@@ -221,6 +223,7 @@ def fail_sync_of(part: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(owner, name, fail_once)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("part", ["log", pytest.param("state", marks=pytest.mark.gate)])
 @pytest.mark.parametrize("makes_files", [True, False], ids=["no syncs", "no new files"])
 def test_no_other_host_goes_on_with_a_file_whose_sync_has_failed(

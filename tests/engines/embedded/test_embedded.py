@@ -54,6 +54,7 @@ def listening_sockets() -> set[str]:
     return own & listening
 
 
+@pytest.mark.gate
 def test_an_embedded_store_has_the_calls_of_a_cluster(store: raftstate.Client) -> None:
     assert store.put("a", b"1").revision == 2
     found = store.get("a")
@@ -73,6 +74,7 @@ def test_an_embedded_store_has_the_errors_of_a_cluster(store: raftstate.Client) 
         store.get("a", revision=1_000)
 
 
+@pytest.mark.gate
 async def test_an_async_client_can_use_the_node_from_another_loop(url: str) -> None:
     async with raftstate.connect_async(url) as store:
         await asyncio.gather(*(store.put(f"k/{number}", b"v") for number in range(1_000)))
@@ -104,6 +106,7 @@ def test_a_lease_is_kept_alive_and_ends_with_its_block(store: raftstate.Client) 
     assert store.get("alive") is None
 
 
+@pytest.mark.gate
 def test_no_port_is_open_by_default(tmp_path: Path) -> None:
     before = listening_sockets()
     with raftstate.connect(f"embedded:{tmp_path / 's'}") as store:
@@ -111,6 +114,7 @@ def test_no_port_is_open_by_default(tmp_path: Path) -> None:
         assert listening_sockets() == before
 
 
+@pytest.mark.gate
 def test_a_port_is_open_on_request(tmp_path: Path) -> None:
     with LocalCluster(tmp_path / "c", nodes=1, port=0) as cluster:
         address = cluster.endpoints[0]  # free once the cluster is stopped
@@ -131,6 +135,7 @@ def test_clients_of_one_process_share_the_node(url: str) -> None:
             other.get("a")
 
 
+@pytest.mark.gate
 def test_written_data_survive_a_restart(url: str) -> None:
     for number in range(3):
         with raftstate.connect(url) as store:
@@ -245,6 +250,7 @@ def test_processes_that_create_a_store_at_once_agree_on_its_settings(tmp_path: P
     assert node.cluster_id == settings.cluster.cluster_id
 
 
+@pytest.mark.gate
 def test_many_threads_can_share_the_node(store: raftstate.Client) -> None:
     def work(number: int) -> None:
         for turn in range(20):
@@ -270,6 +276,7 @@ def test_a_client_can_be_closed_twice_and_then_refuses_calls(url: str) -> None:
         node.check()
 
 
+@pytest.mark.gate
 def test_an_erased_key_leaves_no_trace_in_the_directory(tmp_path: Path, store: raftstate.Client) -> None:
     secret = b"zQ7y-secret-"
 

@@ -94,6 +94,7 @@ async def test_a_store_that_is_closed_in_a_coroutine_has_ended_then(tmp_path: Pa
     assert tmp_path not in embedded_node._nodes.open
 
 
+@pytest.mark.gate
 def test_a_forked_child_does_not_keep_the_directory_locked(url: str) -> None:
     store = raftstate.connect(url)
     store.put("a", b"1")
@@ -125,6 +126,7 @@ os.read(0, 1)
 """
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 def test_a_child_of_a_killed_process_does_not_keep_the_directory_locked(url: str) -> None:
     parent = subprocess.Popen(

@@ -84,6 +84,7 @@ def host_of(folder: Path) -> int:
     return int(holder_of(folder / "data"))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("how", ["closed", "killed"])
 def test_a_guest_takes_over_with_its_watch_and_its_lock(start, folder, url, how):
     host = start(url)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 import raftstate
 
 
@@ -11,6 +13,7 @@ def state(turns: int) -> list[str]:
     return [f"turn {turn}: {turn * 7919:x}" for turn in range(turns)]
 
 
+@pytest.mark.gate
 def test_checkpoints_work_after_their_base_was_deleted(tmp_path: Path) -> None:
     with raftstate.connect(f"embedded:{tmp_path / 's'}") as store:
         job = store.workflow("job")

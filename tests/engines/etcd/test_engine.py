@@ -69,6 +69,7 @@ async def test_a_transaction_may_have_126_operations(store: raftstate.AsyncClien
     assert len(done.responses) == 125
 
 
+@pytest.mark.gate
 @needs_etcd
 @pytest.mark.processes
 async def test_an_etcd_with_authentication_is_refused_with_the_reason(tmp_path: Path) -> None:
@@ -89,6 +90,7 @@ async def test_an_etcd_with_authentication_is_refused_with_the_reason(tmp_path: 
                 await store.get("a")
 
 
+@pytest.mark.gate
 @needs_etcd
 @pytest.mark.processes
 async def test_a_full_etcd_refuses_puts_and_leases_with_the_reason_and_takes_deletes(tmp_path: Path) -> None:

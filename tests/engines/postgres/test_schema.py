@@ -38,6 +38,7 @@ def test_a_migration_runs_the_sql_through_sqlalchemy(postgres: PostgresServer, u
         assert store.put("a", b"").revision == 2
 
 
+@pytest.mark.gate
 async def test_many_clients_start_at_once_on_an_empty_database(url: str) -> None:
     async def start(number: int) -> int:
         async with raftstate.connect_async(url, timeout=60) as store:

@@ -26,6 +26,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.sqlite
 
 
+@pytest.mark.gate
 async def test_a_command_over_a_limit_is_refused_whole_and_its_batch_goes_on(store, monkeypatch):
     for name in ("LEASE_KEYS_MAX", "RANGE_DELETE_KEYS_MAX", "TXN_READ_KEYS_MAX", "COMMAND_PAIRS_MAX"):
         monkeypatch.setattr(limits, name, 5)
@@ -227,6 +228,7 @@ async def test_an_erased_key_has_no_past(store):
     assert (event.kind, event.prev_kv) == ("delete", None)
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("_quick_upkeep")
 def test_an_erase_is_done_only_when_no_file_has_the_key_or_its_values(url, path):
     with raftstate.connect(url, timeout=60) as store:
@@ -286,6 +288,7 @@ def test_forget_removes_the_owners_key_from_the_files(url, path):
             raw.txn().otherwise(Put("b", b"", needs="missing")).commit()
 
 
+@pytest.mark.gate
 def test_old_history_is_deleted_in_parts_and_the_present_stays(url, path, monkeypatch):
     monkeypatch.setattr(upkeep, "SWEEP_ROWS", 5)
     with clock_shifted(-7_200), raftstate.connect(url, timeout=60) as store:
@@ -303,6 +306,7 @@ def test_old_history_is_deleted_in_parts_and_the_present_stays(url, path, monkey
             store.get("stays", revision=before.revision - 1)
 
 
+@pytest.mark.gate
 async def test_the_distant_past_and_a_watch_far_behind_are_whole(store):
     await store.put_many([("n/0", b"old"), ("n/deleted", b""), ("n/stays", b"")])
     before = await store.range()

@@ -377,6 +377,7 @@ def test_without_pins_a_program_that_has_dropped_its_locks_writes_into_no_delete
         assert [row.key for row in store.scan()] == [b"a", b"b", *([b"c"] if has_wal else [])]
 
 
+@pytest.mark.gate
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_goes_on_after_its_parent_has_closed_the_file(url):
     reading, writing = os.pipe()

@@ -42,6 +42,7 @@ def keys(url):
         return [row.key for row in store.scan()]
 
 
+@pytest.mark.gate
 @on_linux
 def test_a_program_that_reads_its_files_goes_on_after_another_has_left(url, path):
     with raftstate.connect(url, timeout=60) as store:
@@ -242,6 +243,7 @@ def test_a_copy_by_dump_opens_and_takes_writes(url, path):
     assert findings(copy)["checksums"] == "ok"
 
 
+@pytest.mark.gate
 def test_a_watch_on_a_copy_from_another_machine_gets_its_events(url, path):
     with raftstate.connect(url, timeout=60) as store:
         revision = store.put("a", b"", lease=store.lease(600).grant()).revision

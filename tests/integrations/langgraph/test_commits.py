@@ -84,6 +84,7 @@ async def history_of(saver: Any, config: dict[str, Any]) -> list[Any]:
     )
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("durability", ["sync", "async"])
 async def test_a_turn_takes_three_commits_and_one_round_of_reads(

@@ -187,6 +187,7 @@ def history(saver: Any, number: int = 0) -> list[Any]:
     )
 
 
+@pytest.mark.gate
 def test_a_copy_that_was_stopped_at_any_call_can_be_completed(store: raftstate.Client) -> None:
     source, saver = InMemorySaver(), RaftSaver(store)
     graph_of(source).invoke({"said": ["hi"]}, thread(0))
@@ -203,6 +204,7 @@ def test_a_copy_that_was_stopped_at_any_call_can_be_completed(store: raftstate.C
     assert count > len(history(source))
 
 
+@pytest.mark.gate
 def test_a_thread_that_went_on_in_both_savers_is_left_alone_and_named(store: raftstate.Client) -> None:
     source, saver = InMemorySaver(), RaftSaver(store)
     old, new = graph_of(source), graph_of(saver)
@@ -241,6 +243,7 @@ def test_what_tasks_wrote_since_the_first_copy_is_copied_in_order(store: raftsta
     assert history(saver) == history(source)
 
 
+@pytest.mark.gate
 def test_what_was_pruned_after_the_copy_stays_so(store: raftstate.Client) -> None:
     source, saver = InMemorySaver(), RaftSaver(store)
     graph_of(source).invoke({"said": ["hi"]}, thread(0))
@@ -252,6 +255,7 @@ def test_what_was_pruned_after_the_copy_stays_so(store: raftstate.Client) -> Non
     assert graph_of(saver).get_state(thread(0)) == graph_of(source).get_state(thread(0))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("serde", [None, EncryptedSerializer(Masked())], ids=["plain", "encrypted"])
 def test_answers_are_copied_and_kept_while_the_next_question_is_open(
     store: raftstate.Client, serde: Any
@@ -277,6 +281,7 @@ def test_answers_are_copied_and_kept_while_the_next_question_is_open(
         assert heard == ["hi", said, "two", "three", "beside"]
 
 
+@pytest.mark.gate
 def test_a_long_copy_tells_how_far_it_is(
     store: raftstate.Client, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -306,6 +311,7 @@ class _Forgets(InMemorySaver):
         yield from found
 
 
+@pytest.mark.gate
 def test_threads_that_are_deleted_during_the_copy_do_not_stop_it(store: raftstate.Client) -> None:
     source, saver = InMemorySaver(), RaftSaver(store)
     graph_of(source).invoke({"said": ["hi"]}, thread(0))

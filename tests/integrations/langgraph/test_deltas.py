@@ -69,6 +69,7 @@ def saver(store: raftstate.Client) -> RaftSaver:
     return RaftSaver(store)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("durability", ["sync", "exit"])
 @pytest.mark.parametrize("before", [["hi", "1 heard"], []], ids=["a thread", "a new thread"])
 def test_what_a_refused_worker_says_late_is_not_heard(
@@ -134,6 +135,7 @@ def put_a_history(saver: RaftSaver, draw: Random, count: int) -> list[dict[str, 
     return configs
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("serde", [None, EncryptedSerializer(Masked())], ids=["plain", "encrypted"])
 def test_a_history_is_the_one_that_langgraph_finds_step_by_step(store: raftstate.Client, serde: Any) -> None:
     saver, draw = RaftSaver(store, serde=serde), Random(1)
@@ -143,6 +145,7 @@ def test_a_history_is_the_one_that_langgraph_finds_step_by_step(store: raftstate
         assert saver.get_delta_channel_history(**asked) == expected
 
 
+@pytest.mark.gate
 def test_a_long_history_takes_few_requests(saver: RaftSaver, monkeypatch: pytest.MonkeyPatch) -> None:
     put_a_history(saver, Random(1), 40)
     store, requests = saver.client._async, []
@@ -177,6 +180,7 @@ def outcome(call: Callable[..., Any], *arguments: Any, **named: Any) -> str:
     return "done"
 
 
+@pytest.mark.gate
 def test_of_two_workers_that_resume_a_step_one_is_refused_and_the_other_ones_words_stay(
     saver: RaftSaver,
 ) -> None:
@@ -239,6 +243,7 @@ def test_whatever_some_workers_do_at_once_both_channels_have_the_same(saver: Raf
     what_was_said(saver)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("turns", [1, 2, 3, 4])
 def test_a_prune_keeps_what_delta_channels_are_made_of(saver: RaftSaver, turns: int) -> None:
     graph = graph_of(saver)
@@ -250,6 +255,7 @@ def test_a_prune_keeps_what_delta_channels_are_made_of(saver: RaftSaver, turns: 
     assert graph.invoke(says("on"), thread())["said"] == [*said, "on", f"{2 * turns + 1} heard"]
 
 
+@pytest.mark.gate
 def test_a_copy_goes_on_by_itself(saver: RaftSaver) -> None:
     graph = graph_of(saver)
     for text in ("a", "b"):
@@ -261,6 +267,7 @@ def test_a_copy_goes_on_by_itself(saver: RaftSaver) -> None:
     assert what_was_said(saver) == ["a", "1 heard", "b", "3 heard", "c", "5 heard"]
 
 
+@pytest.mark.gate
 def test_a_run_that_delta_channels_need_is_not_deleted(saver: RaftSaver) -> None:
     graph = graph_of(saver)
     for run in ("one", "two"):

@@ -31,6 +31,7 @@ def with_a_join(last: Any) -> Any:
     return builder.add_edge(START, "a").add_edge(["a", "b"], "last")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("serde", [None, EncryptedSerializer(Masked())], ids=["plain", "encrypted"])
 def test_a_checkpoint_that_is_stored_late_has_nothing_of_later_steps(
     store: raftstate.Client, serde: Any
@@ -51,6 +52,7 @@ def test_a_checkpoint_that_is_stored_late_has_nothing_of_later_steps(
     assert steps == [(), ("last",), ("b",), ("a",), (START,)] * 2
 
 
+@pytest.mark.gate
 def test_a_thread_that_goes_on_with_a_cipher_takes_no_value_along_in_clear(store: raftstate.Client) -> None:
     graph_of(RaftSaver(store), lambda state: {}).invoke({"said": ["secret"]}, thread())
     saver = RaftSaver(store, serde=EncryptedSerializer(Masked()))
@@ -73,6 +75,7 @@ def test_a_thread_that_has_gone_on_with_a_new_key_needs_no_old_one(store: raftst
     assert graph_of(saver(b"2")).get_state(thread()).values == {"said": ["secret"]}
 
 
+@pytest.mark.gate
 def test_a_node_that_the_input_sends_to_arrives_at_its_join(store: raftstate.Client) -> None:
     graph = with_a_join(lambda state: {}).compile(RaftSaver(store), interrupt_before=["last"])
     for _ in range(2):
@@ -81,6 +84,7 @@ def test_a_node_that_the_input_sends_to_arrives_at_its_join(store: raftstate.Cli
         assert graph.get_state(thread()).next == ("last",)
 
 
+@pytest.mark.gate
 def test_a_node_that_runs_again_keeps_its_write_to_a_delta_channel(store: raftstate.Client) -> None:
     results = iter([{"plain": ["a"]}, {"plain": ["a"], "said": ["again"]}])
     nodes = {"a": lambda state: next(results), "b": lambda state: {"plain": [interrupt("ok?")]}}

@@ -47,6 +47,7 @@ def chain(state: Any, saver: Any, **nodes: Any) -> Any:
     return builder.add_edge(START, next(iter(nodes))).compile(checkpointer=saver)
 
 
+@pytest.mark.gate
 def test_an_interrupt_is_open_until_it_is_answered(store: raftstate.Client) -> None:
     call = {"name": "refund", "args": {"sum": 36}, "id": "c1", "type": "tool_call"}
     graph = chain(
@@ -100,6 +101,7 @@ def test_a_subgraph_has_its_own_namespace(store: raftstate.Client) -> None:
     assert shown(store, namespace=namespace).open == [NodeRun("ask", None, ["Sure?"], None)]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", ["delta", "transcript"])
 def test_messages_are_found_where_a_checkpoint_does_not_hold_them(store: raftstate.Client, kind: str) -> None:
     module = pytest.importorskip(f"langgraph.channels.{kind}", reason=f"this LangGraph has no {kind}s")

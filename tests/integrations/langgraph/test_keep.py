@@ -38,6 +38,7 @@ def say(graph: Any, name: str, text: str) -> Any:
     return graph.invoke({"said": [text]}, thread(name))["said"]
 
 
+@pytest.mark.gate
 def test_a_thread_that_has_expired_is_seen_by_nobody_and_begins_anew(
     store: raftstate.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -60,6 +61,7 @@ def test_a_thread_that_has_expired_is_seen_by_nobody_and_begins_anew(
     assert {unpack(row.key)[0] for row in store.scan(timeout=60)} == {"langgraph-ended"}
 
 
+@pytest.mark.gate
 def test_a_new_thread_clears_old_ones_but_none_that_another_saver_wrote_to(
     store: raftstate.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,6 +76,7 @@ def test_a_new_thread_clears_old_ones_but_none_that_another_saver_wrote_to(
     assert say(graph, "a", "3") == ["1", "2", "3"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("removal", ["prune", "delete_for_runs"])
 def test_removing_checkpoints_does_not_bring_back_a_thread_that_has_expired(
     store: raftstate.Client, monkeypatch: pytest.MonkeyPatch, removal: str
@@ -104,6 +107,7 @@ async def test_threads_are_listed_with_their_newest_checkpoint(async_store: raft
     assert made_at("chosen by a tool") is None
 
 
+@pytest.mark.gate
 def test_threads_are_listed_by_time_also_those_of_an_earlier_release(store: raftstate.Client) -> None:
     saver, since, own = RaftSaver(store), datetime.now(UTC), uuid4().hex
     a, b, c = (f"{own} {name}" for name in "abc")

@@ -116,6 +116,7 @@ BUSY_RESULT = ["hi", "first", "many", "A", "B", "C", "inner", "deep", "D", "E", 
 BUSY_ROUNDS = [["a", "d"], ["b", "e"], ["c"]]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("checkpointer", [None, InMemorySaver()], ids=["none", "its own"])
 async def test_each_interrupt_is_a_question_and_the_private_thread_is_deleted(async_store, checkpointer):
     reply = job_of(busy_graph(lambda: None, checkpointer))
@@ -127,6 +128,7 @@ async def test_each_interrupt_is_a_question_and_the_private_thread_is_deleted(as
     assert checkpointer is None or list(checkpointer.list(None)) == []
 
 
+@pytest.mark.gate
 async def test_a_subgraph_that_keeps_its_state(async_store):
     reply = job_of(busy_graph(lambda: None, inner_checkpointer=True))
     job = await start(async_store, reply)
@@ -190,6 +192,7 @@ async def test_a_crash_before_any_write_repeats_no_stored_node_and_mixes_no_answ
     assert number > 20
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("failing", range(2, 10))
 async def test_an_error_at_any_place_in_a_node_loses_and_doubles_no_answer(async_store, failing):
     places = count()
@@ -208,6 +211,7 @@ async def test_an_error_at_any_place_in_a_node_loses_and_doubles_no_answer(async
     assert await job.result(0) == ["hi", "A", "B", "C"]
 
 
+@pytest.mark.gate
 async def test_an_entrypoint_with_tasks(async_store):
     effects = Counter()
 
@@ -251,6 +255,7 @@ async def test_the_result_is_that_of_ainvoke(async_store):
     assert results == [await graph.ainvoke(given, context={"word": "Hello"})]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_large", [False, True])
 async def test_a_replay_returns_its_own_result_and_leaves_later_turns_alone(
     async_store, monkeypatch, is_large
@@ -274,6 +279,7 @@ async def test_a_replay_returns_its_own_result_and_leaves_later_turns_alone(
     assert before.values == {"said": ["1", "1!", "2", "2!"]}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("writes", "result"),
     [(0, ["2", "2!", "1", "1!"]), (3, "another run has gone on"), (5, ["1", "1!"])],
@@ -289,6 +295,7 @@ async def test_another_turn_comes_between_a_crash_and_the_retry(async_store, mon
     assert result in job.error if isinstance(result, str) else await job.result(0) == result
 
 
+@pytest.mark.gate
 async def test_an_answer_does_not_reach_a_later_turn(async_store):
     reply = job_of(chain(ask), CHAT)
     old, new = await start(async_store, reply, "1"), await start(async_store, reply, "2")
@@ -298,6 +305,7 @@ async def test_an_answer_does_not_reach_a_later_turn(async_store):
     assert await new.result(0) == ["1", "2", "A"]
 
 
+@pytest.mark.gate
 async def test_again_and_two_graphs_have_their_own_threads_and_topics(async_store):
     graph = chain(ask)
 
@@ -335,6 +343,7 @@ async def test_a_retry_cannot_change_an_answer_that_was_taken_but_can_begin_anew
     assert await job.result(0) == ["hi", "A"]
 
 
+@pytest.mark.gate
 async def test_types_and_a_timeout_with_a_default(async_store):
     async def both(state):
         return {"said": [interrupt({"cents": {5}}), interrupt(None)]}
@@ -352,6 +361,7 @@ async def test_types_and_a_timeout_with_a_default(async_store):
     assert repr(await job.result(0)) == "['hi', 0, False]"
 
 
+@pytest.mark.gate
 async def test_after_a_timeout_without_a_default_a_retry_asks_again(async_store):
     reply = job_of(chain(ask), answer_timeout=3_600)
     job = await start(async_store, reply)
@@ -364,6 +374,7 @@ async def test_after_a_timeout_without_a_default_a_retry_asks_again(async_store)
     assert await job.result(0) == ["hi", "A"]
 
 
+@pytest.mark.gate
 async def test_each_node_streams_its_own_text_and_a_retry_resets_only_that(async_store):
     model = GenericFakeChatModel(messages=iter(["Let me look.", "Never mind", "It is done."]))
     failures = [OSError("try again")]
@@ -390,6 +401,7 @@ async def test_each_node_streams_its_own_text_and_a_retry_resets_only_that(async
     ]
 
 
+@pytest.mark.gate
 async def test_an_outage_fails_no_try(async_store, monkeypatch):
     read, refusals = AsyncClient._read, []
 
@@ -410,6 +422,7 @@ async def test_an_outage_fails_no_try(async_store, monkeypatch):
     assert (await job.result(0), refusals) == (["hi", "A"], [])
 
 
+@pytest.mark.gate
 async def test_a_private_thread_expires_but_a_named_one_stays(async_store, monkeypatch):
     clock, reply = Clock(monkeypatch), job_of(chain(ask), keep=60)
     job = await start(async_store, reply)
@@ -467,6 +480,7 @@ async def test_wrong_calls_are_refused(async_store, arguments, message):
     assert message in (await start(async_store, reply)).error
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("form", ["one task", "one call", "a task each", "a review after them"])
 async def test_tools_that_share_a_task_are_refused_before_one_takes_another_s_approval(async_store, form):
     asks, paid = Counter(), []

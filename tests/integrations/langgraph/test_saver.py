@@ -59,6 +59,7 @@ def test_a_thread_goes_on_in_another_process(url: str) -> None:
         assert graph_of(saver).get_state(thread()).values["said"] == ["hi", "1 heard", "more", "3 heard"]
 
 
+@pytest.mark.gate
 async def test_one_saver_serves_sync_and_async_runs_and_the_async_one_has_the_same_threads(
     url: str,
 ) -> None:
@@ -78,6 +79,7 @@ async def test_the_async_saver_is_set_up_like_others_and_says_which_one_serves_s
             graph_of(saver).invoke({"said": ["hi"]}, thread())
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("durability", ["sync", "exit"])
 @pytest.mark.parametrize("before", [["hi", "1 heard"], []], ids=["a thread", "a new thread"])
 def test_of_two_workers_on_a_thread_one_is_refused_and_the_other_ones_work_stays(
@@ -221,6 +223,7 @@ def test_what_a_task_wrote_before_its_checkpoint_was_stored_is_stored_with_it_or
     assert saver.get_tuple(thread()).pending_writes == [("task", "c", 1)]
 
 
+@pytest.mark.gate
 def test_nothing_tells_the_runs_of_a_deleted_thread(saver: RaftSaver) -> None:
     for name in ("a", "b"):
         for run in ("one", "two"):
@@ -301,6 +304,7 @@ def test_an_encrypted_checkpoint_can_be_put_again(store: raftstate.Client) -> No
         saver.put(thread(), {**checkpoint, "channel_values": {"c": {"a"}}}, {"step": 1}, {})
 
 
+@pytest.mark.gate
 def test_a_long_text_counts_as_compressed(saver: RaftSaver) -> None:
     text = "a long text " * 800_000
     assert graph_of(saver, lambda state: {"said": [text]}).invoke({"said": ["hi"]}, thread())
@@ -313,6 +317,7 @@ def test_a_long_text_counts_as_compressed(saver: RaftSaver) -> None:
         graph_of(saver, lambda state: {"said": parts}).invoke({"said": ["hi"]}, thread("parts"))
 
 
+@pytest.mark.gate
 def test_a_thread_can_have_more_than_fits_a_row_if_each_message_does(saver: RaftSaver) -> None:
     draw = Random(1)
     images = [draw.randbytes(3 << 20) for _ in range(4)]
@@ -324,6 +329,7 @@ def test_a_thread_can_have_more_than_fits_a_row_if_each_message_does(saver: Raft
     assert Counter(unpack(row.key)[2] for row in rows_of(saver, "t")) == {"c": 1, "head": 1, "p": 4}
 
 
+@pytest.mark.gate
 def test_what_is_kept_can_be_read_after_a_prune_and_nothing_else_is_left(saver: RaftSaver) -> None:
     graph = graph_of(saver)
     configs = []
@@ -342,6 +348,7 @@ def test_what_is_kept_can_be_read_after_a_prune_and_nothing_else_is_left(saver: 
     assert graph.invoke({"said": ["on"]}, thread())["said"] == [*before.values["said"], "on", "23 heard"]
 
 
+@pytest.mark.gate
 def test_runs_can_be_deleted_and_what_came_later_stays_readable(saver: RaftSaver) -> None:
     graph = graph_of(saver)
     for turn in range(9):
@@ -357,6 +364,7 @@ def test_runs_can_be_deleted_and_what_came_later_stays_readable(saver: RaftSaver
     assert len(graph.get_state(thread()).values["said"]) == 16
 
 
+@pytest.mark.gate
 def test_threads_of_another_saver_are_copied_with_their_history(saver: RaftSaver) -> None:
     other = InMemorySaver()
     for name in ("a", "b"):
@@ -372,6 +380,7 @@ def test_threads_of_another_saver_are_copied_with_their_history(saver: RaftSaver
         assert said == [name, "1 heard", "a fork", "3 heard", "on", "5 heard"]
 
 
+@pytest.mark.gate
 def test_a_subgraph_with_a_memory_of_its_own_can_run_again_from_an_earlier_checkpoint(
     saver: RaftSaver,
 ) -> None:
@@ -406,6 +415,7 @@ def test_what_it_can_not_store_is_refused(saver: RaftSaver) -> None:
         saver.put(thread(), {**checkpoint, "channel_values": {"x": 1}}, {}, {})
 
 
+@pytest.mark.gate
 def test_what_many_workers_say_on_one_thread_is_all_kept(url: str, store: raftstate.Client) -> None:
     def answer(state: dict[str, Any]) -> dict[str, Any]:
         return {"messages": [AIMessage(f"to {state['messages'][-1].id}")]}

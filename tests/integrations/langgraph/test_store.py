@@ -51,12 +51,14 @@ def test_memories_and_cache_wait_for_silent_nodes(
     assert cache.get([(("n",), "x")]) == {(("n",), "x"): 1}
 
 
+@pytest.mark.gate
 def test_many_large_items_can_be_put_at_once(store: raftstate.Client) -> None:
     memory = RaftStore(store)
     memory.batch([PutOp(("ann",), str(number), {"text": "x" * 200_000}) for number in range(50)])
     assert len(memory.search(("ann",), limit=99)) == 50
 
 
+@pytest.mark.gate
 def test_the_nearest_of_many_items_with_several_texts_are_those_of_the_store_in_memory(
     store: raftstate.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -86,6 +88,7 @@ def test_a_search_names_a_damaged_item_on_any_page(
         memory.search(("ann",))
 
 
+@pytest.mark.gate
 def test_results_equal_those_of_the_store_in_memory(store: raftstate.Client) -> None:
     draw = Random(3)
     ours, theirs = RaftStore(store), InMemoryStore()

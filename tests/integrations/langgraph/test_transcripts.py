@@ -183,6 +183,7 @@ def test_what_is_put_is_stored_or_refused_as_in_memory(saver: RaftSaver, seed: i
     assert min(outcomes[each] for each in ("stored", "wrong", "conflict")) > 3, outcomes
 
 
+@pytest.mark.gate
 def test_each_message_is_stored_once_and_goes_where_its_thread_goes(saver: RaftSaver) -> None:
     graph = graph_of(saver)
     for turn in range(6):
@@ -204,6 +205,7 @@ def test_each_message_is_stored_once_and_goes_where_its_thread_goes(saver: RaftS
     assert len(graph.invoke({"said": [HumanMessage("on")]}, thread("copy"))["said"]) == 10
 
 
+@pytest.mark.gate
 def test_threads_are_copied_from_another_saver_with_their_transcripts(saver: RaftSaver) -> None:
     memory = InMemorySaver()
     graph = graph_of(memory)
@@ -222,6 +224,7 @@ def test_threads_are_copied_from_another_saver_with_their_transcripts(saver: Raf
     assert results[0] == results[1]
 
 
+@pytest.mark.gate
 def test_of_two_workers_on_a_transcript_one_is_refused_and_nothing_vanishes(saver: RaftSaver) -> None:
     graph_of(saver).invoke({"said": [HumanMessage("hi", id="1")]}, thread())
 
@@ -251,6 +254,7 @@ def test_a_worker_whose_thread_was_deleted_is_told_so(store: raftstate.Client) -
         then.do(RaftSaver(store))
 
 
+@pytest.mark.gate
 def test_encrypted_messages_can_be_read(store: raftstate.Client) -> None:
     saver = RaftSaver(store, serde=EncryptedSerializer(Masked()))
     graph = graph_of(saver)

@@ -41,6 +41,7 @@ def graph_of(saver: Any) -> Any:
     return builder.add_edge(START, "read").add_edge("read", "answer").compile(saver)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("durability", ["async", "exit"])
 @pytest.mark.parametrize("is_cancelled", [False, True], ids=["left", "cancelled"])
 async def test_the_message_after_a_stop_is_answered(
@@ -64,6 +65,7 @@ async def test_the_message_after_a_stop_is_answered(
         assert state["said"][-3:] == ["second", "read", "answer"]
 
 
+@pytest.mark.gate
 async def test_a_run_waits_for_a_large_checkpoint_that_is_still_being_serialized(
     async_store: raftstate.AsyncClient,
 ) -> None:
@@ -87,6 +89,7 @@ async def test_a_run_waits_for_a_large_checkpoint_that_is_still_being_serialized
     assert state["said"][199:] == [{"first"}, "read", "answer", "second", "read", "answer"]
 
 
+@pytest.mark.gate
 async def test_an_update_after_a_stop_changes_the_last_step(
     sync_store: raftstate.Client,
 ) -> None:

@@ -73,6 +73,7 @@ async def names(store, state=None, idle=None, owner=None):
     return [agent.name async for agent in agents(store, state, idle, owner, None)]
 
 
+@pytest.mark.gate
 def test_the_first_lines_work_with_threads_and_in_one_commit(url, clock):
     with raftstate.connect(url, timeout=60) as store:
         chat = store.conversation("chat", owner="ann")
@@ -279,6 +280,7 @@ async def test_an_agent_that_nobody_has_declared_keeps_what_it_was_handed():
     assert await names(store, "busy", owner="desk") == ["b"]
 
 
+@pytest.mark.gate
 async def test_a_list_reads_only_what_it_returns(clock):
     store = MemoryStore()
     for number in range(60):
@@ -298,6 +300,7 @@ async def test_a_list_reads_only_what_it_returns(clock):
     assert len(await names(store, "busy")) == 30
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(5))
 async def test_workers_that_send_the_same_events_keep_the_table_and_count_each_once(seed):
     store, draw = MemoryStore(), random.Random(seed)
@@ -354,6 +357,7 @@ def hand_over(store, to="b", id="h"):
     return AsyncAgent(store, "a").hand_over(to, context="chat", data={"number": 7}, id=id)
 
 
+@pytest.mark.gate
 async def test_a_crash_at_any_request_of_a_hand_over_leaves_one_holder(clock):
     for requests in itertools.count():
         store = await desk()

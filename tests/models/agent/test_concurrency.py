@@ -57,6 +57,7 @@ async def test_a_list_has_an_agent_that_gets_an_event_meanwhile(filters, event, 
     assert await names(store, **filters) == found
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(5))
 async def test_back_finds_its_place_while_events_arrive(seed):
     store, draw = MemoryStore(), random.Random(seed)
@@ -121,6 +122,7 @@ async def test_senders_hand_overs_and_deletes_leave_whole_agents(seed):
     assert store.rows == {}
 
 
+@pytest.mark.gate
 async def test_together_begins_anew_after_a_long_history_has_expired(url, clock):
     async with raftstate.connect_async(url, timeout=60) as store:
         await store.agent("a", states=TICKING, keep=60).send("tick")

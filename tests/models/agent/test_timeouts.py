@@ -71,6 +71,7 @@ async def test_a_worker_fires_a_timeout_and_gets_its_job(store: raftstate.AsyncC
         )
 
 
+@pytest.mark.gate
 async def test_a_transition_wakes_a_job_in_its_commit(store: raftstate.AsyncClient) -> None:
     async def order(job: Any) -> Any:
         return (await job.receive("answer"))["event"]

@@ -8,6 +8,7 @@ from raftstate.errors import DataLossError
 from raftstate.models.base.delta import compress, decompress
 
 
+@pytest.mark.gate
 @given(st.binary(max_size=40), st.binary(max_size=40))
 def test_decompress_returns_the_content_for_every_prefix(content: bytes, prefix: bytes) -> None:
     assert decompress(compress(content, prefix), len(content), prefix) == content

@@ -49,6 +49,7 @@ async def watches(store, count):
     await until_async(is_reached)
 
 
+@pytest.mark.gate
 async def test_a_reader_gets_old_and_new_events_and_another_goes_on_from_any_of_them(store):
     events = store.workflow("w").events
     for number in range(130):
@@ -263,6 +264,7 @@ async def test_a_reader_goes_on_between_two_checkpoints_of_one_commit(store):
     assert await take(store.workflow("w").follow(after=told[0].id), 1) == told[1:]
 
 
+@pytest.mark.gate
 async def test_a_job_tells_every_line_and_ends_with_its_result(store):
     queue, go_on = store.queue("q"), asyncio.Event()
     job = await queue.add()

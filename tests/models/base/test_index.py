@@ -78,6 +78,7 @@ def assert_rows_fit_entries(store: Store) -> None:
     assert {*rows} == {key for row in entries for key in index.list_keys(entry_in(row))}
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("large")
 async def test_lists_and_upkeep_read_the_same_however_many_workflows_there_are(clock: Clock) -> None:
     costs = []
@@ -99,6 +100,7 @@ async def test_lists_and_upkeep_read_the_same_however_many_workflows_there_are(c
     assert costs[0] == costs[1]
 
 
+@pytest.mark.gate
 async def test_what_an_earlier_release_writes_is_listed(store: raftstate.AsyncClient) -> None:
     long = "b" * 300
     await store.workflow("a").checkpoint(1)

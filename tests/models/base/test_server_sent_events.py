@@ -13,6 +13,7 @@ from starlette.responses import StreamingResponse
 import raftstate
 
 
+@pytest.mark.gate
 async def test_waiting_readers_take_none_of_starlette_s_threads(sync_store):
     limiter = anyio.to_thread.current_default_thread_limiter()
     chat = sync_store.conversation("chat")

@@ -79,6 +79,7 @@ def test_sigterm_saves_the_last_state_and_gives_the_claim_back(program: str, tmp
     assert left_by(program, tmp_path) == (128 + signal.SIGTERM, {"b": "b"}, [])
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 def test_all_tasks_save_their_states_at_sigterm(tmp_path: Path) -> None:
     program = (
@@ -172,6 +173,7 @@ signal.pause()
 """
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 def test_a_forked_process_ends_at_sigterm_as_usual() -> None:
     assert subprocess.run([sys.executable, "-c", FORK], check=False, timeout=60).returncode == 0

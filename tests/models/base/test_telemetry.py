@@ -56,6 +56,7 @@ def run_order(store: raftstate.Client) -> None:
     assert job.result() == "secret answer"
 
 
+@pytest.mark.gate
 def test_a_job_is_one_trace_without_any_text_of_a_user(store: raftstate.Client, spans: Any) -> None:
     run_order(store)
     found = spans.get_finished_spans()

@@ -53,6 +53,7 @@ async def contents(store: Any, name: str = "c") -> list[str]:
     return [message.content for message in await store.conversation(name).messages()]
 
 
+@pytest.mark.gate
 async def test_no_call_shows_a_workflow_that_has_expired(store: raftstate.AsyncClient, clock: Clock) -> None:
     workflow = store.workflow("w", keep=timedelta(minutes=1))
     async with workflow.claim(ttl=120) as run:
@@ -289,6 +290,7 @@ async def test_only_the_first_keys_of_a_large_thing_are_compared(monkeypatch: py
     assert await ttl.unchanged_ranges(store, [(b"a", b"z")], store.revision - 1, None) is None
 
 
+@pytest.mark.gate
 async def test_new_things_clear_old_ones_without_any_upkeep(clock: Clock) -> None:
     store = Store()
     for number in range(60):
@@ -310,6 +312,7 @@ async def test_a_write_to_something_kept_is_one_commit(clock: Clock) -> None:
         assert store.gets == gets
 
 
+@pytest.mark.gate
 async def test_keep_works_in_together_which_leaves_other_things_alone(
     store: raftstate.AsyncClient, clock: Clock
 ) -> None:

@@ -39,16 +39,19 @@ def before(left: Any, right: Any) -> bool:
     return len(left) < len(right)
 
 
+@pytest.mark.gate
 @given(TUPLES)
 def test_unpack_returns_the_packed_tuple(elements: tuple[Any, ...]) -> None:
     assert unpack(pack(elements)) == elements
 
 
+@pytest.mark.gate
 @given(TUPLES, TUPLES)
 def test_packed_bytes_sort_like_the_tuples(left: tuple[Any, ...], right: tuple[Any, ...]) -> None:
     assert (pack(left) < pack(right)) == before(left, right)
 
 
+@pytest.mark.gate
 @given(TUPLES, TUPLES)
 def test_a_prefix_range_contains_exactly_the_longer_tuples_with_that_prefix(
     prefix: tuple[Any, ...], other: tuple[Any, ...]
@@ -59,6 +62,7 @@ def test_a_prefix_range_contains_exactly_the_longer_tuples_with_that_prefix(
     assert start <= pack((*prefix, None)) < end
 
 
+@pytest.mark.gate
 @given(st.binary(max_size=12))
 def test_bytes_that_can_be_unpacked_pack_to_the_same_bytes(key: bytes) -> None:
     try:

@@ -101,12 +101,14 @@ class Job(msgspec.Struct):
     none: None = None
 
 
+@pytest.mark.gate
 @settings(max_examples=50)
 @given(PLAIN)
 def test_json_like_data_and_bytes_come_back_as_they_were(state: Any) -> None:
     assert codec.decode(codec.encode(state)) == state
 
 
+@pytest.mark.gate
 @given(PLAIN)
 def test_the_msgpack_library_reads_the_same_state(state: Any) -> None:
     assert msgpack.unpackb(codec.encode(state), strict_map_key=False) == state
@@ -137,6 +139,7 @@ def comparable(value: Any) -> Any:
     return value
 
 
+@pytest.mark.gate
 @on_a_busy_machine
 @given(ANYTHING)
 def test_every_state_that_can_be_encoded_decodes_to_the_same_state(state: Any) -> None:

@@ -87,6 +87,7 @@ def release(kind, value, seen):
     return parent, child, topic
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_exported", [False, True])
 @pytest.mark.parametrize(
     ("old_kind", "value", "kind", "expected"),
@@ -117,6 +118,7 @@ def test_each_value_of_a_job_survives_a_deploy(
         assert later.queue("parent").job(job.id).data == codec.decode(codec.encode(value, as_fields=True))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_from_outside", [False, True])
 def test_data_and_messages_stay_as_they_were_first_validated(store, is_from_outside):
     topic, seen = raftstate.Topic("gift", Gift), []
@@ -161,6 +163,7 @@ def test_data_without_notes_that_fit_several_members_are_refused(hint, plain):
         shape_of(hint, "data").decode(codec.encode(plain), "data")
 
 
+@pytest.mark.gate
 def test_workflows_and_agents_keep_notes_through_changes_and_an_export(store, run, tmp_path):
     case, states = Case(answer=Reject("ann")), {"open": {"count": "open"}}
     store.workflow("w").checkpoint(case)

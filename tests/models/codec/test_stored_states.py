@@ -28,6 +28,7 @@ def own_rows(store: MemoryStore) -> dict[bytes, Any]:
     return {key: row for key, row in store.rows.items() if key.startswith(b"\x07workflow\x00")}
 
 
+@pytest.mark.gate
 async def test_a_restore_reads_few_rows_even_from_a_long_chain() -> None:
     store = MemoryStore()
     workflow = writer(store)
@@ -42,6 +43,7 @@ async def test_a_restore_reads_few_rows_even_from_a_long_chain() -> None:
     assert 20 < max(reads) <= 1 + 15 + 15 + 1
 
 
+@pytest.mark.gate
 async def test_a_restore_reads_at_most_about_three_times_the_size_of_the_state() -> None:
     store = MemoryStore()
     workflow = writer(store)
@@ -124,6 +126,7 @@ async def test_a_damaged_checkpoint_does_not_prevent_new_ones(
     assert await restored(writer(store, 3)) == ("saved", saved)
 
 
+@pytest.mark.gate
 async def test_saving_a_growing_state_often_takes_little_more_space_than_saving_it_once() -> None:
     store = MemoryStore()
     workflow = writer(store)
@@ -135,6 +138,7 @@ async def test_saving_a_growing_state_often_takes_little_more_space_than_saving_
     assert sum(len(row.value) for row in store.rows.values()) < 2.5 * 200_000
 
 
+@pytest.mark.gate
 async def test_a_small_change_to_a_large_state_is_stored_in_few_bytes() -> None:
     store = MemoryStore()
     workflow = writer(store)
@@ -227,6 +231,7 @@ async def test_a_chain_from_the_first_release_can_be_continued() -> None:
     assert (await restored(writer(store, 3)))[0] == conversation(33)
 
 
+@pytest.mark.gate
 async def test_every_flipped_bit_of_a_stored_state_is_detected() -> None:
     store = MemoryStore()
     workflow = writer(store)

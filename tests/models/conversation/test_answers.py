@@ -54,6 +54,7 @@ async def test_a_reader_sees_the_answer_grow_and_then_one_message(store, chat):
     assert (last.data.answers, await chat.length(), await notes(store)) == (("q",), 2, ())
 
 
+@pytest.mark.gate
 async def test_commits_are_a_quarter_of_a_second_apart_however_many_parts_come(store, chat, monkeypatch):
     monkeypatch.undo()
     loop, times, txn = asyncio.get_running_loop(), [], store.txn

@@ -66,6 +66,7 @@ async def test_an_answer_to_a_message_that_is_no_longer_the_last_is_refused(
     assert await chat.length() == 2
 
 
+@pytest.mark.gate
 async def test_messages_come_in_pages_and_the_context_keeps_to_its_limit(
     store: raftstate.AsyncClient,
 ) -> None:
@@ -416,6 +417,7 @@ async def test_a_context_has_only_the_pending_messages_that_are_to_be_answered(
     ]
 
 
+@pytest.mark.gate
 async def test_the_system_message_stays_in_the_context_however_long_the_chat(
     store: raftstate.AsyncClient,
 ) -> None:

@@ -74,7 +74,7 @@ def test_recorded_responses_keep_all_their_items():
 
 @pytest.mark.gate
 def test_recorded_messages_are_what_anthropics_sdk_makes_of_them():
-    pytest.importorskip("anthropic", reason="anthropic is not installed")
+    pytest.importorskip("anthropic")
     from anthropic.lib.streaming._beta_messages import accumulate_event
 
     for name, chunks in recorded("message_start"):
@@ -93,7 +93,7 @@ def test_recorded_messages_are_what_anthropics_sdk_makes_of_them():
 
 @pytest.mark.gate
 def test_recorded_completions_are_what_openais_sdk_makes_of_them():
-    pytest.importorskip("openai", reason="openai is not installed")
+    pytest.importorskip("openai")
     from openai.lib.streaming._deltas import accumulate_delta
 
     def said(message):
@@ -293,7 +293,7 @@ def consume(value):
 async def test_the_context_of_a_random_chat_fits_the_types_of_its_sdk(store, caplog, form, module, name):
     from pydantic import TypeAdapter
 
-    kind = TypeAdapter(list[getattr(pytest.importorskip(module, reason=f"{module} is not installed"), name)])
+    kind = TypeAdapter(list[getattr(pytest.importorskip(module), name)])
     for seed in range(12):
         random, chat = Random(seed), store.conversation(str(seed))
         for message in (each for number in range(3) for each in turn(form, random, f"call{number}")):

@@ -25,7 +25,7 @@ def made(request):
             return chunks
         from pydantic import TypeAdapter
 
-        kind = getattr(pytest.importorskip(module, reason=f"{module} is not installed"), name)
+        kind = getattr(pytest.importorskip(module), name)
         return [*map(TypeAdapter(kind).validate_python, chunks)]
 
     return make

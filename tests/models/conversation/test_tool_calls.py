@@ -98,6 +98,7 @@ def test_invalid_messages_are_repaired(messages: list[Any], repaired: list[Any])
     assert repair(messages) == repaired
 
 
+@pytest.mark.gate
 @given(
     st.lists(
         st.sampled_from(

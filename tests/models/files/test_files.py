@@ -362,6 +362,7 @@ def test_large_files_and_checkpoints_fit_into_every_store(engine: raftstate.Clie
             assert restored.state == run.step("load", bytes) == data[:size]
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 @pytest.mark.in_clear
 def test_the_documented_roles_are_enough(tmp_path: Path) -> None:

@@ -122,6 +122,7 @@ def test_the_functions_of_a_sync_program_run_on_its_thread_and_may_use_the_store
     assert (memory.reembed(), threads) == (1, {threading.current_thread()})
 
 
+@pytest.mark.gate
 async def test_in_asyncio_the_functions_may_be_coroutine_functions(url: str) -> None:
     async def slow_embed(them):
         await asyncio.sleep(0)
@@ -341,6 +342,7 @@ async def test_a_model_sees_each_message_once_and_may_replace_what_is_out_of_dat
     assert shown == ["second", "a\nnew", "chat" * 6_000]
 
 
+@pytest.mark.gate
 async def test_a_crash_at_any_moment_of_learning_and_a_second_worker_count_each_fact_once() -> None:
     for requests in range(1_000):
         store = MemoryStore()

@@ -203,6 +203,7 @@ async def test_a_search_that_is_cut_off_at_any_request_leaves_a_sound_index(kept
             assert (found[0], len(found)) == (added, await memory.count())
 
 
+@pytest.mark.gate
 async def test_each_search_sees_the_write_before_it_while_other_clients_write_and_search() -> None:
     class Client:
         def __getattr__(self, name):

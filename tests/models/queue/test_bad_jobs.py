@@ -30,6 +30,7 @@ async def end_leases(store: raftstate.AsyncClient) -> None:
         await store.lease(id=lease.id).revoke()
 
 
+@pytest.mark.gate
 async def test_only_a_death_that_is_a_job_s_own_uses_up_its_tries(store: raftstate.AsyncClient) -> None:
     queue = store.queue("q", retries=1)
     poison, healthy = await queue.add(id="poison"), await queue.add(id="healthy")
@@ -109,6 +110,7 @@ async def test_sys_exit_fails_its_job_unless_a_signal_s_handler_has_called_it(
         signal.signal(signal.SIGUSR1, before)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("limit", [None, 2])
 async def test_jobs_run_in_order_after_their_rows_were_written_again(
     store: raftstate.AsyncClient, clock: Clock, limit: int | None

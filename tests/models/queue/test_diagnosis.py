@@ -66,6 +66,7 @@ class Reads(MiddlewareStore):
 # ---- why a job does not move
 
 
+@pytest.mark.gate
 async def test_a_timeout_names_the_grandchild_whose_queue_has_no_worker(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -102,6 +103,7 @@ async def test_only_a_job_that_is_due_needs_a_worker(queue: AsyncQueue) -> None:
         assert (await found_for(job), await found_in(queue)) == ([], [])
 
 
+@pytest.mark.gate
 async def test_messages_on_another_topic_are_counted_also_after_the_end(queue: AsyncQueue) -> None:
     job = await queue.add(id="j")
     for topic in ("aproval", "aproval", "stop"):
@@ -175,6 +177,7 @@ async def two_steps_as_task(job: AsyncJob) -> None:
         await job.step(name, asyncio.to_thread, until_there, f"{job.data}/{name}")
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("function", "processes"), [(two_steps, None), (two_steps, 1), (two_steps_as_task, 1)]
@@ -194,6 +197,7 @@ def test_threads_and_processes_show_their_slow_step(
         assert store._run(rows_of_running(job._async)) == 0
 
 
+@pytest.mark.gate
 async def test_a_step_is_shown_no_longer_once_it_has_ended_in_any_way(queue: AsyncQueue) -> None:
     go, seen = asyncio.Event(), []
 
@@ -220,6 +224,7 @@ async def test_a_step_is_shown_no_longer_once_it_has_ended_in_any_way(queue: Asy
     assert seen == [[], []]
 
 
+@pytest.mark.gate
 async def test_a_try_does_not_show_the_steps_of_an_earlier_one(store: raftstate.AsyncClient) -> None:
     queue, seen = store.queue("q"), []
 
@@ -283,6 +288,7 @@ async def test_a_failed_attempt_has_its_arguments_only_if_the_rules_say_so(
     ]
 
 
+@pytest.mark.gate
 def test_any_arguments_make_a_short_text() -> None:
     class Odd:
         def __repr__(self) -> str:

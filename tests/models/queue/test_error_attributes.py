@@ -122,6 +122,7 @@ WRAPPERS: list[Callable[[Any], object]] = [
 ]
 
 
+@pytest.mark.gate
 async def test_values_keep_their_types_at_any_depth(runs: Runs) -> None:
     value = [Card([wrap(leaf) for leaf in LEAVES]) for wrap in WRAPPERS]
     error = declined(value)
@@ -138,6 +139,7 @@ def local_member() -> Enum:
     return Local.ONE
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("value", "why"),
     [
@@ -171,6 +173,7 @@ def test_earlier_releases_find_the_plain_form_and_theirs_is_read_as_before() -> 
     assert repr(msgspec.structs.replace(caught, exact={}).exception().value) == "['fraud']"
 
 
+@pytest.mark.gate
 async def test_errors_within_errors_keep_their_attributes(runs: Runs) -> None:
     inner = ExceptionGroup("inner", [declined([Reason.FRAUD]), URLError(OSError(111, "refused"))])
     group = ExceptionGroup("all", [*(KeyError(number) for number in range(30)), inner])
@@ -181,6 +184,7 @@ async def test_errors_within_errors_keep_their_attributes(runs: Runs) -> None:
         assert (got.__cause__.cmd, got.__cause__.stdout) == (["ls", Path("a")], b"out")
 
 
+@pytest.mark.gate
 def test_a_large_group_or_a_cycle_stays_small() -> None:
     cycle = declined(None)
     cycle.value = cycle.__cause__ = cycle
@@ -199,6 +203,7 @@ def http_error(**more: Any) -> Exception:
     return raised.value
 
 
+@pytest.mark.gate
 async def test_a_response_is_never_cut_silently(runs: Runs) -> None:
     response = (await runs(http_error(text="x" * 50_000, headers={"Set-Cookie": "a=b"})))[1].response
     with pytest.raises(AttributeError, match="was stored"):
@@ -229,6 +234,7 @@ async def test_stripe_s_decline_code_comes_back_without_the_api_key(
 # ---- secrets
 
 
+@pytest.mark.gate
 async def test_a_handler_gets_the_secrets_in_every_run(runs: Runs) -> None:
     for got in await runs(http_error()):
         assert (got.request.url, URL in str(got), URL in got.args[0]) == (URL, True, True)

@@ -91,6 +91,7 @@ async def result_of(store: raftstate.AsyncClient, function: Callable[[Any], Any]
         return await (await queue.add()).result()
 
 
+@pytest.mark.gate
 async def test_a_job_can_terminate_its_forks(store: raftstate.AsyncClient) -> None:
     assert await result_of(store, terminate_forks) == [-signal.SIGTERM] * 5
 
@@ -99,6 +100,7 @@ async def test_a_child_leaves_signals_to_stop_to_its_parent(store: raftstate.Asy
     assert await result_of(store, signal_itself) == "went on"
 
 
+@pytest.mark.gate
 @forks
 @pytest.mark.parametrize("how", [{"threads": 1}, {"processes": 1}], ids=str)
 def test_a_fork_ends_when_it_leaves_the_function(url: str, how: dict[str, Any]) -> None:
@@ -123,12 +125,14 @@ def test_a_child_has_the_interpreter_s_options_and_its_lines_outlast_a_crash(url
     assert printed == "['once']\n"
 
 
+@pytest.mark.gate
 async def test_a_child_runs_its_exit_handlers(store: raftstate.AsyncClient, tmp_path: Path) -> None:
     on_start = partial(write_at_exit, tmp_path / "ended")
     await store.queue("q").work(hang, processes=1, on_start=on_start, until_empty=True, ttl=600)
     assert (tmp_path / "ended").exists()
 
 
+@pytest.mark.gate
 async def test_the_start_of_a_new_child_does_not_count_against_on_end(
     store: raftstate.AsyncClient, tmp_path: Path
 ) -> None:
@@ -139,6 +143,7 @@ async def test_the_start_of_a_new_child_does_not_count_against_on_end(
     assert (tmp_path / "told").exists()
 
 
+@pytest.mark.gate
 @pytest.mark.skipif(sys.platform != "linux", reason="it needs prctl")
 async def test_the_first_process_of_a_container_keeps_no_zombies(store: raftstate.AsyncClient) -> None:
     adopt_orphans = partial(ctypes.CDLL(None).prctl, 36)  # PR_SET_CHILD_SUBREAPER
@@ -179,6 +184,7 @@ def own_pid(_: object) -> Any:
     return os.getpid()
 
 
+@pytest.mark.gate
 async def test_the_start_of_a_new_child_does_not_count_against_a_job(
     store: raftstate.AsyncClient, tmp_path: Path
 ) -> None:
@@ -194,6 +200,7 @@ async def test_the_start_of_a_new_child_does_not_count_against_a_job(
         assert await (await queue.add()).result() != pid
 
 
+@pytest.mark.gate
 def test_a_child_gets_each_option_of_the_interpreter() -> None:
     show = "import sys; print(sys.flags, sys.warnoptions, sys._xoptions, flush=True)"
     program = f"""{show}

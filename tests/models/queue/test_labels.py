@@ -60,6 +60,7 @@ async def test_a_search_reads_the_rarest_label(store, monkeypatch):
     assert len(read) == 1
 
 
+@pytest.mark.gate
 async def test_labels_go_with_their_job(store):
     mail = store.queue("mail", keep=0)
     many = {f"name {number}": "x" for number in range(10)}
@@ -85,6 +86,7 @@ async def test_an_existing_id_keeps_its_labels(store):
     assert await job.labels() == {"order": "17"}
 
 
+@pytest.mark.gate
 async def test_a_job_sets_its_labels_and_a_replay_does_not_set_them_back(store):
     seen = []
 

@@ -32,6 +32,7 @@ async def offered(queue: AsyncQueue) -> list[str]:
     return [job.id for job in await JobFinder(queue._rows, 1).poll(10)]
 
 
+@pytest.mark.gate
 async def test_a_limit_holds_over_all_workers_and_can_be_changed(store: raftstate.AsyncClient) -> None:
     await store.queue("q", limit=2).add(id="a")
     queue, held = store.queue("q"), Held()
@@ -61,6 +62,7 @@ async def test_two_claims_can_t_take_the_last_slot(store: raftstate.AsyncClient)
     assert [bool(await rows.commit(claim)) for claim in claims] == [True, False]
 
 
+@pytest.mark.gate
 async def test_a_rate_counts_starts_in_any_period(store: raftstate.AsyncClient, clock: Clock) -> None:
     queue = store.queue("q", rate=(2, 100))
     a, b, c, d = [await queue.add(id=id) for id in "abcd"]
@@ -74,6 +76,7 @@ async def test_a_rate_counts_starts_in_any_period(store: raftstate.AsyncClient, 
     assert (await store.range(*queue._rows.span("starts"))).kvs == ()
 
 
+@pytest.mark.gate
 async def test_owners_take_turns_on_request(store: raftstate.AsyncClient) -> None:
     queue = store.queue("q")
     await asyncio.gather(*(queue.add("ann", owner="ann") for _ in range(8)))
@@ -83,6 +86,7 @@ async def test_owners_take_turns_on_request(store: raftstate.AsyncClient) -> Non
     assert sorted((await order_of(queue))[:3]) == ["ann", "bob", "nobody"]
 
 
+@pytest.mark.gate
 async def test_a_full_key_does_not_block_the_others(store: raftstate.AsyncClient) -> None:
     queue, held = store.queue("q", limit_per_key=1), Held()
     await asyncio.gather(*(queue.add(key="big") for _ in range(20)))
@@ -93,6 +97,7 @@ async def test_a_full_key_does_not_block_the_others(store: raftstate.AsyncClient
         assert await offered(queue) == []
 
 
+@pytest.mark.gate
 async def test_a_pause_holds_jobs_back_and_leaves_nothing_behind(store: raftstate.AsyncClient) -> None:
     queue = store.queue("q")
     async with queue.worker(echo):
@@ -135,6 +140,7 @@ async def test_replace_debounces_and_wake_ends_the_delay(store: raftstate.AsyncC
         assert (await held.stopped.get(), (await held.began.get()).data) == ("a", "while it runs")
 
 
+@pytest.mark.gate
 async def test_jobs_are_retried_and_cancelled_in_bulk_and_keep_their_history(
     store: raftstate.AsyncClient,
 ) -> None:

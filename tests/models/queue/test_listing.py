@@ -16,6 +16,7 @@ from tests.models.queue.test_waits import DAY, ids, settle
 clock = queues.clock
 
 
+@pytest.mark.gate
 async def test_pages_add_up_to_the_list(store: raftstate.AsyncClient) -> None:
     async def run(job: AsyncJob) -> None:
         if job.data % 3:

@@ -47,6 +47,7 @@ async def test_a_wait_ends_beside_a_step_that_runs(queue: AsyncQueue, kind: str)
         assert await added.result()
 
 
+@pytest.mark.gate
 async def test_a_handler_goes_on_beside_its_sibling_s_wait(queue: AsyncQueue) -> None:
     async def run(job: AsyncJob) -> object:
         try:
@@ -60,6 +61,7 @@ async def test_a_handler_goes_on_beside_its_sibling_s_wait(queue: AsyncQueue) ->
     assert await job.result(0) == "released"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("how", ["gather", "task", "group", "wait", "wait_for", "event"])
 async def test_a_job_parks_once_the_error_of_a_sibling_is_handled(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, how: str
@@ -102,6 +104,7 @@ async def test_a_worker_without_room_adds_the_jobs_of_a_schedule(
     assert (await queue.stats()).waiting == 3
 
 
+@pytest.mark.gate
 def test_a_thread_that_hangs_kills_its_job_and_frees_the_group(url: str) -> None:
     calls, is_over = [], threading.Event()
     with raftstate.connect(url, timeout=60) as store:
@@ -142,6 +145,7 @@ async def test_an_unread_message_is_told(
     assert caplog.text.count("with messages that it has not read: 3") == 1
 
 
+@pytest.mark.gate
 async def test_a_message_is_told_if_a_cancel_comes_before_the_job_has_run(queue: AsyncQueue) -> None:
     job = await queue.add()
     await settle(queue, lambda job: job.receive("word"))
@@ -156,6 +160,7 @@ async def test_a_message_is_told_if_a_cancel_comes_before_the_job_has_run(queue:
     assert await job.result(0) == "hello"
 
 
+@pytest.mark.gate
 async def test_a_message_on_a_renamed_topic_reaches_the_new_code(queue: AsyncQueue) -> None:
     job = await queue.add()
     await settle(queue, lambda job: job.receive("approval", topic="ok", question="Ship it?"))
@@ -165,6 +170,7 @@ async def test_a_message_on_a_renamed_topic_reaches_the_new_code(queue: AsyncQue
     assert await job.result(0) == "yes"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("moment", ["before", "during", "after"])
 async def test_wake_works_around_the_replay_for_another_topic(queue: AsyncQueue, moment: str) -> None:
     woken, runs = [], []

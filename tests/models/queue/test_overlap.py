@@ -32,6 +32,7 @@ async def statuses(schedule):
     return [each.status for each in await schedule.runs()]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("overlap", "at_once", "after_the_end", "last"),
     [
@@ -56,6 +57,7 @@ async def test_a_run_that_waits_holds_the_next_ones_back(store, clock, overlap, 
     assert (first.overlap, await first.labels()) == ("allow", {"team": "ops"})
 
 
+@pytest.mark.gate
 async def test_a_schedule_keeps_its_last_ten_times_when_it_is_added_again(store, clock):  # noqa: F811
     report = reporting([])
     await store.queue(report).add(id="hourly", cron="@hourly", overlap="skip")
@@ -65,6 +67,7 @@ async def test_a_schedule_keeps_its_last_ten_times_when_it_is_added_again(store,
     assert schedule.due_at.hour == 18
 
 
+@pytest.mark.gate
 async def test_a_worker_stores_and_fires_a_definition_s_schedule(store):
     report = reporting([], schedule=raftstate.Schedule("* * * * * *", overlap="skip", labels={"team": "ops"}))
     async with store.worker(report):

@@ -40,6 +40,7 @@ async def test_jobs_are_listed_by_owner_and_another_owner_is_refused(store: raft
         assert await (await queue.add(1, owner="cy")).result() == 1
 
 
+@pytest.mark.gate
 @pytest.mark.case(98)
 async def test_a_forget_takes_all_rows_of_a_job(sealed: raftstate.AsyncClient) -> None:
     queue = sealed.queue("q", retries=0)
@@ -59,6 +60,7 @@ async def test_a_forget_takes_all_rows_of_a_job(sealed: raftstate.AsyncClient) -
     assert left == [("workers", "limits")]
 
 
+@pytest.mark.gate
 @pytest.mark.case(99)
 async def test_a_job_is_stopped_and_can_t_bring_its_owner_back(sealed: raftstate.AsyncClient) -> None:
     queue, began, refusals = sealed.queue("q", limit=1), asyncio.Event(), asyncio.Queue()

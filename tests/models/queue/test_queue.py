@@ -106,6 +106,7 @@ async def test_a_look_past_jobs_that_are_not_due_reads_few_rows_and_writes_nothi
     assert (await read("k")).revision == before
 
 
+@pytest.mark.gate
 async def test_a_group_runs_in_order_whatever_happens_to_its_jobs(store: raftstate.AsyncClient) -> None:
     queue = store.queue("q", retries=1, wait=0)
     names = ["cancelled first", "dies", "cancelled", "deleted", "urgent", "last"]
@@ -125,6 +126,7 @@ async def test_a_group_runs_in_order_whatever_happens_to_its_jobs(store: raftsta
     assert await ids(queue, "dead") == ["dies"]
 
 
+@pytest.mark.gate
 async def test_jobs_that_are_added_to_a_group_at_once_keep_their_order(store: raftstate.AsyncClient) -> None:
     queue = store.queue("q")
     await asyncio.gather(*(queue.add(number, group="g") for number in range(20)))
@@ -166,6 +168,7 @@ def test_a_daily_time_comes_once_on_days_when_the_clocks_change(after: str, expe
     assert next_ms("30 2 * * *", "Europe/Berlin", after_ms) == expected_ms
 
 
+@pytest.mark.gate
 async def test_expired_jobs_are_hidden_free_their_ids_and_are_cleared(
     store: raftstate.AsyncClient, clock: Clock
 ) -> None:

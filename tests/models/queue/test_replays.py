@@ -164,6 +164,7 @@ READS = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("source", ["step", "child"])
 @pytest.mark.parametrize("kind", READS)
 async def test_an_error_comes_back_with_its_class_and_its_data(
@@ -188,6 +189,7 @@ async def test_an_error_comes_back_with_its_class_and_its_data(
     assert not any(b"secret" in row.value for row in (await store.range(*queue._rows.span())).kvs)
 
 
+@pytest.mark.gate
 async def test_a_child_s_error_with_its_own_constructor_is_a_job_failed_error_too(queue: AsyncQueue) -> None:
     seen = []
 
@@ -226,6 +228,7 @@ async def test_errors_come_back_in_the_order_in_which_they_happened(queue: Async
     assert caught == [OSError, OSError]
 
 
+@pytest.mark.gate
 async def test_a_replay_does_not_begin_a_step_that_a_task_group_has_cancelled(queue: AsyncQueue) -> None:
     effects, has_begun = [], asyncio.Event()
 
@@ -267,6 +270,7 @@ async def test_a_time_that_is_over_counts_as_none(queue: AsyncQueue) -> None:
     assert await job.result(0) == "late"
 
 
+@pytest.mark.gate
 async def test_only_a_retry_logs_again(store: raftstate.AsyncClient) -> None:
     queue, errors = store.queue("q", wait=0), [OSError()]
 
@@ -290,6 +294,7 @@ async def test_only_a_retry_logs_again(store: raftstate.AsyncClient) -> None:
     assert [sorted(line.message for line in lines if line.attempt == n) for n in (1, 2)] == [once, once]
 
 
+@pytest.mark.gate
 async def test_a_job_does_not_park_while_a_line_is_being_written(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -303,6 +308,7 @@ async def test_a_job_does_not_park_while_a_line_is_being_written(
     assert [line.message for line in await job.logs()] == ["once"]
 
 
+@pytest.mark.gate
 async def test_a_replay_that_takes_another_way_writes_its_new_lines(queue: AsyncQueue) -> None:
     async def run(job: AsyncJob) -> None:
         if not next(answers):
@@ -323,6 +329,7 @@ def odd(**attributes: object) -> Exception:
     return error
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "error",
     [
@@ -371,6 +378,7 @@ async def state_after_retry(queue: AsyncQueue, job: AsyncJob, run: test_waits.Fu
     return job.status
 
 
+@pytest.mark.gate
 async def test_retry_lets_a_wait_that_has_timed_out_wait_again(queue: AsyncQueue) -> None:
     async def run(job: AsyncJob) -> object:
         await job.receive("optional", timeout=timedelta(hours=1), default=None)
@@ -390,6 +398,7 @@ async def test_retry_repeats_a_step_whose_result_could_not_be_stored(queue: Asyn
     )
 
 
+@pytest.mark.gate
 async def test_retry_takes_the_dead_children_along(queue: AsyncQueue) -> None:
     ran = []
 
@@ -406,6 +415,7 @@ async def test_retry_takes_the_dead_children_along(queue: AsyncQueue) -> None:
     assert [ran.count(name) for name in ("a", "b", "fine")] == [2, 2, 1]
 
 
+@pytest.mark.gate
 @pytest.mark.case(118)
 @pytest.mark.parametrize(("undoes", "status"), [(False, "done"), (True, "dead")])
 async def test_retry_clears_no_error_that_a_step_has_followed(
@@ -427,6 +437,7 @@ async def test_retry_clears_no_error_that_a_step_has_followed(
     assert ("may have undone its work" in caplog.text) == undoes
 
 
+@pytest.mark.gate
 async def test_retry_says_that_a_kept_error_stays(
     queue: AsyncQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -437,6 +448,7 @@ async def test_retry_says_that_a_kept_error_stays(
     assert "will probably fail again: keep_errors= has stored the error of step 'charge'" in caplog.text
 
 
+@pytest.mark.gate
 async def test_retry_clears_no_timeout_that_a_handler_s_own_task_has_followed(queue: AsyncQueue) -> None:
     async def leg(job: AsyncJob) -> None:
         try:
@@ -448,6 +460,7 @@ async def test_retry_clears_no_timeout_that_a_handler_s_own_task_has_followed(qu
     assert await state_after_retry(queue, await queue.add(), lambda job: asyncio.gather(leg(job))) == "dead"
 
 
+@pytest.mark.gate
 async def test_retry_does_not_warn_if_only_the_handler_has_failed(
     queue: AsyncQueue, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -38,6 +38,7 @@ async def take(follower, count):
         return [await anext(follower) for _ in range(count)]
 
 
+@pytest.mark.gate
 async def test_the_last_rounds_keep_their_timelines(store, renew):
     loop = looping(keep_rounds=2)
     job = await store.queue(loop).add()
@@ -53,6 +54,7 @@ async def test_the_last_rounds_keep_their_timelines(store, renew):
             await job.timeline(round=number)
 
 
+@pytest.mark.gate
 async def test_without_the_option_all_logs_and_ids_stay_and_no_round(store, renew, clock):  # noqa: F811
     loop = looping()
     job = await store.queue(loop).add()
@@ -63,6 +65,7 @@ async def test_without_the_option_all_logs_and_ids_stay_and_no_round(store, rene
     assert not await job.send(A, 1, id="month 1")
 
 
+@pytest.mark.gate
 async def test_older_events_and_lines_go_and_readers_are_told(store, renew):
     loop = looping(keep_rounds=1)
     job = await store.queue(loop).add()
@@ -88,6 +91,7 @@ async def test_older_events_and_lines_go_and_readers_are_told(store, renew):
     assert [each.kind for each in await take(job.follow(), 2)] == ["status", "log"]
 
 
+@pytest.mark.gate
 async def test_no_clock_decides_which_lines_go(store, renew, clock):  # noqa: F811
     loop = looping(keep_rounds=2)
     job = await store.queue(loop).add()
@@ -98,6 +102,7 @@ async def test_no_clock_decides_which_lines_go(store, renew, clock):  # noqa: F8
     assert [each.message for each in await job.logs()] == ["charged 2", "charged 3"]
 
 
+@pytest.mark.gate
 async def test_a_message_id_goes_by_its_age_and_not_with_its_round(store, renew, clock):  # noqa: F811
     loop = looping(keep_rounds=0)
     job = await store.queue(loop).add()
@@ -111,6 +116,7 @@ async def test_a_message_id_goes_by_its_age_and_not_with_its_round(store, renew,
     assert await job.send(A, 1, id="month 1")
 
 
+@pytest.mark.gate
 async def test_a_loop_stops_growing(store, renew):
     async def size():
         return (await store.range(*prefix_range(("queue", "subscription", "of")), limit=1)).count
@@ -123,6 +129,7 @@ async def test_a_loop_stops_growing(store, renew):
     assert await size() == early
 
 
+@pytest.mark.gate
 async def test_a_lower_setting_deletes_the_rounds_beyond_it(store, renew):
     job = await store.queue(looping()).add()
     await renew(looping(keep_rounds=5), job, 1, 2, 3)

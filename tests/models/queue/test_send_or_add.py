@@ -25,6 +25,7 @@ def reader(read, during_last_step=None, **settings):
     return account
 
 
+@pytest.mark.gate
 async def test_it_adds_the_job_and_begins_it_again_when_it_is_done(store):
     read = []
     account = reader(read)
@@ -45,6 +46,7 @@ async def test_it_adds_the_job_and_begins_it_again_when_it_is_done(store):
     assert [each async for each in queue.jobs(labels={"b": "1"})] == []
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_added_first", [False, True])
 async def test_a_message_during_the_last_step_begins_a_round_with_the_sender_s_data(store, is_added_first):
     read, ended = [], []
@@ -64,6 +66,7 @@ async def test_a_message_during_the_last_step_begins_a_round_with_the_sender_s_d
     assert ended == [3]
 
 
+@pytest.mark.gate
 async def test_a_message_between_the_check_and_the_commit_is_read(store, monkeypatch):
     read, decide, late = [], mailbox._decide, [2]
     account = reader(read)
@@ -81,6 +84,7 @@ async def test_a_message_between_the_check_and_the_commit_is_read(store, monkeyp
     assert [message for _, _, message in read] == [1, 2]
 
 
+@pytest.mark.gate
 async def test_a_job_that_reads_nothing_is_dead_and_keeps_its_messages(store):
     calls = []
 
@@ -105,6 +109,7 @@ async def test_a_job_that_reads_nothing_is_dead_and_keeps_its_messages(store):
     assert read == [(1, "", 1)]
 
 
+@pytest.mark.gate
 async def test_a_topic_that_no_round_reads_does_not_loop_for_ever(store):
     @raftstate.job
     async def account(job: AsyncJobContext) -> None:
@@ -117,6 +122,7 @@ async def test_a_topic_that_no_round_reads_does_not_loop_for_ever(store):
     assert (job.status, job.round) == ("dead", 2)
 
 
+@pytest.mark.gate
 async def test_a_message_that_just_misses_a_timeout_is_read_by_the_next_round(store):
     read = []
 
@@ -149,6 +155,7 @@ async def test_a_cancelled_job_a_schedule_and_another_owner_are_refused(store):
             await queue.send_or_add(id, "a")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("settings", "is_new"), [({}, True), ({"keep_message_ids": DAY}, False)])
 async def test_a_done_job_is_kept_as_long_as_its_message_ids(store, settings, is_new):
     account = reader([], keep=0, **settings)
@@ -157,6 +164,7 @@ async def test_a_done_job_is_kept_as_long_as_its_message_ids(store, settings, is
     assert await store.queue(account).send_or_add("ann", A, 1, data="", message_id="m1") is is_new
 
 
+@pytest.mark.gate
 async def test_limits_hold_for_these_jobs_and_others_together(store):
     running, most = [], []
 
@@ -175,6 +183,7 @@ async def test_limits_hold_for_these_jobs_and_others_together(store):
     assert (most, (await queue.stats()).done) == ([1] * 12, 12)
 
 
+@pytest.mark.gate
 async def test_it_is_a_part_of_together(store):
     read = []
     account = reader(read)
@@ -188,6 +197,7 @@ async def test_it_is_a_part_of_together(store):
     assert [message for _, _, message in read] == [1, 2]
 
 
+@pytest.mark.gate
 async def test_senders_and_ends_meet(store):
     read = []
     account = reader(read)
@@ -212,6 +222,7 @@ async def test_a_cancelled_job_is_kept_as_long_as_its_message_ids(store):
     assert not await store.queue(account).send_or_add("ann", B, 1, data="", message_id="m1")
 
 
+@pytest.mark.gate
 async def test_a_message_for_a_wait_that_the_replay_leaves_out_stays_unread(store):
     @raftstate.job(name="account")
     async def deployed(job: AsyncJobContext, data: str) -> None:
@@ -226,6 +237,7 @@ async def test_a_message_for_a_wait_that_the_replay_leaves_out_stays_unread(stor
     assert (job.status, (await job.timeline())[-1].status) == ("dead", "unread")
 
 
+@pytest.mark.gate
 async def test_a_tidy_cancel_refuses_messages_and_begins_no_round(store):
     async def send_then_cancel() -> None:
         await queue.send_or_add("ann", A, 2, data="")
@@ -241,6 +253,7 @@ async def test_a_tidy_cancel_refuses_messages_and_begins_no_round(store):
     assert (job.status, job.round, (await job.timeline())[-1].result) == ("cancelled", 1, 2)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("by", "accepted", "read"),
     [("send", [False, True, True], [1, 2, 2]), ("send_or_add", [False, False, False], [1, 1])],
@@ -294,6 +307,7 @@ async def test_on_end_gets_a_dead_job_whose_commit_has_lost_its_reply(store, mon
     assert ended == ["dead"]
 
 
+@pytest.mark.gate
 async def test_a_job_of_add_is_watched_while_an_earlier_release_could_end_its_child(store):
     @raftstate.job
     async def child(job: AsyncJobContext) -> None:
@@ -326,6 +340,7 @@ async def test_upkeep_leaves_nothing_of_a_deleted_job(store):
     assert [name async for name in store.queues()] == []
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("rival", ["sleep", "child"])
 @pytest.mark.parametrize("by", ["send", "send_or_add"])
 async def test_a_message_that_came_first_wins_its_race_after_a_late_retry(store, clock, by, rival):  # noqa: F811
@@ -361,6 +376,7 @@ async def test_a_message_that_came_first_wins_its_race_after_a_late_retry(store,
     assert await job.result(0) == "in time"
 
 
+@pytest.mark.gate
 async def test_a_stray_message_on_another_topic_is_only_told(store, caplog):
     account = reader([])
     await store.queue(account).send_or_add("ann", A, 1, data="")
@@ -371,6 +387,7 @@ async def test_a_stray_message_on_another_topic_is_only_told(store, caplog):
     assert "messages that it has not read" in caplog.text
 
 
+@pytest.mark.gate
 async def test_a_key_has_one_turn_for_both_kinds_of_jobs(store):
     order = []
 

@@ -51,6 +51,7 @@ def test_a_wrong_retry_on_is_refused(retry_on: Any) -> None:
         Options.of(1, 1, None, (), retry_on)
 
 
+@pytest.mark.gate
 async def test_a_non_retryable_error_ends_the_step_and_the_job(store: raftstate.AsyncClient) -> None:
     queue, calls = store.queue("q", wait=0), []
 
@@ -65,6 +66,7 @@ async def test_a_non_retryable_error_ends_the_step_and_the_job(store: raftstate.
     assert (calls, job.tries) == ([1], 1)
 
 
+@pytest.mark.gate
 async def test_a_long_wait_frees_the_worker_and_the_attempts_still_end(store: raftstate.AsyncClient) -> None:
     queue, calls = store.queue("q", retries=1, wait=0), []
 
@@ -83,6 +85,7 @@ async def test_a_long_wait_frees_the_worker_and_the_attempts_still_end(store: ra
         await job.retry()
 
 
+@pytest.mark.gate
 async def test_a_step_s_timeout_has_its_own_class(queue: AsyncQueue) -> None:
     job = await queue.add()
     await settle(queue, lambda job: job.with_options(timeout=0.001).step("slow", asyncio.Event().wait))
@@ -90,6 +93,7 @@ async def test_a_step_s_timeout_has_its_own_class(queue: AsyncQueue) -> None:
         await job.result(0)
 
 
+@pytest.mark.gate
 async def test_a_non_retryable_error_counts_although_a_sibling_has_failed_first(
     store: raftstate.AsyncClient,
 ) -> None:
@@ -111,6 +115,7 @@ async def test_a_non_retryable_error_counts_although_a_sibling_has_failed_first(
     assert (calls, job.error) == ([1], "NonRetryableError: declined")
 
 
+@pytest.mark.gate
 async def test_any_number_of_steps_can_pause_at_once(queue: AsyncQueue) -> None:
     calls = []
 
@@ -128,6 +133,7 @@ async def test_any_number_of_steps_can_pause_at_once(queue: AsyncQueue) -> None:
     assert (await job.result(0), len(calls)) == (None, 66)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("ended_by", ["a stop", "a sibling"])
 async def test_the_next_try_keeps_to_the_wait_that_a_service_has_asked_for(
     store: raftstate.AsyncClient, ended_by: str
@@ -149,6 +155,7 @@ async def test_the_next_try_keeps_to_the_wait_that_a_service_has_asked_for(
     assert job.due_at - job.created_at >= DAY
 
 
+@pytest.mark.gate
 async def test_the_next_attempt_of_a_step_finds_its_inner_steps_done(queue: AsyncQueue) -> None:
     effects = []
 

@@ -122,6 +122,7 @@ async def test_a_workflow_keeps_a_result_that_has_met_an_outage(
     assert (charges, [step.name for step in await store.workflow("w").steps()]) == ([1], ["charge"])
 
 
+@pytest.mark.gate
 def test_a_thread_s_step_counts_if_it_returns_after_the_job_s_timeout(url: str) -> None:
     charges, has_failed = [], threading.Event()
 
@@ -139,6 +140,7 @@ def test_a_thread_s_step_counts_if_it_returns_after_the_job_s_timeout(url: str) 
     assert charges == [1]
 
 
+@pytest.mark.gate
 async def test_a_step_has_one_idempotency_key_and_shares_it_with_no_other(
     store: raftstate.AsyncClient,
 ) -> None:
@@ -222,6 +224,7 @@ async def test_a_step_that_outlasts_its_minute_is_cancelled_and_other_tasks_are_
     assert (await job.result(0), tasks[0].cancelled(), tasks[1].cancel()) == ("done", True, True)
 
 
+@pytest.mark.gate
 async def test_a_task_group_that_is_left_behind_finishes_its_step_and_goes_no_further(
     queue: AsyncQueue,
 ) -> None:
@@ -262,6 +265,7 @@ def leaves_a_step(job: Job) -> int:
     return os.getpid()
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 def test_a_child_process_finishes_its_steps_or_is_replaced(url: str) -> None:
     with raftstate.connect(url, timeout=60) as store:
@@ -301,6 +305,7 @@ def fail_in_jobs(
         monkeypatch.setattr(store, name, unreliable(getattr(store, name)))
 
 
+@pytest.mark.gate
 @pytest.mark.case(114)
 @pytest.mark.parametrize("loses", [False, True])
 async def test_no_handler_sees_an_outage_at_any_request(
@@ -356,6 +361,7 @@ async def charges_twice(job: AsyncJob) -> None:
     await asyncio.gather(job.step("charge a", int), job.step("charge b", int))
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 async def test_a_result_outlasts_a_child_process_that_is_killed_in_an_outage(
     store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch

@@ -20,6 +20,7 @@ from tests.models.queue.test_waits import DAY, fail, settle
 queue, clock = test_waits.queue, queues.clock
 
 
+@pytest.mark.gate
 async def test_a_stop_cuts_no_step_of_a_task_group_and_parks_none_behind_a_wait(queue: AsyncQueue) -> None:
     effects, has_begun = [], asyncio.Event()
 
@@ -49,6 +50,7 @@ async def test_a_stop_cuts_no_step_of_a_task_group_and_parks_none_behind_a_wait(
     assert (effects, len(await job.logs())) == (["slow", "inner", "later"], 1)
 
 
+@pytest.mark.gate
 async def test_a_stop_changes_neither_a_fallback_nor_a_retry(store: raftstate.AsyncClient) -> None:
     queue, effects = store.queue("q", retries=1, wait=0), []
 
@@ -73,6 +75,7 @@ async def test_a_stop_changes_neither_a_fallback_nor_a_retry(store: raftstate.As
     assert (effects, await job.result(0)) == (["charge", "report", "charge"], None)
 
 
+@pytest.mark.gate
 async def test_a_stop_in_the_handler_of_a_timeout_does_not_repeat_the_step(queue: AsyncQueue) -> None:
     effects = []
 
@@ -141,6 +144,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 def test_sigterm_stops_all_workers_of_a_process_between_their_steps(url: str, tmp_path: Path) -> None:
     (tmp_path / "pay.py").write_text(TWO_WORKERS)
@@ -158,6 +162,7 @@ def test_sigterm_stops_all_workers_of_a_process_between_their_steps(url: str, tm
         assert {(job.status, job.tries) for job in jobs} == {("waiting", 0)}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("order", [(1, 2), (2, 1), "at once"], ids=str)
 async def test_a_cancel_reaches_the_jobs_below_two_that_are_gone(
     store: raftstate.AsyncClient, queue: AsyncQueue, clock: queues.Clock, order: object

@@ -19,6 +19,7 @@ from tests.models.queue.test_waits import DAY, fail, settle, waits_of
 queue = test_waits.queue
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("first", [False, True])
 async def test_a_retried_parent_waits_for_its_retried_child(queue: AsyncQueue, first: bool) -> None:
     errors = [OSError("by chance")]
@@ -47,6 +48,7 @@ async def test_until_empty_ignores_the_group_of_a_job_that_waits_for_ever(queue:
     assert (await waits_of(holder), await waits_of(behind), behind.status) == (["word"], [], "waiting")
 
 
+@pytest.mark.gate
 async def test_a_tidy_cancel_passes_a_task_group(queue: AsyncQueue) -> None:
     async def run(job: AsyncJob) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -61,6 +63,7 @@ async def test_a_tidy_cancel_passes_a_task_group(queue: AsyncQueue) -> None:
     assert (job.status, job.error) == ("cancelled", None)
 
 
+@pytest.mark.gate
 async def test_cancel_all_wakes_no_parent(queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run(job: AsyncJob) -> None:
         await (job.receive("never") if job.parent else job.join("end", [await job.start("a", queue)]))
@@ -78,6 +81,7 @@ async def test_cancel_all_wakes_no_parent(queue: AsyncQueue, monkeypatch: pytest
     assert [each.status async for each in queue.jobs()] == ["cancelled"] * 2
 
 
+@pytest.mark.gate
 async def test_a_cancel_in_a_together_reaches_the_children(
     store: raftstate.AsyncClient, queue: AsyncQueue
 ) -> None:
@@ -98,6 +102,7 @@ class Name(str):
     """Like the strings of NumPy and Django."""
 
 
+@pytest.mark.gate
 async def test_names_may_be_of_a_subclass_of_str(queue: AsyncQueue) -> None:
     async def run(job: AsyncJob) -> object:
         if job.parent:
@@ -124,6 +129,7 @@ class Queues(str, Enum):  # noqa: UP042 - its `str` and its `name` differ from i
     ORDERS = "orders"
 
 
+@pytest.mark.gate
 async def test_an_enum_names_the_queues_of_a_parent_and_its_child(store: raftstate.AsyncClient) -> None:
     async def run(job: AsyncJob) -> object:
         return "child" if job.parent else await job.join("end", [await job.start("a", Queues.ORDERS)])
@@ -176,6 +182,7 @@ class ProblemsError(Exception):
         return len(self.args)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "error",
     [

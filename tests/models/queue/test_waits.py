@@ -45,6 +45,7 @@ def fail(error: Exception) -> None:
     raise error
 
 
+@pytest.mark.gate
 async def test_calls_are_known_by_name_whatever_their_order(queue: AsyncQueue) -> None:
     names = ["a", "b"]
 
@@ -65,6 +66,7 @@ async def test_calls_are_known_by_name_whatever_their_order(queue: AsyncQueue) -
     assert await job.result(0) == {"a": "A", "b": "B"}
 
 
+@pytest.mark.gate
 async def test_a_timeout_is_stored_and_a_later_message_goes_to_the_next_wait(queue: AsyncQueue) -> None:
     async def run(job: AsyncJob) -> object:
         with pytest.raises(raftstate.DeadlineError, match="no message 'word' in time"):
@@ -88,6 +90,7 @@ async def test_a_timeout_is_stored_and_a_later_message_goes_to_the_next_wait(que
     assert await job.result(0) == "late"
 
 
+@pytest.mark.gate
 async def test_the_first_child_stays_the_first(queue: AsyncQueue) -> None:
     winners = []
 
@@ -109,6 +112,7 @@ async def test_the_first_child_stays_the_first(queue: AsyncQueue) -> None:
     assert winners == ["b", "b"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("news", ["message", "child", "first child", "cancel"])
 async def test_no_wake_up_falls_between_looking_and_parking(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, news: str
@@ -136,6 +140,7 @@ async def test_no_wake_up_falls_between_looking_and_parking(
     assert job.status == {"message": "done", "cancel": "cancelled"}.get(news, "dead")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("door", ["cancelled", "deleted", "replaced", "lost", "expired"])
 async def test_every_end_of_a_child_reaches_its_parent(store: raftstate.AsyncClient, door: str) -> None:
     queue, below = store.queue("q"), store.queue("below", retries=0, keep=0)
@@ -167,6 +172,7 @@ async def test_every_end_of_a_child_reaches_its_parent(store: raftstate.AsyncCli
     assert door in str(await job.result(0))
 
 
+@pytest.mark.gate
 async def test_a_forget_takes_a_parent_with_its_children(
     store: raftstate.AsyncClient, queue: AsyncQueue
 ) -> None:
@@ -183,6 +189,7 @@ async def test_a_forget_takes_a_parent_with_its_children(
         assert {each._rows.elements(row.key)[0] for row in rows.kvs} <= {"workers"}
 
 
+@pytest.mark.gate
 async def test_parents_hold_no_worker_but_their_group(queue: AsyncQueue) -> None:
     async def run(job: AsyncJob) -> object:
         if job.parent:
@@ -202,6 +209,7 @@ async def test_parents_hold_no_worker_but_their_group(queue: AsyncQueue) -> None
     assert ended == ["a", "b", "parent", "next"]
 
 
+@pytest.mark.gate
 async def test_a_message_can_come_with_its_job_but_not_after_it(
     store: raftstate.AsyncClient, queue: AsyncQueue
 ) -> None:
@@ -225,6 +233,7 @@ async def test_a_message_can_come_with_its_job_but_not_after_it(
         await job.send("item")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("parks", [True, False])
 async def test_a_completed_wait_gives_the_retries_back(store: raftstate.AsyncClient, parks: bool) -> None:
     queue, tokens = store.queue("q", retries=1, wait=0), []
@@ -244,6 +253,7 @@ async def test_a_completed_wait_gives_the_retries_back(store: raftstate.AsyncCli
     assert (job.status, job.error, tokens) == ("dead", "KeyError: 'for good'", sorted(set(tokens)))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("finisher", ["the canceller", "upkeep"])
 async def test_a_cancel_goes_down_the_tree(
     store: raftstate.AsyncClient, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, finisher: str
@@ -267,6 +277,7 @@ async def test_a_cancel_goes_down_the_tree(
     assert not (await store.range(*queue._rows.span("cancelling"))).kvs
 
 
+@pytest.mark.gate
 async def test_a_repeated_tidy_cancel_reaches_the_jobs_that_an_interrupted_one_has_left(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -284,6 +295,7 @@ async def test_a_repeated_tidy_cancel_reaches_the_jobs_that_an_interrupted_one_h
     assert await ids(queue, status="delayed") == []
 
 
+@pytest.mark.gate
 async def test_a_tidy_cancel_raises_once_and_lets_steps_undo_the_work(queue: AsyncQueue) -> None:
     done = []
 
@@ -320,6 +332,7 @@ async def test_a_tidy_cancel_raises_once_and_lets_steps_undo_the_work(queue: Asy
     assert sorted([each.status async for each in queue.jobs()]) == ["cancelled"] * 3 + ["done"]
 
 
+@pytest.mark.gate
 async def test_a_suspension_passes_except_and_can_t_be_swallowed(queue: AsyncQueue) -> None:
     seen = []
 
@@ -351,6 +364,7 @@ async def test_a_suspension_passes_except_and_can_t_be_swallowed(queue: AsyncQue
     assert (await job.result(0), seen[4:]) == ("returned", ["finally", "after"])
 
 
+@pytest.mark.gate
 async def test_again_drops_the_history_and_keeps_unread_messages(
     store: raftstate.AsyncClient,
     queue: AsyncQueue,
@@ -373,6 +387,7 @@ async def test_again_drops_the_history_and_keeps_unread_messages(
     assert "loop with job.again()" in caplog.text
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("model", ["job", "workflow"])
 async def test_a_long_run_resumes_with_one_read(
     store: raftstate.AsyncClient, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, model: str
@@ -412,6 +427,7 @@ class DeclinedError(Exception):
         self.code = code
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("error", [KeyError("card"), DeclinedError(code=51), OSError(5, "no line")], ids=repr)
 async def test_a_caught_error_comes_back_the_same(queue: AsyncQueue, error: Exception) -> None:
     attempts, caught = [], []
@@ -572,6 +588,7 @@ async def test_bad_calls_say_what_is_wrong(store: raftstate.AsyncClient) -> None
     assert await job.result(0) == "fine"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("function", "how"),
     [

@@ -91,6 +91,7 @@ async def states(queue: AsyncQueue) -> dict[str, tuple[str, list[str], list[str]
     }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("processes", [None, 1])
 async def test_no_task_is_left_behind_a_wait(queue: AsyncQueue, processes: int | None) -> None:
     expected = {

@@ -65,6 +65,7 @@ async def test_a_job_that_fails_runs_again_keeps_its_steps_and_dies(store: rafts
     assert (await job.result(), job.tries, job.error) == (None, 1, None)
 
 
+@pytest.mark.gate
 async def test_a_retry_waits_twice_as_long_each_time(store: raftstate.AsyncClient, clock: Clock) -> None:
     queue = store.queue("q", wait=100)
     job = await queue.add()
@@ -177,6 +178,7 @@ async def test_the_jobs_of_a_worker_without_its_lease_go_on_or_die(
         assert (job.error, first.is_stopped) == ("its worker died, or lost its lease", True)
 
 
+@pytest.mark.gate
 async def test_jobs_are_done_once_although_answers_are_lost_and_the_store_is_out(
     store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -200,6 +202,7 @@ async def test_jobs_are_done_once_although_answers_are_lost_and_the_store_is_out
     assert {(await job.result(), job.tries) for job in jobs} == {(None, 1)}
 
 
+@pytest.mark.gate
 async def test_several_workers_share_the_jobs_and_take_over_from_a_busy_one(
     store: raftstate.AsyncClient,
 ) -> None:
@@ -214,6 +217,7 @@ async def test_several_workers_share_the_jobs_and_take_over_from_a_busy_one(
     assert sorted(ran) == list(range(40))
 
 
+@pytest.mark.gate
 def test_threads_run_jobs_and_one_that_hangs_is_left_behind(url: str) -> None:
     release, both = threading.Event(), threading.Barrier(2)
 
@@ -247,6 +251,7 @@ WORKERS = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", WORKERS)
 def test_sigterm_puts_the_job_back(url: str, tmp_path: Path, kind: str) -> None:

@@ -51,6 +51,7 @@ async def test_one_look_finds_all_delayed_jobs_that_are_due(
     assert [job.id for job in await JobFinder(queue._rows, 1).poll(4)] == ["urgent", "first"]
 
 
+@pytest.mark.gate
 async def test_the_next_job_begins_while_an_end_is_recorded_but_ends_do_not_pile_up(
     store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -113,6 +114,7 @@ def beside_another_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(finder_module, "TIMED_S", 3_600)
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("beside_another_worker")
 async def test_a_busy_worker_reads_the_queue_once_for_several_claims(
     store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
@@ -131,6 +133,7 @@ async def test_a_busy_worker_reads_the_queue_once_for_several_claims(
     assert reads[24] - reads[0] == 3
 
 
+@pytest.mark.gate
 @pytest.mark.case(110)
 @pytest.mark.usefixtures("beside_another_worker")
 @pytest.mark.parametrize("meanwhile", ["urgent", "cancel", "pause"])

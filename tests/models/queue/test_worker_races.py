@@ -78,6 +78,7 @@ async def test_a_claim_that_is_on_its_way_when_the_worker_ends_costs_no_try(
     assert (job.status, job.tries) == ("waiting", 0)
 
 
+@pytest.mark.gate
 async def test_a_worker_without_room_gives_back_a_job_whose_claim_came_late(
     store: raftstate.AsyncClient,
 ) -> None:
@@ -100,6 +101,7 @@ async def test_a_worker_without_room_gives_back_a_job_whose_claim_came_late(
         assert job.tries == 0
 
 
+@pytest.mark.gate
 async def test_a_worker_whose_lease_is_in_doubt_stops_groups_and_goes_on_under_a_new_one(
     store: raftstate.AsyncClient,
 ) -> None:
@@ -169,6 +171,7 @@ async def test_any_failure_costs_a_try(
     assert (job.status, job.error.partition(":")[0]) == ("dead", error)
 
 
+@pytest.mark.gate
 def test_a_task_in_which_a_signal_ends_the_program_loses_its_try_and_one_worker_logs_that(
     url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -217,6 +220,7 @@ async def test_data_that_can_t_be_read_fail_their_job_and_not_the_worker(
     assert "unknown to this version" in job.error
 
 
+@pytest.mark.gate
 async def test_a_long_log_is_deleted_in_portions(
     store: raftstate.AsyncClient, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

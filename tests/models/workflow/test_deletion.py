@@ -30,6 +30,7 @@ async def full_store(steps: int) -> MemoryStore:
     return store
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("events", [0, 2])
 @pytest.mark.parametrize("steps", [2, 12])
 async def test_a_delete_that_dies_at_any_request_leaves_nothing_half_alive(
@@ -60,6 +61,7 @@ async def test_a_delete_that_dies_at_any_request_leaves_nothing_half_alive(
     assert store.rows == {}
 
 
+@pytest.mark.gate
 async def test_events_that_came_after_an_interrupted_delete_stay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan, "DELETED_KEYS_MAX", 4)
     full = await full_store(steps=5)

@@ -35,6 +35,7 @@ async def test_events_are_stored_once_and_replayed_in_order() -> None:
         await workflow.events.append("paid", causation_id=7)  # type: ignore[arg-type]
 
 
+@pytest.mark.gate
 async def test_each_name_is_listed_once_however_many_keys_it_has() -> None:
     store = MemoryStore()
     for name, count in (("a", 1), ("b", 250), ("b" * 300, 130), ("c", 1), ("d", 1)):

@@ -38,6 +38,7 @@ def state_of(store: raftstate.Client, name: str = "w", id: str | None = None) ->
     return restored.state
 
 
+@pytest.mark.gate
 def test_large_checkpoints_are_restored_pruned_and_deleted(store: raftstate.Client) -> None:
     workflow = store.workflow("w")
     states = [LARGE[:1_500], LARGE * 2, LARGE * 2 + OTHER, LARGE * 2 + OTHER + b"!"]
@@ -54,6 +55,7 @@ def test_large_checkpoints_are_restored_pruned_and_deleted(store: raftstate.Clie
     assert store.range(prefix=pack(("workflow",))).kvs == ()
 
 
+@pytest.mark.gate
 def test_a_workflow_that_has_expired_leaves_no_pieces(
     store: raftstate.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -66,6 +68,7 @@ def test_a_workflow_that_has_expired_leaves_no_pieces(
     assert store.range().kvs == ()
 
 
+@pytest.mark.gate
 def test_a_fork_has_pieces_of_its_own(store: raftstate.Client) -> None:
     with store.workflow("w").claim(ttl=120) as run:
         assert run.step("load", bytes, OTHER) == OTHER
@@ -78,6 +81,7 @@ def test_a_fork_has_pieces_of_its_own(store: raftstate.Client) -> None:
         assert (state_of(store, "f"), run.step("load", bytes)) == (LARGE, OTHER)
 
 
+@pytest.mark.gate
 def test_a_restore_can_skip_damaged_checkpoints(
     store: raftstate.Client, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -94,6 +94,7 @@ async def test_a_repair_leaves_a_failed_workflow_failed(store: raftstate.AsyncCl
     assert (await outcomes(store), await listed(store, outcome="failed")) == (["failed"], ["w"])
 
 
+@pytest.mark.gate
 async def test_only_the_last_runs_are_kept(store: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recording, "RUNS_KEPT", 2)
     for _ in range(4):

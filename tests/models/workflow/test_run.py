@@ -194,6 +194,7 @@ async def test_the_error_for_a_lost_claim_tells_that_the_event_loop_stood_still(
                     await run.step("slow", block)
 
 
+@pytest.mark.gate
 def test_old_checkpoints_are_deleted_and_the_others_still_restore(store: raftstate.Client) -> None:
     workflow = store.workflow("w")
     states = [{"turns": list(range(1_000 + number))} for number in range(40)]

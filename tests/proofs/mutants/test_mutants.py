@@ -181,6 +181,7 @@ def test_the_last_line_counts_only_caught_mutants(tmp_path: Path, capsys: pytest
     assert capsys.readouterr().out.splitlines()[-1] == "1/1 caught"
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("product")
 def test_a_skipped_mutant_is_named_and_fails_nothing(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -190,6 +191,7 @@ def test_a_skipped_mutant_is_named_and_fails_nothing(
     assert capsys.readouterr().out.splitlines()[-1] == "1/1 caught, 1 skipped"
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("product")
 def test_a_dry_run_lists_every_mutant_that_does_not_fit(capsys: pytest.CaptureFixture[str]) -> None:
     assert runner.main(["--dry-run"]) == 1

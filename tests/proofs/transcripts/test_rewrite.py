@@ -84,6 +84,7 @@ def test_an_output_with_blank_lines_stands_between_doubled_separators(
     assert judge(path) is None
 
 
+@pytest.mark.gate
 def test_a_file_with_current_outputs_stays_unchanged(tmp_path: Path) -> None:
     for source in OURS.rglob("*.txt"):
         path = tmp_path / source.name

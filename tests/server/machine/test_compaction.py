@@ -134,6 +134,7 @@ def test_changes_are_deleted_in_order_after_each_window_of_the_walk(monkeypatch:
     assert left == [every, every[2:], every[3:], every[5:], every[7:], every[9:]]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("window", [1, 3, 7, 100])
 def test_after_a_crash_between_two_slices_only_the_walk_is_repeated(
     window: int, monkeypatch: pytest.MonkeyPatch
@@ -339,6 +340,7 @@ def copied(memory: MemoryTables, directory: Path) -> StateStore:
     return store
 
 
+@pytest.mark.gate
 def test_a_sweep_over_lmdb_leaves_the_same_rows_as_in_memory(tmp_path: Path) -> None:
     chronicle = Chronicle()
     for n, key in enumerate(AWKWARD_KEYS):

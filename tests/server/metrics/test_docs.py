@@ -21,6 +21,7 @@ ALERTS = (ROOT / "docs" / "alerts.yml").read_text("utf-8")
 OF_THE_PROCESS = {"process_start_time_seconds", "process_open_fds", "process_max_fds", "up"}
 
 
+@pytest.mark.gate
 def test_the_generated_pages_are_up_to_date() -> None:
     checked = subprocess.run(
         [sys.executable, "docs/generate.py", "--check"], cwd=ROOT, capture_output=True, text=True, check=False

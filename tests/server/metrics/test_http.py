@@ -115,6 +115,7 @@ async def test_a_client_that_disconnects_without_a_request_is_no_error(
     assert caplog.records == []
 
 
+@pytest.mark.gate
 async def test_a_client_that_does_not_read_the_answer_is_disconnected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

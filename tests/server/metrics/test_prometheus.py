@@ -38,6 +38,7 @@ def promtool(*arguments: str, told: str = "") -> None:
     assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
+@pytest.mark.gate
 def test_the_rules_are_well_formed() -> None:
     promtool("check", "rules", str(RULES))
 

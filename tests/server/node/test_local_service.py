@@ -398,6 +398,7 @@ def puts(*keys: str) -> CommandBatch:
     return batch
 
 
+@pytest.mark.gate
 async def test_while_a_thread_applies_entries_the_node_reports_the_state_before_them(rig: Rig) -> None:
     keys = [f"k/{number:05d}" for number in range(KEYS_ON_LOOP_MAX + 100)]
     for at in range(0, len(keys), 500):

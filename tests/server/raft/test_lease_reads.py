@@ -125,6 +125,7 @@ def test_an_old_leader_answers_a_read_by_its_lease_with_a_stale_index(
         read_at_the_old_leader(cluster, schedule)
 
 
+@pytest.mark.gate
 @pytest.mark.case(33)
 def test_the_product_confirms_reads_by_heartbeats_and_has_no_setting_for_anything_else() -> None:
     storage = StartStorage(stored(), ConfState(voters=(1, 2, 3)), 0, Snapshot)

@@ -220,6 +220,7 @@ COMMANDS = st.lists(
 )
 
 
+@pytest.mark.gate
 @settings(max_examples=200, deadline=None)
 @given(setup=st.frozensets(NODE_IDS, max_size=5), steps=CHANGES_BUT_OF_NODE_1, auto_leave=st.booleans())
 def test_changes_one_by_one_and_through_a_joint_configuration_end_the_same(
@@ -293,6 +294,7 @@ def conf_states(draw: st.DrawFn) -> ConfState:
     )
 
 
+@pytest.mark.gate
 @settings(max_examples=200, deadline=None)
 @given(conf_state=conf_states())
 def test_a_stored_configuration_is_restored_unchanged(conf_state: ConfState) -> None:

@@ -38,6 +38,7 @@ def dumb_vote_result(voters: frozenset[int], votes: Mapping[int, bool]) -> VoteR
     return VoteResult.PENDING if wins(missing=True) else VoteResult.LOST
 
 
+@pytest.mark.gate
 @settings(max_examples=300, deadline=None)
 @given(voters=VOTERS, acked=ACKED)
 def test_a_majority_commits_the_same_index_as_a_simple_count(

@@ -144,6 +144,7 @@ def test_the_tables_have_each_method_command_and_operation() -> None:
     assert tried == set(COMMANDS)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("name", "request_", "enough"), [case.values for case in CASES], ids=[c.id for c in CASES]
 )
@@ -184,6 +185,7 @@ async def test_the_request_of_a_stranger_is_not_even_read(guarded: Guarded) -> N
     assert guarded.server.meter.received_bytes > 8 << 20
 
 
+@pytest.mark.gate
 async def test_the_connection_of_a_refused_stranger_who_sends_much_is_not_reset(guarded: Guarded) -> None:
     """A reset could discard the refusal before the client has read it."""
     _, frames = await asyncio.get_running_loop().create_connection(

@@ -224,6 +224,7 @@ async def test_range_by_limit_keys_count_and_open_end(served: Served) -> None:
     assert alone == kv_pb2.RangeResponse(header=head, kvs=[a], count=1)
 
 
+@pytest.mark.gate
 async def test_a_range_too_large_for_a_default_client_is_truncated_and_says_so(served: Served) -> None:
     keys = [b"%02d" % number for number in range(5)]
     for key in keys:
@@ -254,6 +255,7 @@ async def test_the_next_page_may_start_behind_the_longest_key(served: Served) ->
     assert [kv.key for kv in page.kvs] == [b"l"]
 
 
+@pytest.mark.gate
 async def test_the_largest_value_can_be_written_and_read(served: Served) -> None:
     value = b"x" * (8 << 20)
     await put(served, b"large", value)

@@ -88,6 +88,7 @@ def test_the_table_has_every_method_of_the_contract_with_its_request() -> None:
     assert all(name == method.name for name, method in methods.items())
 
 
+@pytest.mark.gate
 def test_the_table_can_be_imported_without_the_modules_that_only_a_server_needs() -> None:
     program = "import sys, raftstate.server.rpc.methods; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)

@@ -81,6 +81,7 @@ async def test_reads_with_the_same_options_share_a_transaction_and_its_refusal(s
     assert (await exchange(stream, get(4)))[4].HasField("get")
 
 
+@pytest.mark.gate
 async def test_large_values_are_split_into_several_messages(served: Served) -> None:
     for number in range(4):
         await served.kv.Put(kv_pb2.PutRequest(key=b"%d" % number, value=bytes(2 << 20)))

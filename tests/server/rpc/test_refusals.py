@@ -128,6 +128,7 @@ async def test_an_error_of_the_node_has_one_status_and_a_true_outcome(
         assert written.text == f"it is so; outcome={told}, field=a.b"
 
 
+@pytest.mark.gate
 async def test_the_error_of_a_write_without_a_leader_says_what_the_node_knows(served: Served) -> None:
     detail: dict[str, object] = {
         "term": 7,

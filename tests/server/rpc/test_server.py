@@ -281,6 +281,7 @@ async def test_reflection_lists_the_services(served: Served) -> None:
     assert listed == {*PUBLIC, "grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"}
 
 
+@pytest.mark.gate
 async def test_every_method_that_reflection_lists_answers(served: Served) -> None:
     paths = []
     for listed in (await reflected(served.channel, list_services="")).list_services_response.service:

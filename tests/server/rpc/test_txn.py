@@ -227,6 +227,7 @@ async def test_an_operation_that_fails_undoes_its_transaction(
     assert served.node.revision == 3
 
 
+@pytest.mark.gate
 async def test_large_results_reach_a_client_with_a_higher_message_limit(served: Served) -> None:
     for key in (b"a", b"b"):
         await stored(served, key, bytes(4 << 20))
@@ -240,6 +241,7 @@ async def test_large_results_reach_a_client_with_a_higher_message_limit(served: 
     assert [len(each.range.kvs[0].value) for each in done.result.responses] == [4 << 20] * 2
 
 
+@pytest.mark.gate
 async def test_results_beyond_the_limit_of_a_command_are_refused(served: Served) -> None:
     for key in (b"a", b"b"):
         await stored(served, key, bytes(5 << 20))
@@ -277,6 +279,7 @@ async def test_the_error_of_each_kind_of_write_has_the_true_outcome(
         assert (told.status, told.error.outcome) == (status, outcome)
 
 
+@pytest.mark.gate
 async def test_a_write_over_the_limits_of_a_batch_is_refused_before_it_is_logged(served: Served) -> None:
     half = bytes(5 << 20)
     txn = txn_pb2.TxnCommand(success=[put(b"a", half), put(b"b", half)])

@@ -400,6 +400,7 @@ def large_news(count: int) -> list[WatchNews]:
     return [WatchNews(revision, 0, events=[((1,), [event])]) for revision in range(2, count + 2)]
 
 
+@pytest.mark.gate
 async def test_a_node_prepares_no_news_for_a_client_that_does_not_read(served: Served) -> None:
     stream, watches = await open_watch(served, create(1))
     for news in large_news(40):
@@ -412,6 +413,7 @@ async def test_a_node_prepares_no_news_for_a_client_that_does_not_read(served: S
         assert (await read(stream)).header.revision == revision
 
 
+@pytest.mark.gate
 async def test_garbage_from_a_client_that_does_not_read_ends_its_stream_after_the_present_message(
     served: Served,
 ) -> None:

@@ -98,6 +98,7 @@ def test_a_truncated_identity_is_noticed(tmp_path: Path) -> None:
             DataDirectory.open(tmp_path, MINE)
 
 
+@pytest.mark.gate
 def test_a_directory_in_use_is_refused_and_its_holder_named(tmp_path: Path) -> None:
     held = DataDirectory.create(tmp_path / "data", MINE)
     child = (
@@ -116,6 +117,7 @@ def test_a_directory_in_use_is_refused_and_its_holder_named(tmp_path: Path) -> N
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == ""
 
 
+@pytest.mark.gate
 def test_the_lock_is_released_when_its_process_dies(tmp_path: Path) -> None:
     child = (
         "import os, sys; from pathlib import Path\n"

@@ -10,6 +10,7 @@ from tests.system.replays.__main__ import play
 _SLOW = [pytest.mark.slow, pytest.mark.processes]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("store", "programs"),
     [

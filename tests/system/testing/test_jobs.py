@@ -19,6 +19,7 @@ raftstate_jobs, clock = testing.raftstate_jobs, queues.clock
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("approves", "result"), [(True, "a box with a book"), (False, "refunded")])
 def test_an_order_runs_to_its_end(
     raftstate_store: raftstate.Client, raftstate_jobs: JobDriver, approves: bool, result: str
@@ -31,6 +32,7 @@ def test_an_order_runs_to_its_end(
     assert job.result(timeout=0) == result
 
 
+@pytest.mark.gate
 def test_skipped_time_adds_up_and_keeps_the_order(
     raftstate_store: raftstate.Client, raftstate_jobs: JobDriver
 ) -> None:
@@ -48,6 +50,7 @@ def test_skipped_time_adds_up_and_keeps_the_order(
         assert woken == expected
 
 
+@pytest.mark.gate
 async def test_it_stops_at_a_wait_without_a_timeout(raftstate_url: str, raftstate_jobs: JobDriver) -> None:
     async def ask(job: AsyncJob) -> object:
         await job.sleep("a year", timedelta(days=365))
@@ -70,6 +73,7 @@ async def test_the_driver_says_which_queues_it_takes(raftstate_url: str, raftsta
             raftstate_jobs.run({store.queue("orders"): order})
 
 
+@pytest.mark.gate
 def test_a_rate_lets_jobs_begin_in_skipped_time(
     raftstate_store: raftstate.Client, raftstate_jobs: JobDriver
 ) -> None:
@@ -84,6 +88,7 @@ def test_a_rate_lets_jobs_begin_in_skipped_time(
         assert begun == expected
 
 
+@pytest.mark.gate
 def test_each_key_has_its_own_rate(raftstate_store: raftstate.Client, raftstate_jobs: JobDriver) -> None:
     queue, begun = raftstate_store.queue("q", rate_per_key=(1, HOUR), limit=1), []
     for key in ("ann", "ann", "ann", "bob"):
@@ -94,6 +99,7 @@ def test_each_key_has_its_own_rate(raftstate_store: raftstate.Client, raftstate_
         assert sorted(begun) == expected
 
 
+@pytest.mark.gate
 def test_time_also_passes_for_queues_that_a_run_leaves_out(
     raftstate_store: raftstate.Client, raftstate_jobs: JobDriver
 ) -> None:
@@ -108,6 +114,7 @@ def test_time_also_passes_for_queues_that_a_run_leaves_out(
     assert begun == [0, 1, 2, "delayed"]
 
 
+@pytest.mark.gate
 def test_a_paused_queue_stays_as_it_is(raftstate_store: raftstate.Client, raftstate_jobs: JobDriver) -> None:
     queue = raftstate_store.queue("q", rate=(1, HOUR))
     jobs = [queue.add(), queue.add(), queue.add(delay=DAY)]
@@ -116,6 +123,7 @@ def test_a_paused_queue_stays_as_it_is(raftstate_store: raftstate.Client, raftst
     assert [job.id for job in queue.jobs(status="done")] == [jobs[0].id]
 
 
+@pytest.mark.gate
 def test_retries_come_after_their_waits(raftstate_store: raftstate.Client, raftstate_jobs: JobDriver) -> None:
     queue = raftstate_store.queue("q", retries=2, wait=HOUR)
     job = queue.add()
@@ -125,6 +133,7 @@ def test_retries_come_after_their_waits(raftstate_store: raftstate.Client, rafts
         assert job.tries == tries
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("days", "second"), [(1.5, "timeout"), (0.5, "second sleep")])
 async def test_waits_at_once_end_in_their_true_order(
     raftstate_url: str, raftstate_jobs: JobDriver, days: float, second: str
@@ -151,6 +160,7 @@ async def test_waits_at_once_end_in_their_true_order(
         await job.result(timeout=0)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("first_wait", ["until a datetime", "for a duration"])
 def test_an_appointment_stays_where_it_is(
     raftstate_store: raftstate.Client, raftstate_jobs: JobDriver, first_wait: str
@@ -168,6 +178,7 @@ def test_an_appointment_stays_where_it_is(
         assert job.status == status
 
 
+@pytest.mark.gate
 def test_a_datetime_from_the_clock_counts_from_the_start_of_its_wait(
     raftstate_store: raftstate.Client, raftstate_jobs: JobDriver
 ) -> None:
@@ -195,6 +206,7 @@ def test_skipped_time_changes_no_stored_time(
     assert second.due_at <= datetime.now(UTC) + HOUR
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("clock")
 def test_a_frozen_clock_changes_nothing(raftstate_store: raftstate.Client, raftstate_jobs: JobDriver) -> None:
     queue = raftstate_store.queue("q", rate=(1, HOUR))

@@ -61,6 +61,7 @@ def serve(tmp_path: Path) -> Serve:
     return served
 
 
+@pytest.mark.gate
 async def test_all_clients_work_over_tls(serve: Serve, node: Path, authority: Authority) -> None:
     user = authority.issue("user")
     with serve(tls=str(node)) as address:
@@ -70,6 +71,7 @@ async def test_all_clients_work_over_tls(serve: Serve, node: Path, authority: Au
                 assert (await anext(aiter(events))).value == b"1"
 
 
+@pytest.mark.gate
 def test_an_intermediate_ca_may_be_the_only_one_that_is_trusted(serve: Serve, tmp_path: Path) -> None:
     """Another authority signed it, which neither side knows."""
     folder, key, other = tmp_path / "between", make_certificates._new_key(), make_certificates._new_key()
@@ -86,6 +88,7 @@ def test_an_intermediate_ca_may_be_the_only_one_that_is_trusted(serve: Serve, tm
         assert store.get("k").value == b"1"
 
 
+@pytest.mark.gate
 def test_certificates_can_be_given_in_the_url_and_in_the_environment(
     serve: Serve, node: Path, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -98,6 +101,7 @@ def test_certificates_can_be_given_in_the_url_and_in_the_environment(
             assert store.get("k").value == b"1"
 
 
+@pytest.mark.gate
 def test_a_client_needs_no_certificate_if_the_node_asks_for_none(
     serve: Serve, node: Path, authority: Authority
 ) -> None:
@@ -108,6 +112,7 @@ def test_a_client_needs_no_certificate_if_the_node_asks_for_none(
         store.put("k", b"1")
 
 
+@pytest.mark.gate
 def test_a_client_certificate_authenticates_the_user_with_its_name(
     serve: Serve, node: Path, authority: Authority, tmp_path: Path
 ) -> None:
@@ -127,6 +132,7 @@ def test_a_client_certificate_authenticates_the_user_with_its_name(
             store.get("jobs/1")
 
 
+@pytest.mark.gate
 def test_while_tls_is_optional_a_port_accepts_clients_with_and_without_it(
     serve: Serve, node: Path, authority: Authority
 ) -> None:
@@ -140,6 +146,7 @@ def test_while_tls_is_optional_a_port_accepts_clients_with_and_without_it(
         assert plain.get("k").value == b"1"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("optional", [True, False])
 def test_doctor_says_who_may_use_a_cluster(
     serve: Serve, node: Path, authority: Authority, tmp_path: Path, optional: bool
@@ -157,6 +164,7 @@ def test_doctor_says_who_may_use_a_cluster(
         assert findings(address)["users"] is Verdict.OK
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("optional", [True, False])
 async def test_the_log_has_the_client_s_address(
     serve: Serve, node: Path, optional: bool, caplog: pytest.LogCaptureFixture
@@ -175,6 +183,7 @@ async def test_the_log_has_the_client_s_address(
     assert re.search(r"\b127\.0\.0\.2:\d+", told)
 
 
+@pytest.mark.gate
 def test_a_client_with_wrong_certificates_gets_the_reason_at_once(
     serve: Serve, node: Path, authority: Authority, other_authority: Authority
 ) -> None:
@@ -207,6 +216,7 @@ class Expired(Certificates):
         return super().now()._replace(expires_s=0)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("kind", "told"),
     [(Certificates, "refuses the certificate in {}: issue one with the CA"), (Expired, "{} has expired")],
@@ -260,6 +270,7 @@ async def test_after_a_timeout_the_client_does_not_look_for_a_tls_problem(
     assert asked == []
 
 
+@pytest.mark.gate
 def test_a_node_uses_new_certificates_without_a_restart(
     serve: Serve, node: Path, other_authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -271,6 +282,7 @@ def test_a_node_uses_new_certificates_without_a_restart(
             store.put("k", b"1")
 
 
+@pytest.mark.gate
 def test_metrics_use_https_and_include_the_certificate_s_remaining_time(
     serve: Serve, node: Path, authority: Authority
 ) -> None:

@@ -20,6 +20,7 @@ def test_the_classes_of_an_sdk_come_back_and_make_the_same_requests(package, tmp
     assert Counter(outcome for _, outcome, _ in found)["same"] >= 4, found
 
 
+@pytest.mark.gate
 def test_no_change_of_a_class_changes_a_stored_value_and_allowed_ones_keep_it_readable():
     found = [*map(check_change, range(150))]
     assert [story for _, outcome, story in found if outcome == "different"] == []

@@ -42,6 +42,7 @@ def test_invalid_key_specs_are_refused(spec: str) -> None:
         Keys(spec)
 
 
+@pytest.mark.gate
 def test_figures_are_medians_with_their_spread_and_ratios() -> None:
     runs = {
         "raftstate": [

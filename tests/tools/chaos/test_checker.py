@@ -178,6 +178,7 @@ def as_operations(window: Window) -> list[Operation]:
     return granted + window.operations
 
 
+@pytest.mark.gate
 def test_windows_of_registers_are_illegal_and_minimal() -> None:
     rng = random.Random(11)
     shapes = [Shape("read", value) for value in (None, 1, 2, 3)]
@@ -205,6 +206,7 @@ def from_op(op: Op, values: list[object]) -> Operation:
     return msgspec.structs.replace(operation, invoke_order=op.invoke, end_order=op.end, outcome=outcome)
 
 
+@pytest.mark.gate
 def test_shrinking_never_makes_a_legal_history_illegal() -> None:
     kept = 0
     for seed in range(300):
@@ -251,6 +253,7 @@ def test_each_kind_of_illegal_list_is_explained(
     assert [operation.process for operation in window.operations] == shown
 
 
+@pytest.mark.gate
 def test_windows_of_lists_are_illegal_even_if_other_appends_happened_at_any_time() -> None:
     rng = random.Random(12)
     shapes = [Shape("read", list(order)) for order in all_lists([1, 2])] + [Shape("read", [1, 3, 1])]
@@ -344,6 +347,7 @@ def test_a_second_search_without_failed_cas_may_only_find_violations() -> None:
     assert decide(bad, Limits(31))[0] is Outcome.VIOLATION
 
 
+@pytest.mark.gate
 def test_repeated_values_that_never_overlap_need_no_search() -> None:
     shapes = [Shape("write", 1), READ, Shape("write", None), Shape("read", None)] * 50
     history = [at(shape, n % 3, 2 * n + 1, 2 * n + 2) for n, shape in enumerate(shapes)]
@@ -400,6 +404,7 @@ def test_a_stale_read_among_fifty_clients_is_found_and_shown(cas: float) -> None
     assert len(window.operations) + len(window.taken_for_granted) <= 6
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("model", ["register", "append"])
 def test_thousands_of_operations_take_a_fraction_of_a_second(model: str) -> None:
     history = Store(1, model, processes=10, keys=10, unknown=0.05, cas=0.1, failed=0.02).run(10_000)

@@ -85,6 +85,7 @@ def test_all_registers_with_four_operations(shapes: list[Shape]) -> None:
     assert_judged_alike(all_histories(shapes, 4))
 
 
+@pytest.mark.gate
 def test_all_lists_with_few_operations() -> None:
     assert_model_judged_alike("append", all_histories(LISTS + APPENDS, 2))
     assert_model_judged_alike("append", all_histories(LISTS + APPENDS, 3))
@@ -127,6 +128,7 @@ def test_random_registers_with_many_unknown_outcomes(failed: list[Shape]) -> Non
     assert_judged_alike(random_history(rng, shapes, rng.randint(7, 11), 4) for _ in range(5_000))
 
 
+@pytest.mark.gate
 def test_random_lists() -> None:
     rng = random.Random(7)
     shapes = [Shape("read", list(order)) for order in all_lists([1, 2, 3])]
@@ -141,6 +143,7 @@ COUNTER = [Shape("add", 1, outcome) for outcome in ("ok", "info", "fail")]
 COUNTER += [Shape("read", value) for value in (None, 1, 2, 3)]
 
 
+@pytest.mark.gate
 def test_all_counters_with_few_operations() -> None:
     assert_model_judged_alike("counter", all_histories(COUNTER, 2))
     assert_model_judged_alike("counter", all_histories(COUNTER, 3))
@@ -151,6 +154,7 @@ def test_all_counters_with_four_operations() -> None:
     assert_model_judged_alike("counter", all_histories(COUNTER[:2] + COUNTER[4:6], 4))
 
 
+@pytest.mark.gate
 def test_random_counters() -> None:
     rng = random.Random(9)
     shapes = [*COUNTER[:2] * 3, *COUNTER[3:]]
@@ -288,6 +292,7 @@ def older_list(rng: random.Random, value: list[int]) -> list[int]:
     return value[: rng.randrange(len(value))]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "damage",
     [dropped_element, doubled_element, swapped_elements, foreign_element, older_list],

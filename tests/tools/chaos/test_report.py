@@ -120,6 +120,7 @@ class Page(HTMLParser):
                 self.rows[-1][-1] += data
 
 
+@pytest.mark.gate
 def test_the_page_begins_with_the_faults_and_the_results() -> None:
     page = Page(page_of(one_cut()))
     assert page.text.startswith(
@@ -221,6 +222,7 @@ def test_the_summary_distinguishes_leaders_from_other_nodes() -> None:
     assert "The leader was cut off, a node was cut off and the network was split while" in page_of(run)
 
 
+@pytest.mark.gate
 def test_many_kinds_of_faults_are_counted_together() -> None:
     run = one_cut()
     run.fault_counts |= {"kill": {"installed": 2}, "pause": {"installed": 3, "skipped": 1}}

@@ -47,6 +47,7 @@ def chaos(*arguments: str, **environment: str) -> subprocess.CompletedProcess[st
 # -- plans
 
 
+@pytest.mark.gate
 def test_the_seed_determines_the_plan_and_plans_have_enough_faults() -> None:
     plans = [plan(seed, 57.6) for seed in range(200)]
     assert plans[7] == plan(7, 57.6)
@@ -113,6 +114,7 @@ def test_every_kind_of_fault_has_a_handler_and_is_documented() -> None:
     assert sorted(kind for row in rows[1:] for kind in row.split(", ")) == sorted(KINDS)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", ["lost-row", "odd-digest"])
 def test_a_damaged_state_is_noticed_and_rebuilt(kind: str) -> None:
     simulation = Simulation(2, 8.0, [Fault(2.0, kind, 1.0, 0.5, 0.5)])
@@ -132,6 +134,7 @@ def test_a_checkpoint_of_a_state_that_a_snapshot_has_replaced_does_not_count() -
     assert node.checkpoint is current
 
 
+@pytest.mark.gate
 def test_no_node_is_removed_while_another_one_is_away() -> None:
     simulation = Simulation(2, 8.0, [Fault(2.0, "remove-while-short", 1.0, 0.5, 0.5)])
     run = simulation.go()
@@ -140,6 +143,7 @@ def test_no_node_is_removed_while_another_one_is_away() -> None:
     assert simulation.operators.voters() == (1, 2, 3)
 
 
+@pytest.mark.gate
 def test_the_membership_can_change_right_after_an_election() -> None:
     simulation = Simulation(2, 8.0, [Fault(2.0, "change-at-election", 1.0, 0.5, 0.5)])
     run = simulation.go()
@@ -157,6 +161,7 @@ def test_a_node_that_lost_its_log_or_disk_is_replaced_even_if_answers_are_late(s
         assert "starts empty as incarnation 2" in told
 
 
+@pytest.mark.gate
 def test_two_candidates_in_one_term_get_one_vote_of_each_node() -> None:
     run = Simulation(2, 8.0, [Fault(at_s, "rivals", 1.0, 0.5, 0.5) for at_s in (2.0, 4.0, 6.0)]).go()
     assert run.violation == ""
@@ -230,6 +235,7 @@ def test_a_failing_plan_is_reduced_to_the_necessary_faults(monkeypatch: pytest.M
     assert "VIOLATION planted" in shortest.trace[-1]
 
 
+@pytest.mark.gate
 def test_reducing_a_plan_stops_after_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
     failing(monkeypatch)
     late = Fault(2.6, "transfer", 0.5, 0.9, 0.5)
@@ -239,6 +245,7 @@ def test_reducing_a_plan_stops_after_its_time(monkeypatch: pytest.MonkeyPatch) -
     assert shrink(failed, budget_s=50).faults == faults  # faults after the violation are always dropped
 
 
+@pytest.mark.gate
 def test_ctrl_c_while_a_plan_is_reduced_keeps_the_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     failing(monkeypatch)
     faults = [Fault(1.1, "pause", 0.5, 0.1, 0.5), Fault(2.5, "crash", 0.5, 0.9, 0.5)]
@@ -247,6 +254,7 @@ def test_ctrl_c_while_a_plan_is_reduced_keeps_the_violation(monkeypatch: pytest.
     assert shrink(failed).violation == failed.violation
 
 
+@pytest.mark.gate
 def test_a_plan_with_an_unknown_verdict_is_reduced_only_while_that_stays_unknown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -297,6 +305,7 @@ def test_a_plan_can_be_given_and_wrong_options_are_refused(tmp_path: Path) -> No
 # -- faults that the simulator must find
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("error", [Violation("planted", "in the midst of a turn"), InvariantError("planted")])
 def test_an_error_during_a_node_s_work_fails_the_run(
     monkeypatch: pytest.MonkeyPatch, error: BaseException
@@ -341,6 +350,7 @@ def test_a_lost_row_is_found_if_the_scrub_does_not_repair_it(monkeypatch: pytest
     assert run.violation.startswith("convergence: ")
 
 
+@pytest.mark.gate
 def test_repeated_writes_that_are_applied_twice_are_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

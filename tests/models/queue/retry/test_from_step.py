@@ -87,6 +87,7 @@ async def test_later_steps_run_again_with_new_keys_and_old_results_stay_visible(
     assert [len(set(keys)) for keys in effects.keys.values()] == [1, 2, 3]
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("order")
 @pytest.mark.parametrize(
     ("name", "again"),
@@ -119,6 +120,7 @@ async def test_siblings_stay(queue: AsyncQueue, name: str, again: str) -> None:
     assert effects.counts == {it: 3 if it in again else 1 for it in ("quick", "next", "slow", "last")}
 
 
+@pytest.mark.gate
 async def test_a_sibling_stays_whose_first_attempt_left_no_entry(queue: AsyncQueue) -> None:
     effects, seconds = Effects(), [0, 60]
 
@@ -137,6 +139,7 @@ async def test_a_sibling_stays_whose_first_attempt_left_no_entry(queue: AsyncQue
     assert (await job.retry_plan("quick")).kept == ("slow",)
 
 
+@pytest.mark.gate
 async def test_a_sibling_that_has_run_again_is_still_a_sibling(queue: AsyncQueue) -> None:
     effects = Effects()
 
@@ -152,6 +155,7 @@ async def test_a_sibling_that_has_run_again_is_still_a_sibling(queue: AsyncQueue
     assert effects.counts == {"a": 3, "b": 2, "last": 4}
 
 
+@pytest.mark.gate
 async def test_steps_of_a_release_without_a_timeline(queue: AsyncQueue) -> None:
     effects, names = Effects(), ["z", "m", "a" * 200]
 
@@ -169,6 +173,7 @@ async def test_steps_of_a_release_without_a_timeline(queue: AsyncQueue) -> None:
     assert ("step", "m", 1, True) in await events(job)
 
 
+@pytest.mark.gate
 async def test_old_results_belong_to_the_owner(sealed: raftstate.AsyncClient) -> None:
     async def run(job: AsyncJob) -> None:
         await job.step("draft", str, "secret")
@@ -185,6 +190,7 @@ async def test_old_results_belong_to_the_owner(sealed: raftstate.AsyncClient) ->
     assert [key for key in left if key[0] == "of"] == []
 
 
+@pytest.mark.gate
 async def test_nested_steps(queue: AsyncQueue) -> None:
     effects = Effects()
 
@@ -205,6 +211,7 @@ async def test_nested_steps(queue: AsyncQueue) -> None:
     assert effects.counts == {"a": 3, "b": 4, "x": 1, "y": 1, "z": 1, "last": 4}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("options", [{}, {"keep_errors": ValueError}, {"retries": 1, "suspend_after": 0}])
 async def test_a_step_that_has_only_failed_loses_its_error_and_its_handler(
     queue: AsyncQueue, options: dict[str, Any]
@@ -232,6 +239,7 @@ async def test_a_step_that_has_only_failed_loses_its_error_and_its_handler(
     assert (await job.result(0), effects.counts) == ([], {"reserve": 1, "release": 1})
 
 
+@pytest.mark.gate
 async def test_a_dropped_receive_waits_for_a_new_answer(queue: AsyncQueue) -> None:
     async def run(job: AsyncJob) -> object:
         first = await job.receive("first", topic="ok")
@@ -252,6 +260,7 @@ async def test_a_dropped_receive_waits_for_a_new_answer(queue: AsyncQueue) -> No
     assert {("message", "ok", True, True), ("message", "note", True, False)} < set(await events(job))
 
 
+@pytest.mark.gate
 async def test_dropped_children_are_cancelled_and_started_anew(queue: AsyncQueue) -> None:
     runs = Counter[str]()
 
@@ -351,6 +360,7 @@ async def test_a_late_result_does_not_come_back_into_a_drop(
     assert await job.result(0) == "new"
 
 
+@pytest.mark.gate
 async def test_jobs_are_retried_by_error_and_by_failed_step(queue: AsyncQueue) -> None:
     async def run(job: AsyncJob) -> None:
         if job.id != "bare":

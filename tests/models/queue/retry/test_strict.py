@@ -20,6 +20,7 @@ def queue(store: raftstate.AsyncClient) -> AsyncQueue:
     return store.queue("q", retries=0, wait=0, strict=True)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", ["step", "child", "gather"])
 async def test_a_renamed_call_does_not_run_again(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -51,6 +52,7 @@ async def test_a_renamed_call_does_not_run_again(
     assert (await job.result(0), effects) == (None, ["charge", "pay"])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("pause_s", [0, 0.2])
 async def test_a_branch_may_go_on_before_another_has_replayed(queue: AsyncQueue, pause_s: float) -> None:
     async def run(job: AsyncJob) -> None:
@@ -76,6 +78,7 @@ async def test_a_branch_may_go_on_before_another_has_replayed(queue: AsyncQueue,
     assert await job.result(0) is None
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("trouble", ["error", "timeout"])
 async def test_the_handler_of_an_earlier_try_may_be_left_out(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, trouble: str

@@ -26,6 +26,7 @@ class Flaky:
         return name
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("at_once", [None, 1, 3])
 async def test_map_keeps_the_order_and_its_limit(store, at_once):
     under_way, most = set(), []
@@ -49,6 +50,7 @@ async def test_map_keeps_the_order_and_its_limit(store, at_once):
     assert {each.owner async for each in store.queue(square).jobs()} == {"ann"}
 
 
+@pytest.mark.gate
 async def test_retry_runs_only_the_items_that_have_died(store):
     flaky = Flaky("b", "d")
 
@@ -69,6 +71,7 @@ async def test_retry_runs_only_the_items_that_have_died(store):
     assert (await job.result(0), flaky.calls) == (list("abcd"), Counter("abcdbd"))
 
 
+@pytest.mark.gate
 async def test_a_caught_error_of_a_child_comes_again_in_each_replay(store):
     flaky = Flaky("first")
 
@@ -113,6 +116,7 @@ async def two_tasks_down(job, flaky):
     await asyncio.gather(in_a_group(job, flaky), job.step("other", str))
 
 
+@pytest.mark.gate
 @pytest.mark.case(121)
 @pytest.mark.parametrize("ship", [directly, in_gather, in_a_group, awaited_later, two_tasks_down])
 @pytest.mark.parametrize("in_a_task", ["nothing", "the refund", "all"])
@@ -138,6 +142,7 @@ async def test_a_refund_is_never_followed_by_the_shipment(store, ship, in_a_task
     assert (await job.result(0), flaky.calls) == ("refunded", {"ship": 1, "refund": 1, "crash": 2})
 
 
+@pytest.mark.gate
 async def test_the_same_holds_for_a_plain_function(store):
     flaky = Flaky("ship", "crash")
 
@@ -152,6 +157,7 @@ async def test_the_same_holds_for_a_plain_function(store):
     assert (await job.result(0), flaky.calls["ship"]) == ("refundcrash", 1)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("form", ["a sibling goes on", "the function has not looked yet"])
 async def test_an_error_that_nobody_has_handled_is_retried(store, form):
     flaky = Flaky("ship")
@@ -176,6 +182,7 @@ async def test_an_error_that_nobody_has_handled_is_retried(store, form):
     assert (await job.result(0), flaky.calls) == (None, {"ship": 2, "other": 1})
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("form", ["plain", "async", "group"])
 async def test_except_exception_does_not_swallow_a_cancel(store, form):
     flaky = Flaky()
@@ -278,6 +285,7 @@ async def test_a_plain_function_dies_at_once_of_a_result_that_does_not_fit(store
     assert await job.failed_step() == "charge"
 
 
+@pytest.mark.gate
 async def test_a_handler_gets_the_refusals_that_steps_and_children_have_failed_with(store):
     def refuse() -> None:
         raise raftstate.InvalidArgumentError("no such card")
@@ -324,6 +332,7 @@ async def in_time(job, flaky):
     await asyncio.wait_for(directly(job, flaky), 600)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("ship", [directly, in_gather, in_a_group, in_time, two_tasks_down])
 @pytest.mark.parametrize("has_looked", [False, True])
 @pytest.mark.parametrize("pause_s", [0, 0.01])

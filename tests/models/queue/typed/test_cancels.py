@@ -12,6 +12,7 @@ from tests.models.queue.typed.running import DAY, A, B, finished, run
 from tests.models.queue.typed.test_calls import Flaky
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("form", ["call", "join", "first"])
 async def test_a_tidy_cancel_keeps_the_result_of_a_child_that_has_begun(store, form):
     ledger = []
@@ -47,6 +48,7 @@ async def test_a_tidy_cancel_keeps_the_result_of_a_child_that_has_begun(store, f
     assert (added.status, ledger) == ("cancelled", [999, -999])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_typed", [False, True])
 async def test_a_task_group_within_a_step_hides_no_cancel(store, is_typed):
     flaky = Flaky()
@@ -73,6 +75,7 @@ async def test_a_task_group_within_a_step_hides_no_cancel(store, is_typed):
     assert (added.status, flaky.calls) == ("cancelled", {"outer": 1, "refund": 1})
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("star", [False, True])
 async def test_the_worker_warns_if_a_task_group_hides_a_cancel(store, caplog, star):
     @raftstate.job
@@ -92,6 +95,7 @@ async def test_the_worker_warns_if_a_task_group_hides_a_cancel(store, caplog, st
     assert "may have undone" in (await job.retry_plan()).obstacles[0]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("form", ["call", "map", "join", "not handled"])
 async def test_the_retry_of_a_child_says_that_its_parent_has_handled_the_error(store, caplog, form):
     @raftstate.job(retries=0)
@@ -115,6 +119,7 @@ async def test_the_retry_of_a_child_says_that_its_parent_has_handled_the_error(s
     ] * 2
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("moment", ["before its try", "between its steps"])
 async def test_nothing_begins_below_a_cancel_that_is_still_on_its_way(store, monkeypatch, moment):
     flaky = Flaky()

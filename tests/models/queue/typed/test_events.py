@@ -37,6 +37,7 @@ async def finished_order(store, **options):
     return job
 
 
+@pytest.mark.gate
 async def test_one_stream_has_each_event_of_a_job_and_its_children_once(store):
     job = await finished_order(store)
     assert await told(job) == ORDER_TOLD
@@ -48,6 +49,7 @@ async def test_one_stream_has_each_event_of_a_job_and_its_children_once(store):
     ]
 
 
+@pytest.mark.gate
 async def test_a_browser_goes_on_from_any_event(store):
     job = await finished_order(store)
     sent = [text async for text in job.events().sse() if not text.startswith(":")]
@@ -64,6 +66,7 @@ async def test_a_browser_goes_on_from_any_event(store):
         job.events(after="nonsense")
 
 
+@pytest.mark.gate
 @pytest.mark.case(119)
 async def test_events_come_once_whatever_their_order_their_data_and_the_retries(store):
     names, failures = ["a", "b"], [ValueError()]
@@ -112,6 +115,7 @@ async def test_readers_drop_the_text_of_a_failed_attempt_and_see_the_next_one_gr
     assert (found, await job.result(0)) == (["reset", "try 1", "reset", "try 2", "!", "end"], "try 2!")
 
 
+@pytest.mark.gate
 async def test_tokens_share_commits(store):
     async def model() -> AsyncIterator[str]:
         for number in range(200):
@@ -130,6 +134,7 @@ async def test_tokens_share_commits(store):
     assert len(events) <= pauses + 2
 
 
+@pytest.mark.gate
 @pytest.mark.case(120)
 async def test_writers_in_several_processes_lose_no_event_and_repeat_none(store, url, monkeypatch):
     commit, lost = JobRows.commit, []
@@ -183,6 +188,7 @@ async def test_a_child_whose_parent_is_deleted_leaves_no_rows_there(store):
     assert not (await store.range(*job._rows.span("of"))).kvs
 
 
+@pytest.mark.gate
 async def test_forget_reaches_events(url):
     keys = raftstate.Keyring({"k": bytes(32)}.get, "k")
     async with raftstate.connect_async(url, keys=keys) as store:
@@ -194,12 +200,14 @@ async def test_forget_reaches_events(url):
         assert await told(job) == [("deleted", "", None)]
 
 
+@pytest.mark.gate
 async def test_a_plain_forget_reaches_events(store):
     job = await finished_order(store, owner="ann")
     await store.forget("ann", plain=True)
     assert not (await store.range(*job._rows.span("of"))).kvs
 
 
+@pytest.mark.gate
 async def test_a_stream_that_has_timed_out_adds_nothing_to_the_next_attempt(store):
     has_begun, has_begun_again, has_ended = threading.Event(), threading.Event(), threading.Event()
 

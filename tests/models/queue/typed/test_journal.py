@@ -49,6 +49,7 @@ async def test_results_come_back_in_their_order(store, depth, logs):
     assert orders == [["fast", "slow"]] * 2
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("first", [A, B], ids=["a", "b"])
 async def test_the_older_message_wins_a_race_and_the_loser_s_stays(store, first):
     @raftstate.job
@@ -65,6 +66,7 @@ async def test_the_older_message_wins_a_race_and_the_loser_s_stays(store, first)
     assert await job.result(0) == [1, 2]
 
 
+@pytest.mark.gate
 async def test_a_lost_answer_does_not_change_the_winner_of_a_race(store, monkeypatch):
     execute, lost = store._execute, []
 
@@ -90,6 +92,7 @@ async def test_a_lost_answer_does_not_change_the_winner_of_a_race(store, monkeyp
     assert (await added.result(0), lost) == (1, [True])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("form", ["by hand", "after an unstorable result"])
 async def test_unchanged_code_of_a_plain_job_is_not_blamed(store, form):
     async def function(job):
@@ -108,6 +111,7 @@ async def test_unchanged_code_of_a_plain_job_is_not_blamed(store, form):
     assert (await job.result(0), "changed" in await kinds_of(job)) == (None, False)
 
 
+@pytest.mark.gate
 async def test_a_slow_read_does_not_change_the_order(store, monkeypatch):
     monkeypatch.setattr(journal, "CALL_TIMEOUT_S", 0.01)
     flaky, get, orders, is_back = Flaky("fast"), store.get, [], asyncio.Event()
@@ -173,6 +177,7 @@ async def test_a_cancel_within_end_step_holds_up_no_other_call(store):
     assert await job.result(0) == 0
 
 
+@pytest.mark.gate
 async def test_a_wide_gather_fits_into_the_order(store):
     seen = []
 
@@ -194,6 +199,7 @@ async def test_a_wide_gather_fits_into_the_order(store):
 # ---- changed code
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("old", "new"),
     [("a b c", "a c"), ("a b c", "c b a"), ("a b c", "a d b c"), ("a bc", "a b c"), ("a bcd", "a bd")],
@@ -218,6 +224,7 @@ async def test_changed_code_goes_on_and_says_so_once(store, monkeypatch, old, ne
     assert (await job.result(0), set(flaky.calls.values()), len(changes)) == (None, {1}, 1)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("earlier", ["a race", "a handled error"])
 async def test_strict_refuses_a_renamed_step_after_one_without_a_result(store, earlier):
     flaky, names = Flaky("quote"), ["pay"]
@@ -242,6 +249,7 @@ async def test_strict_refuses_a_renamed_step_after_one_without_a_result(store, e
     assert (flaky.calls["charge"], "under 'pay'" in job.error) == (1, True)
 
 
+@pytest.mark.gate
 async def test_strict_lets_a_retry_leave_out_the_waits_of_a_handler(store):
     @raftstate.job(strict=True, retries=0)
     async def order(job: AsyncJobContext) -> None:
@@ -260,6 +268,7 @@ async def test_strict_lets_a_retry_leave_out_the_waits_of_a_handler(store):
     assert await job.result(0) is None
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("wait", ["receive", "sleep"])
 async def test_strict_refuses_a_renamed_wait(store, wait):
     names = ["approval"]
@@ -278,6 +287,7 @@ async def test_strict_refuses_a_renamed_wait(store, wait):
         await job.result(0)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "forms", [("step", "call"), ("call", "step"), ("step", "start"), ("step", "map")], ids=str
 )
@@ -308,6 +318,7 @@ async def test_a_step_and_a_child_share_their_name(store, forms):
 # ---- requests
 
 
+@pytest.mark.gate
 async def test_a_step_takes_one_request_and_a_replay_one_read(store, monkeypatch):
     monkeypatch.setattr(cancel, "FRESH_S", 600)
     requests, counts = [], []

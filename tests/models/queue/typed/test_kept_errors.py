@@ -17,6 +17,7 @@ from tests.models.queue.typed.running import DAY, finished, kinds_of, run
 from tests.models.queue.typed.test_calls import Flaky
 
 
+@pytest.mark.gate
 async def test_a_background_step_runs_again_without_costing_a_try(store):
     flaky = Flaky("render")
 
@@ -30,6 +31,7 @@ async def test_a_background_step_runs_again_without_costing_a_try(store):
     assert (await job.result(0), job.tries, flaky.calls["render"]) == ("render", 1, 2)
 
 
+@pytest.mark.gate
 async def test_collected_errors_all_get_their_retries(store, monkeypatch):
     monkeypatch.setattr(journal, "GAP_TIMEOUT_S", 0.02)
     flaky = Flaky(*"abcd")
@@ -48,6 +50,7 @@ async def test_collected_errors_all_get_their_retries(store, monkeypatch):
     assert (job.status, flaky.calls.total(), "changed" in await kinds_of(job)) == ("done", 10, False)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("refunds", [False, True])
 async def test_a_thread_of_a_pool_keeps_only_the_error_that_it_has_handled(store, refunds):
     flaky = Flaky("a", "b")
@@ -71,6 +74,7 @@ async def test_a_thread_of_a_pool_keeps_only_the_error_that_it_has_handled(store
     assert (job.status, flaky.calls.total()) == (("dead", 3) if refunds else ("done", 5))
 
 
+@pytest.mark.gate
 @pytest.mark.case(129)
 @pytest.mark.parametrize("retried_by", ["the step", "the job"])
 async def test_an_inner_refund_is_never_followed_by_the_shipment(store, caplog, retried_by):
@@ -93,6 +97,7 @@ async def test_an_inner_refund_is_never_followed_by_the_shipment(store, caplog, 
     assert (flaky.calls, "may have undone its work" in caplog.text) == ({"ship": 1, "refund": 1}, True)
 
 
+@pytest.mark.gate
 @pytest.mark.case(130)
 async def test_a_try_that_fails_before_it_repeats_a_refund_forgets_nothing(store):
     flaky = Flaky("ship")
@@ -110,6 +115,7 @@ async def test_a_try_that_fails_before_it_repeats_a_refund_forgets_nothing(store
     assert flaky.calls == {"ship": 1, "refund": 1}
 
 
+@pytest.mark.gate
 async def test_a_wait_gives_no_retries_back_to_a_step_that_still_fails(store):
     attempts, has_polled = [], asyncio.Event()
 
@@ -134,6 +140,7 @@ async def test_a_wait_gives_no_retries_back_to_a_step_that_still_fails(store):
     assert ((await finished(store, report)).status, len(attempts)) == ("dead", 3)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("form", ["to_thread", "a partial", "a plain function"])
 async def test_a_thread_that_has_timed_out_is_not_started_beside_itself(store, monkeypatch, form):
     charges, may_return = [], threading.Event()
@@ -225,6 +232,7 @@ async def test_the_attempts_of_a_step_may_make_different_inner_calls(store, monk
     assert (job.status, "changed" in await kinds_of(job)) == ("done", False)
 
 
+@pytest.mark.gate
 async def test_an_earlier_task_group_keeps_no_later_error(store):
     flaky = Flaky("quote", "render")
 

@@ -232,6 +232,7 @@ def test_a_function_without_its_context_is_refused():
             raftstate.job(function)
 
 
+@pytest.mark.gate
 async def test_odd_characters_reach_a_client_that_splits_lines(store):
     @raftstate.job
     def talking(job: raftstate.JobContext) -> str:

@@ -12,6 +12,7 @@ from tests.models.queue.typed.running import DAY, run, told
 from tests.models.queue.typed.test_events import ORDER_TOLD, finished_order
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("name", "first"), [("note", 0), ("pack[0]", 1), ("thanks", 3), ("approval", 5)])
 async def test_the_stream_tells_of_the_retry_and_has_later_events_again(store, name, first):
     job = await finished_order(store)
@@ -22,6 +23,7 @@ async def test_the_stream_tells_of_the_retry_and_has_later_events_again(store, n
     assert await told(job) == [*ORDER_TOLD[:-1], ("retried", "", {"from_step": name}), *ORDER_TOLD[first:]]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("name", "again"),
     [

@@ -23,6 +23,7 @@ class Request(pydantic.BaseModel):
 REQUESTS = raftstate.Topic("requests", Request)
 
 
+@pytest.mark.gate
 async def test_values_come_back_as_their_classes_in_the_first_run_and_in_a_replay(store):
     seen = []
 
@@ -57,6 +58,7 @@ async def test_wrong_data_and_messages_are_refused_before_they_are_stored(store)
     assert (await queue.stats()).waiting == 1
 
 
+@pytest.mark.gate
 async def test_a_class_gains_a_field_while_a_job_waits_and_an_older_worker_leaves_the_job_to_a_newer(store):
     @dataclass
     class Old:
@@ -259,6 +261,7 @@ async def test_a_plain_decorator_may_stand_between_a_definition_and_its_coroutin
     assert await job.result(0) == box_for("book")
 
 
+@pytest.mark.gate
 async def test_a_message_that_does_not_fit_tells_the_way_back(store):
     @raftstate.job(retries=0)
     async def ask(job: AsyncJobContext) -> bool:

@@ -17,6 +17,7 @@ from tests.models.queue.typed.shop import APPROVAL, Order
 from tests.models.queue.typed.test_events import ORDER_TOLD
 
 
+@pytest.mark.gate
 @pytest.mark.case(122)
 def test_queues_take_turns_on_one_thread(url):
     done = []
@@ -29,6 +30,7 @@ def test_queues_take_turns_on_one_thread(url):
     assert "".join(done) == "abc" * 5 + "a" * 25
 
 
+@pytest.mark.gate
 async def test_all_queues_together_keep_to_the_workers_size(store):
     under_way, most = set(), []
 
@@ -65,6 +67,7 @@ async def test_a_queue_that_is_held_back_holds_back_no_other(store):
     assert (await store.queue(rare).limits()).rate == (5, 1)
 
 
+@pytest.mark.gate
 async def test_a_worker_stores_a_schedule_and_removes_it_with_the_code(store):
     def nightly(job: JobContext, order: Order) -> None:
         pass
@@ -82,6 +85,7 @@ async def test_a_worker_stores_a_schedule_and_removes_it_with_the_code(store):
         await start("@daily")
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 @pytest.mark.parametrize("has_keys", [False, True])
 async def test_all_of_it_works_in_child_processes(url, tmp_path, has_keys):
@@ -129,6 +133,7 @@ def test_the_command_serves_all_that_a_module_has(url):
     assert "has no definition" in work("json").stderr
 
 
+@pytest.mark.gate
 def test_the_fixture_runs_coroutine_functions_for_a_plain_test(url):
     with raftstate.connect(url) as store:
         job = store.together(lambda t: t.queue(shop.order).add(Order(("book",))))

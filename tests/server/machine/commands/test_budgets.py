@@ -103,6 +103,7 @@ def test_ranges_of_the_past_that_read_too_much_are_refused_and_the_batch_goes_on
     )
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("past_deletes", [False, True])
 def test_a_range_of_the_past_counts_the_same_before_and_after_a_sweep(
     monkeypatch: pytest.MonkeyPatch, past_deletes: bool

@@ -382,6 +382,7 @@ def test_a_batch_keeps_its_unknown_fields_while_it_is_checked() -> None:
     assert find_unknown(message.commands[0]) == ("put", 31)
 
 
+@pytest.mark.gate
 def test_overlaps_are_found_as_by_a_comparison_of_every_pair() -> None:
     random = Random(1)
     keys = [b"a", b"b", b"c", b"d", b"e"]
@@ -423,6 +424,7 @@ def test_an_unknown_field_in_a_repeated_message_is_found() -> None:
     assert find_unknown(status) == ("members", 127)
 
 
+@pytest.mark.gate
 def test_the_transactions_of_a_batch_share_a_limit_of_operations() -> None:
     def transactions(count: int, operations: int) -> CommandBatch:
         command = Command()

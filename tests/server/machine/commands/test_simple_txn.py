@@ -91,6 +91,7 @@ def random_log(seed: int, entries: int) -> list[Entry]:
     return log
 
 
+@pytest.mark.gate
 @pytest.mark.case(105)
 @pytest.mark.parametrize("seed", range(2))
 def test_both_ways_give_the_same_rows_answers_and_digests(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,6 +125,7 @@ def test_a_compare_of_a_range_sees_the_writes_before_it_in_the_batch() -> None:
     assert [answers[serial].txn.succeeded for serial in (1, 3, 5)] == [True, False, True]
 
 
+@pytest.mark.gate
 @pytest.mark.case(109)
 def test_a_node_that_has_checked_the_batches_before_ends_like_any_other(
     monkeypatch: pytest.MonkeyPatch,
@@ -140,6 +142,7 @@ def test_a_node_that_has_checked_the_batches_before_ends_like_any_other(
     assert receiver.tables.dump() == other.tables.dump()
 
 
+@pytest.mark.gate
 def test_the_limits_of_a_simple_transaction_are_those_of_any_other() -> None:
     def is_simple(command: Command) -> bool:
         found = as_simple(command.txn) is not None

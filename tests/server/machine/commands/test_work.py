@@ -71,6 +71,7 @@ def test_a_pair_is_counted_with_all_that_its_encoding_adds(key_bytes: int, value
     assert len(msgspec.msgpack.encode(pair)) <= pair_bytes(pair)
 
 
+@pytest.mark.gate
 def test_the_second_of_two_range_deletes_with_large_pairs_is_not_run() -> None:
     rig = Rig()
     fill(rig, b"a", 9 * MIB)
@@ -82,6 +83,7 @@ def test_the_second_of_two_range_deletes_with_large_pairs_is_not_run() -> None:
     assert rig.tables.count(Table.INDEX) == 10
 
 
+@pytest.mark.gate
 def test_the_largest_answers_that_a_session_can_hold_fit_into_one_result() -> None:
     rig = Rig()
     sid = rig.register()
@@ -103,6 +105,7 @@ def test_the_largest_answers_that_a_session_can_hold_fit_into_one_result() -> No
     assert 20 * MIB < encoded_bytes(result) < RESULT_BYTES_MAX
 
 
+@pytest.mark.gate
 def test_many_tiny_pairs_are_counted_with_their_overhead() -> None:
     rig = Rig()
     keys = [b"%05d" % number for number in range(4_000)]

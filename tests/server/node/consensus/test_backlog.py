@@ -97,6 +97,7 @@ def test_a_write_waits_for_its_turn_at_a_follower_longer_than_it_would_for_a_lea
     assert {type(outcomes[0]) for outcomes in bulk} == {Executed}
 
 
+@pytest.mark.gate
 def test_while_a_lease_exists_large_writes_enter_the_log_one_at_a_time():
     cluster = SimCluster(3, 19)
     leader = cluster.elect()
@@ -119,6 +120,7 @@ def upload(size_bytes):
     return batch
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("trickle", [renewal(), puts(1)], ids=["renewals", "puts"])
 def test_a_large_write_does_not_wait_for_a_gap_between_small_ones(role, trickle, monkeypatch):

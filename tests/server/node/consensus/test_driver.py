@@ -316,6 +316,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
     assert run() == run()
 
 
+@pytest.mark.gate
 def test_a_new_leader_s_lease_clock_does_not_count_the_time_before_its_election() -> None:
     cluster = SimCluster(3, 2)
     lonely, second, third = cluster.nodes.values()

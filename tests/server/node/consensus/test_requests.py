@@ -140,6 +140,7 @@ def full_batch() -> pipeline_pb2.CommandBatch:
     return batch
 
 
+@pytest.mark.gate
 @pytest.mark.case(106)
 def test_in_overload_writes_wait_in_order_and_the_log_stays_close_to_the_state() -> None:
     cluster = SimCluster(3, 19)
@@ -243,6 +244,7 @@ def test_an_answer_to_a_request_from_before_a_restart_does_not_answer_a_new_requ
     assert not outcomes[0].applied_never
 
 
+@pytest.mark.gate
 def test_an_answered_request_releases_its_bytes() -> None:
     cluster = SimCluster(3, 17)
     leader = cluster.elect()

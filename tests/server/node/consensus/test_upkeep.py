@@ -109,6 +109,7 @@ def test_a_lease_ends_after_its_time_to_live_and_soon_after(seed: int, ttl_ms: i
     assert [Reader(node.tables).get(b"mine") for node in cluster.nodes.values()] == [None] * 3
 
 
+@pytest.mark.gate
 def test_a_lease_that_is_renewed_in_time_does_not_end() -> None:
     cluster = SimCluster(3, 1)
     leader = cluster.elect()
@@ -121,6 +122,7 @@ def test_a_lease_that_is_renewed_in_time_does_not_end() -> None:
     assert ended_ms(cluster) >= asked_ms + 1_000
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_renewed", [True, False])
 def test_in_overload_only_a_renewal_that_has_come_in_time_keeps_a_lease(is_renewed: bool) -> None:
     cluster = SimCluster(3, 1)
@@ -156,6 +158,7 @@ def test_a_jump_of_the_wall_clock_moves_no_lease(offset_s: int) -> None:
     assert asked_ms + TTL_MS <= ended <= asked_ms + TTL_MS + LATE_MS_MAX
 
 
+@pytest.mark.gate
 def test_many_due_leases_end_in_entries_of_bounded_size_and_each_ends_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -174,6 +177,7 @@ def test_many_due_leases_end_in_entries_of_bounded_size_and_each_ends_once(
     assert sorted(item.lease for items in endings for item in items) == list(ids)
 
 
+@pytest.mark.gate
 def test_leases_with_many_keys_end_in_separate_entries() -> None:
     cluster = SimCluster(1, 4)
     leader = cluster.elect()
@@ -449,6 +453,7 @@ def test_lease_stamps_are_sent_only_while_there_are_leases(monkeypatch: pytest.M
 # -- compaction by age
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("retention_s", [2, 10])
 def test_history_is_kept_for_its_retention_and_compacted_soon_after(retention_s: int) -> None:
     cluster = SimCluster(3, 10, retention_s=retention_s)

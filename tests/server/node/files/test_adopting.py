@@ -116,6 +116,7 @@ async def test_waiting_entries_that_an_adopted_state_already_holds_are_not_appli
         await rig.apply(rig.entry(rig.puts(["c"], b"v")), lazily=True)
 
 
+@pytest.mark.gate
 async def test_a_state_is_adopted_after_a_running_transaction_and_a_running_checkpoint(
     rig: Rig, tmp_path: Path
 ) -> None:
@@ -136,6 +137,7 @@ async def test_a_state_is_adopted_after_a_running_transaction_and_a_running_chec
     assert state_of(rig) == (prepared.metadata.index, prepared.metadata.index, 50)
 
 
+@pytest.mark.gate
 async def test_a_sweep_of_the_old_state_does_not_continue_in_the_new_one(rig: Rig, tmp_path: Path) -> None:
     await rig.overwrite(8)
     rig.events.needs_before = lambda _: True

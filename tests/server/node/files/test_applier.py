@@ -45,6 +45,7 @@ async def test_hurry_applies_lazy_entries_at_once(rig: Rig) -> None:
     assert (await pending)[0].index == 1
 
 
+@pytest.mark.gate
 async def test_a_long_range_delete_runs_on_a_thread_and_later_entries_wait_for_it(rig: Rig) -> None:
     keys = [f"k/{number:05d}" for number in range(KEYS_ON_LOOP_MAX + 500)]
     for at in range(0, len(keys), 500):
@@ -86,6 +87,7 @@ async def test_a_long_portion_that_began_on_the_loop_is_undone_on_a_thread(rig: 
     assert loaded == [False]
 
 
+@pytest.mark.gate
 async def test_the_log_is_cut_by_bytes_if_its_entries_are_large(rig: Rig) -> None:
     for number in range(12):
         await rig.apply(rig.entry(rig.puts([f"k{number}"], b"x" * (1 << 20))))
@@ -201,6 +203,7 @@ async def test_entries_that_meet_a_full_disk_are_applied_and_answered_once_when_
     await until_durable(rig, 3)
 
 
+@pytest.mark.gate
 @pytest.mark.case(52)
 async def test_a_transaction_on_a_thread_is_also_tried_again_after_a_full_disk(
     rig: Rig, monkeypatch: pytest.MonkeyPatch

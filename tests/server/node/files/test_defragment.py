@@ -125,6 +125,7 @@ def mostly_free(rig: Rig) -> None:
             rig.state.checkpoint(rig.machine.applied_index)
 
 
+@pytest.mark.gate
 async def test_the_file_shrinks_and_the_rows_are_the_same(rig: Rig) -> None:
     mostly_free(rig)
     before, free = rig.rows(), rig.defragmenter.free_bytes()
@@ -171,6 +172,7 @@ async def test_a_copy_keeps_the_index_up_to_which_data_is_erased(rig: Rig) -> No
     assert read_erased(rig.state.path) == 7
 
 
+@pytest.mark.gate
 async def test_open_readers_keep_the_old_generation(rig: Rig) -> None:
     mostly_free(rig)
     before = rig.rows()
@@ -248,6 +250,7 @@ async def test_damage_found_during_the_copy_is_reported_and_the_log_is_released(
     assert [path.name for path in rig.directory.glob("state-*")] == ["state-1"]
 
 
+@pytest.mark.gate
 async def test_a_stop_during_a_rewrite_leaves_the_old_files(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -271,6 +274,7 @@ async def test_a_stop_during_a_rewrite_leaves_the_old_files(
         rig.defragmenter.begin("defragment", rig.results.put_nowait)
 
 
+@pytest.mark.gate
 async def test_a_large_file_that_is_half_free_is_rewritten_automatically(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -292,6 +296,7 @@ async def test_a_large_file_that_is_half_free_is_rewritten_automatically(
         await each.close()
 
 
+@pytest.mark.gate
 async def test_a_failed_automatic_rewrite_is_not_repeated_at_once(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:

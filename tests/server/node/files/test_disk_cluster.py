@@ -57,6 +57,7 @@ def test_a_leader_whose_log_write_hangs_steps_down_if_it_can_t_hand_over() -> No
     cluster.run_until(lambda: other_leader(cluster, leader), seconds=3)
 
 
+@pytest.mark.gate
 @pytest.mark.case(68)
 def test_clients_are_served_while_one_disk_hangs_and_its_node_recovers() -> None:
     cluster = NoHandover(3, 22)

@@ -182,6 +182,7 @@ async def test_the_reader_slot_of_a_process_that_died_is_freed_by_a_later_check(
     assert process.pid not in {each.pid for each in node.state.readers()[0]}
 
 
+@pytest.mark.gate
 @pytest.mark.case(55)
 @pytest.mark.case(57)
 async def test_a_long_reader_of_another_process_is_reported_and_its_slot_is_freed_after_its_death(

@@ -106,6 +106,7 @@ async def rig(tmp_path: Path) -> AsyncIterator[RebuildRig]:
     assert rig.halts == []
 
 
+@pytest.mark.gate
 async def test_a_copy_is_brought_up_to_date_and_replaces_the_state(rig: RebuildRig) -> None:
     for number in range(50):
         await rig.put(f"before{number}")
@@ -253,6 +254,7 @@ async def test_a_copy_that_does_not_pass_the_check_is_refused(rig: RebuildRig) -
     assert not rig.rebuilder.is_under_way
 
 
+@pytest.mark.gate
 @pytest.mark.case(61)
 async def test_the_log_is_not_cut_while_a_copy_is_brought_up_to_date(rig: RebuildRig) -> None:
     await rig.put("a")
@@ -388,6 +390,7 @@ async def test_a_stop_after_a_copy_became_current_is_unclean_and_the_next_start_
     again.close(clean=False)
 
 
+@pytest.mark.gate
 async def test_a_stop_during_a_rebuild_discards_the_copy(rig: RebuildRig) -> None:
     await rig.put("a")
     prepared = rig.copy()

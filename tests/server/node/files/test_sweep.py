@@ -18,6 +18,7 @@ from tests.server.node.files.rig import Rig
 from tests.support.waiting import until_async
 
 
+@pytest.mark.gate
 async def test_old_changes_are_swept_in_slices_and_entries_are_applied_in_between(
     rig: Rig,
 ) -> None:
@@ -48,6 +49,7 @@ async def test_old_changes_are_swept_in_slices_and_entries_are_applied_in_betwee
         assert Reader(tables).range(b"k", b"l").count == 500
 
 
+@pytest.mark.gate
 async def test_a_sweep_that_a_stop_interrupted_goes_on_after_the_next_start_and_is_checkpointed(
     tmp_path: Path,
 ) -> None:
@@ -69,6 +71,7 @@ async def test_a_sweep_that_a_stop_interrupted_goes_on_after_the_next_start_and_
     assert second.halts == []
 
 
+@pytest.mark.gate
 async def test_the_end_of_a_sweep_is_logged_once(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "raftstate.node.files.sweep")
     await rig.overwrite(4)
@@ -138,6 +141,7 @@ async def test_no_history_is_swept_while_a_reader_needs_it(rig: Rig) -> None:
     assert rig.changes() == 500
 
 
+@pytest.mark.gate
 async def test_a_sweep_waits_for_a_transaction_on_a_thread(rig: Rig) -> None:
     await rig.overwrite(6)
     await rig.apply(*(rig.entry(rig.puts([f"d/{at}/{n}" for n in range(500)], b"v")) for at in range(5)))

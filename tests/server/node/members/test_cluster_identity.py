@@ -170,6 +170,7 @@ def test_an_older_release_stops_at_the_move_to_the_new_rules() -> None:
     ]
 
 
+@pytest.mark.gate
 def test_an_older_release_gets_no_state_that_it_would_misread() -> None:
     cluster = MemberCluster(3, 13)
     leader = cluster.elect()

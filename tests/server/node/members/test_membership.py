@@ -205,6 +205,7 @@ def test_a_wiped_node_comes_back_as_a_new_incarnation_and_votes_once_it_has_caug
     assert agree(cluster) == {"before": 30, "meanwhile": 30, "after": 5}
 
 
+@pytest.mark.gate
 @pytest.mark.case(19)
 @pytest.mark.case(19)
 def test_an_old_directory_that_is_started_by_mistake_does_not_replace_its_successor() -> None:
@@ -258,6 +259,7 @@ def test_a_replacement_that_is_asked_for_twice_is_made_once_if_the_incarnation_i
         assert (changed.already, record.incarnation) == (already, 2)
 
 
+@pytest.mark.gate
 @pytest.mark.case(21)
 def test_a_learner_far_behind_is_not_promoted_by_hand_or_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(change_rules, "PROMOTE_LAG_MAX", 5)
@@ -335,6 +337,7 @@ def test_while_a_change_is_under_way_another_waits_and_is_refused_if_it_takes_to
     assert cluster.time.now_ns - began_ns < 1_100 * MS
 
 
+@pytest.mark.gate
 @pytest.mark.case(15)
 def test_no_change_begins_before_the_leader_has_committed_an_entry_of_its_term() -> None:
     cluster = MemberCluster(3, 13)
@@ -439,6 +442,7 @@ def test_an_embedded_node_refuses_membership_changes() -> None:
     assert "raftstate serve --data DIR" in refused.fault.message
 
 
+@pytest.mark.gate
 @pytest.mark.case(23)
 def test_a_member_that_missed_a_change_learns_the_configuration_from_the_snapshot() -> None:
     cluster = MemberCluster(3, 20)

@@ -90,6 +90,7 @@ def test_encoded_bodies_are_decoded_unchanged() -> None:
     assert list(reader().feed(b"".join(encode(body) for body in BODIES))) == BODIES
 
 
+@pytest.mark.gate
 @given(st.lists(st.integers(1, 40), min_size=1, max_size=200))
 def test_bodies_are_decoded_however_the_stream_is_split(cuts: list[int]) -> None:
     stream = b"".join(encode(body) for body in BODIES)
@@ -101,6 +102,7 @@ def test_bodies_are_decoded_however_the_stream_is_split(cuts: list[int]) -> None
     assert got == BODIES
 
 
+@pytest.mark.gate
 @given(st.integers(0, 10_000), st.integers(1, 255))
 def test_a_changed_byte_gives_an_error_or_an_unfinished_frame_but_never_a_body(
     position: int, flip: int
@@ -111,6 +113,7 @@ def test_a_changed_byte_gives_an_error_or_an_unfinished_frame_but_never_a_body(
         assert list(reader().feed(bytes(stream))) == []
 
 
+@pytest.mark.gate
 @given(st.binary(min_size=16, max_size=200))
 def test_garbage_is_an_error(data: bytes) -> None:
     with pytest.raises(FrameError):

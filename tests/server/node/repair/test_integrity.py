@@ -133,6 +133,7 @@ def test_a_diverged_leader_serves_no_reads_hands_over_and_is_rebuilt(seed: int) 
     assert all(was_applied(outcomes) for outcomes in write_keys(cluster, 3, "after", via=leader.id))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", seeds(2, 5))
 def test_a_quarantined_node_leads_if_no_other_node_can_be_elected(seed: int) -> None:
     # The quarantined node has the longest log, so it votes for no other node. If it did not stand for
@@ -165,6 +166,7 @@ def test_a_quarantined_leader_does_not_return_the_result_of_a_write() -> None:
     assert (outcomes[0].fault.code, outcomes[0].applied_never) == (Code.UNKNOWN_OUTCOME, False)
 
 
+@pytest.mark.gate
 @pytest.mark.case(73)
 @pytest.mark.parametrize("seed", seeds(2, 3))
 def test_if_all_states_differ_every_node_raises_an_alarm_and_none_is_rebuilt(seed: int) -> None:
@@ -182,6 +184,7 @@ def test_if_all_states_differ_every_node_raises_an_alarm_and_none_is_rebuilt(see
     assert all(map(was_applied, write_keys(cluster, 3, "still")))
 
 
+@pytest.mark.gate
 def test_if_the_states_of_two_voters_differ_neither_is_rebuilt() -> None:
     cluster = SimCluster(2, 3)
     write_keys(cluster)
@@ -192,6 +195,7 @@ def test_if_the_states_of_two_voters_differ_neither_is_rebuilt() -> None:
     assert all("no majority" in "".join(node.driver.health.alarms) for node in cluster.nodes.values())
 
 
+@pytest.mark.gate
 def test_two_of_five_nodes_that_diverged_in_different_ways_are_both_rebuilt() -> None:
     cluster = SimCluster(5, 2)
     leader = cluster.elect()
@@ -269,6 +273,7 @@ def test_with_one_other_live_voter_a_damaged_state_is_rebuilt_from_it() -> None:
     assert value_at(bad, "k5") == b"new"
 
 
+@pytest.mark.gate
 def test_a_lagging_node_is_compared_at_old_indexes_and_does_not_count_as_diverged() -> None:
     cluster = SimCluster(3, 9)
     leader = cluster.elect()
@@ -285,6 +290,7 @@ def test_a_lagging_node_is_compared_at_old_indexes_and_does_not_count_as_diverge
     assert late.integrity.exchange.agreed_index > 0
 
 
+@pytest.mark.gate
 @pytest.mark.case(42)
 @pytest.mark.parametrize("seed", seeds(2, 5))
 def test_a_copy_arrives_over_a_network_that_loses_messages(seed: int) -> None:
@@ -307,6 +313,7 @@ def test_a_copy_arrives_over_a_network_that_loses_messages(seed: int) -> None:
     assert value_at(odd, "after3") == b"3"
 
 
+@pytest.mark.gate
 @pytest.mark.case(82)
 def test_a_copy_that_is_damaged_on_its_way_is_refused_and_another_one_is_requested() -> None:
     cluster, _, odd = written(3)
@@ -344,6 +351,7 @@ def diverged_node_with_a_cut_log(cluster: SimCluster) -> tuple[SimNode, int]:
     return odd, boundary
 
 
+@pytest.mark.gate
 @pytest.mark.case(84)
 def test_no_copy_is_offered_that_ends_before_the_log_of_the_requesting_node_begins() -> None:
     cluster = SimCluster(3, 5)
@@ -362,6 +370,7 @@ def test_no_copy_is_offered_that_ends_before_the_log_of_the_requesting_node_begi
     assert odd.rebuilds == 1
 
 
+@pytest.mark.gate
 @pytest.mark.case(84)
 def test_a_copy_that_is_older_than_requested_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = SimCluster(3, 5)
@@ -402,6 +411,7 @@ def test_a_copy_that_does_not_match_the_offer_or_the_request_is_refused() -> Non
         assert why in fetch._why_not(copy, offer)
 
 
+@pytest.mark.gate
 def test_a_copy_that_can_t_be_read_is_made_again(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, _, odd = written(6)
     read = SnapshotDisk.read
@@ -418,6 +428,7 @@ def test_a_copy_that_can_t_be_read_is_made_again(monkeypatch: pytest.MonkeyPatch
     cluster.run_until(lambda: odd.rebuilds and states_agree(cluster), 60)
 
 
+@pytest.mark.gate
 def test_after_many_failed_attempts_the_alarm_names_the_command_for_a_replacement() -> None:
     cluster, _, odd = written(4)
     for node in cluster.nodes.values():
@@ -451,6 +462,7 @@ def test_two_quarantined_nodes_take_writes_and_are_rebuilt_when_the_third_node_i
     assert [node.rebuilds for node in short] == [1, 1]
 
 
+@pytest.mark.gate
 def test_a_node_that_stops_discards_an_unfinished_copy(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the files of the copy would take room for long, because a node may start again in the same
     process."""

@@ -101,6 +101,7 @@ async def test_a_node_that_stops_does_not_wait_for_the_verification(
     log.close()
 
 
+@pytest.mark.gate
 async def test_the_verification_speeds_up_when_the_log_grows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,6 +21,7 @@ from raftstate.server.raft.types import ConfState, Entry, Message, MessageType, 
 from tests.server.node.snapshots.rig import healthy, steps_of_an_install, tamper_with_snapshots, write
 
 
+@pytest.mark.gate
 @pytest.mark.case(40)
 @pytest.mark.case(67)
 @pytest.mark.parametrize("seed", [6, pytest.param(7, marks=pytest.mark.slow)])

@@ -43,6 +43,7 @@ def test_a_follower_that_lacks_compacted_entries_gets_a_snapshot_and_then_the_lo
     assert isinstance(reads[0], int)
 
 
+@pytest.mark.gate
 @pytest.mark.case(45)
 @pytest.mark.parametrize("seed", seeds(2, 5))
 def test_the_log_is_kept_for_a_follower_that_installs_while_others_write(seed: int) -> None:
@@ -128,6 +129,7 @@ def test_a_snapshot_is_too_old_as_soon_as_a_cut_of_the_log_behind_it_begins() ->
         own.snapshot()
 
 
+@pytest.mark.gate
 def test_a_transfer_without_progress_is_abandoned_and_no_longer_holds_the_log() -> None:
     cluster, behind = cluster_with_one_behind(4)
     leader = cluster.elect()
@@ -219,6 +221,7 @@ def test_a_snapshot_refused_as_damaged_starts_a_scrub_only_if_its_transfer_had_b
         cluster.run_until(lambda old=transfer: sender._transfers.get(behind.id, old) is not old, 20)
 
 
+@pytest.mark.gate
 def test_a_follower_without_disk_space_raises_an_alarm_and_gets_the_snapshot_later() -> None:
     cluster, behind = cluster_with_one_behind(13)
     behind.start()
@@ -244,6 +247,7 @@ def test_a_quarantined_leader_offers_no_snapshot() -> None:
     healthy(cluster)
 
 
+@pytest.mark.gate
 def test_a_snapshot_file_is_removed_after_it_was_unused_for_a_while() -> None:
     cluster, behind = cluster_with_one_behind(15)
     leader = cluster.elect()

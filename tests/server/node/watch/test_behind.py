@@ -150,6 +150,7 @@ async def test_the_events_of_one_revision_may_be_delivered_in_parts_but_in_order
     assert first + drain(rig, stream)[1] == [(41, b"k%02d" % n, None) for n in range(1, 40)]
 
 
+@pytest.mark.gate
 async def test_all_streams_together_hold_a_limited_number_of_events_and_unread_streams_drop_theirs() -> None:
     rig = WatchRig(SMALL)
     silent = [rig.open() for _ in range(20)]

@@ -79,6 +79,7 @@ def test_intervals_that_lost_all_items_hold_nothing() -> None:
     assert not intervals._ranges.used
 
 
+@pytest.mark.gate
 def test_many_ranges_are_sorted_into_trees_a_few_times_each(monkeypatch: pytest.MonkeyPatch) -> None:
     built: list[int] = []
     build = _Tree.__init__

@@ -67,6 +67,7 @@ def test_every_acknowledged_write_survives_kill_9(tmp_path: Path, rounds: int) -
     assert checked > 100
 
 
+@pytest.mark.gate
 @pytest.mark.case(47)
 @pytest.mark.parametrize("rounds", [60, pytest.param(1000, marks=pytest.mark.prove)])
 def test_a_power_cut_within_a_commit_leaves_the_previous_commit_or_this_one(

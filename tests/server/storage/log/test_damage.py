@@ -194,6 +194,7 @@ def test_a_flip_of_a_records_key_or_size_is_damage_of_the_tree(
         assert not isinstance(raised.value, Damaged)
 
 
+@pytest.mark.gate
 def test_a_flip_in_any_key_of_a_tree_of_many_pages_is_noticed_without_reading_records(tmp_path: Path) -> None:
     path = tmp_path / "log"
     closed_log(path, [entry(i, data=b"%d" % i * 400) for i in range(1, 400)], HardState(1, 1, 399))
@@ -335,6 +336,7 @@ def test_every_flipped_bit_of_the_meta_pages_is_noticed_or_harmless(tmp_path: Pa
     assert missed - last_page - mended <= {(slot, offset) for slot in (0, 1) for offset in meaningless}
 
 
+@pytest.mark.gate
 @pytest.mark.case(50)
 @pytest.mark.parametrize("verify_after", [0, 70, 1_000])
 @pytest.mark.parametrize("flips", [120, pytest.param(10_000, marks=pytest.mark.prove)])
@@ -389,6 +391,7 @@ def test_a_flipped_bit_never_takes_the_log_back_by_one_commit(tmp_path: Path, ha
         reopen(path)
 
 
+@pytest.mark.gate
 def test_a_page_whose_last_write_was_lost_is_noticed_where_the_log_ends(tmp_path: Path) -> None:
     """Such a page has records that a conflict has replaced, and their checksums are valid."""
     path = tmp_path / "log"

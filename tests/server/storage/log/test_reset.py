@@ -181,6 +181,7 @@ def test_a_log_takes_no_writes_after_a_failed_reset(tmp_path: Path, monkeypatch:
     log.close()
 
 
+@pytest.mark.gate
 def test_a_large_log_is_reset_in_one_transaction_and_its_pages_are_used_again(tmp_path: Path) -> None:
     log = new_log(tmp_path / "log")
     random = Random(1)

@@ -175,6 +175,7 @@ def test_a_log_whose_new_files_may_not_be_durable_takes_no_more_writes(
     log.close()
 
 
+@pytest.mark.gate
 def test_reads_on_another_thread_go_on_during_a_rewrite(tmp_path: Path) -> None:
     cut_log(tmp_path / "log").close()
     log = reopen(tmp_path / "log", window_bytes=1)

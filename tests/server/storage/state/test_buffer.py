@@ -75,6 +75,7 @@ def compare(tables: ReadTransaction | WriteTransaction, model: Model, random: Ra
             assert tables.count_between(table, start, end) == len(within)
 
 
+@pytest.mark.gate
 @pytest.mark.case(101)
 @pytest.mark.parametrize("rows_max", [10, ROWS_MAX])
 def test_old_and_new_readers_see_their_commit_through_aborts_and_flushes(
@@ -266,6 +267,7 @@ def test_a_reader_that_is_overtaken_while_it_begins_sees_one_state(
         assert both(tables) == ((b"3", b"3") if commits_first else (b"1", b"1"))
 
 
+@pytest.mark.gate
 def test_readers_on_other_threads_see_one_state(state: StateStore) -> None:
     seen: set[tuple[bytes | None, bytes | None]] = set()
     done = threading.Event()

@@ -127,6 +127,7 @@ def test_no_transaction_before_the_checkpoint_of_the_start(
     store.close(clean=False)
 
 
+@pytest.mark.gate
 @pytest.mark.case(77)
 @pytest.mark.parametrize("restart", [False, True])
 def test_no_page_of_a_checkpoint_is_written_to_before_the_next_one_is_durable(

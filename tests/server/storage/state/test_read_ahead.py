@@ -17,6 +17,7 @@ from tests.server.storage.snapshot_helpers import new_state, no_pause, snapshot_
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 
 
+@pytest.mark.gate
 def test_a_snapshot_after_a_reboot_does_not_wait_for_each_page(tmp_path: Path) -> None:
     store = new_state(tmp_path, [])
     with store.write() as tables:

@@ -66,6 +66,7 @@ def test_a_snapshot_has_the_state_of_its_transaction_despite_later_writes(
     prepared.discard()
 
 
+@pytest.mark.gate
 def test_writing_a_snapshot_pauses_after_each_block(tmp_path: Path) -> None:
     large = new_state(tmp_path / "large", [])
     apply_all(large, [entry(n, batch(put(1, b"k%d" % n, b"v" * 900_000))) for n in range(1, 20)])
@@ -243,6 +244,7 @@ def test_an_error_of_the_check_is_raised_and_no_checkpoint_is_written(
 # -- disks
 
 
+@pytest.mark.gate
 def test_a_map_that_is_too_small_fails_the_build_and_not_the_state(tmp_path: Path) -> None:
     large = new_state(tmp_path / "large", [])
     values = (entry(n, batch(put(1, b"k%d" % n, b"v" * 900_000))) for n in range(1, 40))

@@ -146,6 +146,7 @@ def test_any_change_of_the_bytes_raises_a_data_loss_error(data: st.DataObject) -
         parse(bytes(damaged), data.draw(st.sampled_from([1 << 20, 50])))
 
 
+@pytest.mark.gate
 @given(st.permutations(range(len(PIECES))))
 @settings(max_examples=60, deadline=None)
 @pytest.mark.case(42)
@@ -311,6 +312,7 @@ def test_a_later_meta_with_more_fields_is_read() -> None:
     assert parse(forger.raw(head) + forger.raw(encoded) + forger.end())[0].index == 2
 
 
+@pytest.mark.gate
 def test_a_row_of_the_largest_size_is_a_block_of_its_own() -> None:
     large = Random(2).randbytes(22 << 20)
     blocks = [Block(Table.HOT, [(b"A", large)])]

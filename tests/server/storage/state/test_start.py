@@ -343,6 +343,7 @@ def open_and_close(directory: Path) -> None:
     StateStore.open(directory).close(clean=False)
 
 
+@pytest.mark.gate
 def test_a_creation_can_be_repeated_after_a_crash_at_any_step(tmp_path: Path) -> None:
     def create(directory: Path) -> None:
         StateStore.create(directory, MAP_BYTES).close(clean=False)
@@ -359,11 +360,13 @@ def test_a_creation_can_be_repeated_after_a_crash_at_any_step(tmp_path: Path) ->
     assert crash_at_every_step(tmp_path, lambda directory: None, create, check) > 20
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("prepare", [stopped_uncleanly, stopped_cleanly, stopped_after_eio])
 def test_crash_at_any_step_of_a_start_loses_nothing(tmp_path: Path, prepare: Callable[[Path], None]) -> None:
     assert crash_at_every_step(tmp_path, prepare, open_and_close, assert_opens_exactly) >= 8
 
 
+@pytest.mark.gate
 def test_crash_at_any_step_of_a_checkpoint_and_a_clean_stop_loses_nothing(tmp_path: Path) -> None:
     later = CHECKPOINTED | {Table.HOT: {b"meta": b"11"}}
 

@@ -161,6 +161,7 @@ def test_the_same_pid_in_another_pid_namespace_is_named_as_the_cause(tmp_path: P
     assert "a process with this pid in another pid namespace" in failure.message
 
 
+@pytest.mark.gate
 @pytest.mark.case(57)
 def test_overwriting_with_checkpoints_keeps_the_file_bounded(state: StateStore) -> None:
     for index in range(1, 200):
@@ -291,6 +292,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.gate
 @pytest.mark.case(77)
 def test_a_reader_table_that_is_wiped_within_a_transaction_prevents_its_commit(tmp_path: Path) -> None:
     # This runs in a process of its own. The wipe also clears LMDB's write lock while a thread holds it, and
