@@ -142,6 +142,7 @@ def test_an_owner_s_jobs_come_back_over_changed_and_deleted_ones(site: Site) -> 
         check_going_on(store, ANN)
 
 
+@pytest.mark.slow
 @gate
 @WITH_AND_WITHOUT_KEYS
 def test_single_jobs_come_back(site: Site) -> None:
@@ -156,6 +157,7 @@ def test_single_jobs_come_back(site: Site) -> None:
     site.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("site", "engine"),
     [
@@ -202,6 +204,7 @@ def test_an_import_has_all(site: Site, target_has_keys: bool, monkeypatch: pytes
     assert ("target.db" in site.files_with_labels()) != target_has_keys
 
 
+@pytest.mark.slow
 @gate
 @WITH_AND_WITHOUT_KEYS
 def test_an_import_replaces_jobs_with_other_labels(site: Site) -> None:
@@ -253,6 +256,7 @@ def test_a_move_to_encryption_keeps_all_and_leaves_no_label(site: Site) -> None:
     site.check(owners=(ANN,))
 
 
+@pytest.mark.slow
 @gate
 def test_a_search_finds_all_at_each_point_of_a_move(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     async def search_and_prepare(mover: Mover, row: raftstate.KeyValue, is_clear: bool) -> Any:
@@ -275,6 +279,7 @@ def test_a_search_finds_all_at_each_point_of_a_move(site: Site, monkeypatch: pyt
     assert any(0 < count < len(in_clear) for count in left), "no search has come halfway"
 
 
+@pytest.mark.slow
 @gate
 def test_jobs_go_on_during_a_move_and_leave_no_label(site: Site) -> None:
     site.use_keys(MASTER)
@@ -319,6 +324,7 @@ def test_forget_leaves_no_row(site: Site, request: pytest.FixtureRequest) -> Non
 # ---- recover
 
 
+@pytest.mark.slow
 @gate
 @WITH_AND_WITHOUT_KEYS
 def test_recover_rebuilds_the_lists_of_labels_and_of_hidden_jobs(site: Site) -> None:
@@ -344,6 +350,7 @@ def test_recover_takes_a_lost_job_out_of_the_searches(site: Site) -> None:
         check_going_on(store, ANN)
 
 
+@pytest.mark.slow
 @gate
 def test_a_job_that_recover_has_stopped_reads_its_messages_after_a_retry(site: Site) -> None:
     damage_rows(site.file, "queue", "webhook", "of", "ann unread", "message id", "first")

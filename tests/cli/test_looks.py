@@ -47,6 +47,7 @@ def test_a_look_writes_no_key(run, has_keys):
         assert run("queue", "list", "--url", "embedded:state").code == 0
 
 
+@pytest.mark.slow
 def test_a_look_makes_no_folder(run, tmp_path):
     for look in [*LOOKS, "backup place"]:
         done = run(*shlex.split(look), "--url", "embedded:state")
@@ -67,6 +68,7 @@ def test_a_look_makes_no_schema(run, postgres):
     assert postgres.sql("select from pg_namespace where nspname = %s", url.rpartition("=")[2]) == []
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_watch_waits_for_the_store_and_misses_nothing(tmp_path):
     command = [sys.executable, "-m", "raftstate", "watch", "k", "--count", "1", "--url", "embedded:state"]

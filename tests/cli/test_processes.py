@@ -106,6 +106,7 @@ def test_all_nodes_end_if_dev_is_killed(tmp_path: Path) -> None:
         assert_ends([node["pid"] for node in first["nodes"]])
 
 
+@pytest.mark.slow
 def test_dev_prints_code_and_commands_that_can_be_pasted(tmp_path: Path) -> None:
     process = subprocess.Popen(
         [*COMMAND, "dev", "--nodes", "1", "--port", "0", "--data", str(tmp_path / "d")],
@@ -143,6 +144,7 @@ def test_dev_refuses_to_start_a_node_that_lost_its_data(tmp_path: Path) -> None:
     assert b"Traceback" not in again.stderr
 
 
+@pytest.mark.slow
 def test_serve_resumes_the_node_of_its_directory(tmp_path: Path) -> None:
     folder = tmp_path / "node"
     # Avoid the default ports, which another process may use.
@@ -164,6 +166,7 @@ def test_serve_resumes_the_node_of_its_directory(tmp_path: Path) -> None:
         assert process.wait(30) == 0
 
 
+@pytest.mark.slow
 def test_serve_reports_a_wrong_setting_without_a_traceback(tmp_path: Path) -> None:
     (tmp_path / "node.toml").write_text("speed = 1\n")
     refused = command("serve", "--config", str(tmp_path / "node.toml"))
@@ -249,6 +252,7 @@ def serving(folder: Path, *options: str, **environment: str) -> Iterator[tuple[d
             log.append(process.communicate()[1])
 
 
+@pytest.mark.slow
 def test_a_new_cluster_is_logged_and_keeps_its_addresses_after_a_restart(
     tmp_path: Path,
 ) -> None:
@@ -265,6 +269,7 @@ def test_a_new_cluster_is_logged_and_keeps_its_addresses_after_a_restart(
     assert "begins" not in logs[1]
 
 
+@pytest.mark.slow
 def test_a_cluster_defined_by_the_environment_needs_no_settings_file(tmp_path: Path) -> None:
     [member] = LocalCluster(tmp_path / "ports", nodes=1, port=0).config.members
     environment = {

@@ -92,6 +92,7 @@ def test_an_interrupted_watch_succeeds_unless_it_has_a_count(cluster: LocalClust
             assert (line(process), told(process)) == ("", "")
 
 
+@pytest.mark.slow
 def test_a_watch_ends_when_its_output_is_closed_even_without_a_change(cluster: LocalCluster) -> None:
     with started(cluster, "watch", "nothing/") as process:
         told(process)
@@ -101,6 +102,7 @@ def test_a_watch_ends_when_its_output_is_closed_even_without_a_change(cluster: L
         assert told(process) == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_keep_alive_and_does_not_revoke_the_lease(
     cluster: LocalCluster, store: Client, signum: int
@@ -113,6 +115,7 @@ def test_a_signal_ends_keep_alive_and_does_not_revoke_the_lease(
     assert lease.revoke() == 0
 
 
+@pytest.mark.slow
 def test_a_signal_ends_the_command_and_then_releases_the_lock(cluster: LocalCluster, store: Client) -> None:
     with started(cluster, "lock", "told", "--", "sh", "-c", ENDS_WHEN_TOLD) as process:
         assert line(process) == "begun\n"
@@ -134,6 +137,7 @@ def test_a_lock_that_is_lost_ends_its_command(cluster: LocalCluster, store: Clie
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGHUP])
 def test_an_interrupted_wait_for_a_lock_leaves_no_key(
     cluster: LocalCluster, store: Client, signum: int
@@ -164,6 +168,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 def test_ctrl_c_at_a_terminal_reaches_the_command_once(cluster: LocalCluster) -> None:
     ours, theirs = os.openpty()
     process = subprocess.Popen(

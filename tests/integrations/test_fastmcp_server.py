@@ -111,7 +111,7 @@ async def test_what_one_session_notes_over_stdio_the_next_finds_over_http(url: s
         assert [each.text for each in store.memory("default").recent()] == ["10 % off", "likes green tea"]
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_ctrl_c_ends_a_server_whose_stdin_is_still_open(url: str) -> None:
     hello = {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": {"name": "t", "version": "1"}}
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
@@ -144,7 +144,7 @@ def lazy(texts):
 """
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["embed", "model", "lazy"])
 async def test_the_server_searches_with_the_embedding_that_it_is_given(
     url: str, tmp_path: Path, name: str
@@ -158,7 +158,7 @@ async def test_the_server_searches_with_the_embedding_that_it_is_given(
         assert [each["text"] for each in await call(client, "recall", query="a")] == ["aaa", "bbb"]
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 async def test_the_server_searches_by_words_meaning_and_neighbors(url: str, tmp_path: Path) -> None:
     (tmp_path / "flat.py").write_text("def embed(texts):\n    return [[0.0] for _ in texts]\n")
     flags = "--url", url, "--owner", "hybrid", "--embed", "flat:embed", "--hybrid", "--neighbors"
@@ -214,7 +214,7 @@ def test_a_store_without_users_is_not_served_beyond_loopback(
     assert (refused.code, "this store has no users" in refused.err) == (2, True)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 async def test_optional_arguments_may_be_empty_and_stdout_has_only_the_protocol(url, tmp_path) -> None:
     (tmp_path / "noisy.py").write_text(
         "import os\nprint('a', end='')\nos.write(1, b'b')\n"

@@ -100,7 +100,7 @@ async def test_openai_s_client_sends_the_same_requests_and_we_follow_retry_after
     assert "".join([each.data async for each in job.events() if each.kind == "token"]) == "Done."
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ending", "status"),
     [

@@ -247,7 +247,7 @@ async def test_a_failed_tool_lets_its_sibling_finish_and_runs_again_in_the_next_
 # ---- several agents
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 async def test_handoffs_in_a_cycle_run_their_callback_once(async_store):
     def build(effects):
         first = Script([("transfer_to_desk", '{"amount": 1}', "h1")], ["Bye."])
@@ -264,7 +264,7 @@ async def test_handoffs_in_a_cycle_run_their_callback_once(async_store):
     assert result.last_agent is result.new_items[0].agent is triage
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.parametrize("on_stream", [None, lambda event: None])
 async def test_an_agent_that_is_a_tool_has_steps_and_approvals(async_store, on_stream):
     async def all_items(result):
@@ -281,7 +281,7 @@ async def test_an_agent_that_is_a_tool_has_steps_and_approvals(async_store, on_s
     await assert_same_as_alone(async_store, build)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 async def test_two_calls_of_an_agent_that_is_a_tool_ask_at_once_and_get_their_own_answers(async_store):
     def answer(call):
         if len(call.input) == 1:
@@ -349,7 +349,7 @@ async def test_an_agent_that_is_a_tool_with_its_own_config_is_one_step_without_a
     assert "an approval within 'ask'" in job.error
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 async def test_a_replay_leaves_an_agent_that_is_a_tool_where_it_has_timed_out(async_store, monkeypatch):
     monkeypatch.setattr(journal, "CALL_TIMEOUT_S", 0.1)
 
@@ -409,7 +409,7 @@ async def test_what_can_not_be_durable_is_refused_before_any_effect(async_store,
 # ---- with a chat
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 async def test_a_chat_gives_later_turns_the_sdk_s_items_and_what_people_have_written(async_store):
     turns = [("mail", "{}", "1")], ["Sent."], ["Bye."]
     agent = desk(Counter(), alone := Script(*turns))
@@ -434,7 +434,7 @@ async def test_the_draft_survives_an_approval(async_store):
 # ---- random dialogues
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 async def test_random_dialogues_with_kills_and_deploys(async_store):
     figures, problems = await play(async_store, "openai_agents", range(4), 0)
     assert (problems, figures["kills"] > 0) == ([], True)

@@ -111,7 +111,7 @@ def test_it_says_when_nothing_has_changed(file):
     assert (ran.returncode, ran.stdout) == (0, "Nothing to repeat: no test is new or changed.\n")
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_it_ends_with_how_often_each_test_failed(file):
     Path("tests/test_new.py").write_text(FLAKY)
     names = ["steady", "flaky", "fails_twice_in_a_run", "kills_its_worker", "misspelled"]
@@ -125,7 +125,7 @@ def test_it_ends_with_how_often_each_test_failed(file):
     ]
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_the_busy_processes_end_when_their_parent_is_killed():
     program = "from tests.repeat import busy_cores\nwith busy_cores(): print('busy', flush=True); input()"
     command = [sys.executable, "-c", program]

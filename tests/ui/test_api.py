@@ -252,7 +252,7 @@ def test_the_other_models_can_be_followed(server, store):
         assert [each.get("event") or each["data"]["kind"] for each in events] == ["log", "status", "end"]
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_an_open_chat_shows_each_part_of_an_answer_once_and_an_edit(server, store):
     def event_with(text):
         return next(each["data"] for each in events if f"<p>{text}</p>" in each["data"])

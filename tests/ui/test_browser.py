@@ -95,6 +95,7 @@ def test_each_page_shows_its_data_and_fits_on_a_phone(browser, server):
     assert browser.complaints() == []
 
 
+@pytest.mark.slow
 def test_one_click_leads_from_home_to_the_line_that_has_failed_and_its_input(browser, server):
     server.home()
     browser.open(server.url)
@@ -108,6 +109,7 @@ def test_one_click_leads_from_home_to_the_line_that_has_failed_and_its_input(bro
     assert browser.js(bars) == sorted(browser.js(bars)) != [0, 0, 0]
 
 
+@pytest.mark.slow
 def test_an_id_stays_on_one_line(browser, server, store):
     store.queue("long ids").add(id="-".join(["0123456789abcdef"] * 4))
     browser.look(width=360)
@@ -143,6 +145,7 @@ def test_a_person_approves_on_home_and_another_is_forgotten(browser, server, sto
     browser.sees("The models hold nothing of this person")
 
 
+@pytest.mark.slow
 def test_a_job_is_retried_by_keyboard(browser, server, store):
     def tab_to(text):
         for _ in range(25):
@@ -289,6 +292,7 @@ def test_markup_and_scripts_are_shown_as_text(browser, server, markup, part):
     assert [each for each in browser.complaints() if "missing/" not in each] == []
 
 
+@pytest.mark.slow
 def test_changes_of_keys_appear_as_text_and_leave_what_was_typed(browser, server, store):
     browser.open(server.url + link("keys", prefix="live/"))
     browser.find("input[name=prefix]").send_keys("half")

@@ -98,6 +98,7 @@ def test_the_dialogue_has_turns_tools_and_tokens_also_of_named_and_nested_runs(s
     assert mail["call"]["arguments"] == '{"to": "ada"}'
 
 
+@pytest.mark.slow
 def test_an_approval_says_how_it_has_ended_and_who_has_answered(store, server):
     reply = desk(CREDIT, DONE, approval_timeout=3_600)
     jobs = {id: start(store, reply, id) for id in ("yes", "no", "late", "gone")}
@@ -129,6 +130,7 @@ def test_an_approval_says_how_it_has_ended_and_who_has_answered(store, server):
     assert "3,000 in, 60 out, with 2 dropped turns" in server.ask("/job", queue="desk", id="yes").text
 
 
+@pytest.mark.slow
 def test_a_question_shows_several_calls_and_hides_no_other_field(store, server):
     def card(id, **fields):
         @raftstate.job(name="desk")
@@ -144,6 +146,7 @@ def test_a_question_shows_several_calls_and_hides_no_other_field(store, server):
     assert card("more", **call, risk="high") == (0, True)
 
 
+@pytest.mark.slow
 def test_the_sum_of_tokens_says_that_earlier_turns_are_left_out(store, server):
     start(store, desk(LOOK, LOOK, DONE))
     assert "at least 2,000 in, 40 out" in server.ask("/job", **JOB, rows=4).text
@@ -170,6 +173,7 @@ def test_a_tool_that_runs_has_its_arguments(cluster, store, server, run):
             go.set()
 
 
+@pytest.mark.slow
 def test_the_commands_show_the_dialogue_and_how_to_answer(cluster, store, run):
     def queue(*words):
         return run("queue", *words, "--url", cluster.url).out.decode()
@@ -194,6 +198,7 @@ def test_the_commands_show_the_dialogue_and_how_to_answer(cluster, store, run):
     assert found["result"]["native"] == NATIVE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "result"),
     [
@@ -209,6 +214,7 @@ def test_a_user_s_step_that_looks_like_ours_is_left_alone(name, result):
     assert AgentSteps().read(name, result) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("given", "shown"),
     [

@@ -75,6 +75,7 @@ def test_all_places_name_a_child_s_queue_that_has_no_worker(cluster, store, serv
     assert [verdict for verdict, _ in findings()] == ["ok"]
 
 
+@pytest.mark.slow
 def test_a_job_shows_the_step_that_runs(store, server, queue):
     go = Event()
     store.queue("slow").add(id="j")
@@ -85,6 +86,7 @@ def test_a_job_shows_the_step_that_runs(store, server, queue):
             go.set()
 
 
+@pytest.mark.slow
 def test_a_large_map_is_one_track_with_its_failed_children(store, server, queue):
     queue.add(Request(items=30), id="j")
     settle(store)
@@ -101,6 +103,7 @@ def test_a_large_map_is_one_track_with_its_failed_children(store, server, queue)
     assert "a payment among them is made again" in will
 
 
+@pytest.mark.slow
 def test_a_job_is_retried_from_a_step_and_keeps_the_old_results_in_sight(cluster, store, server, queue, run):
     queue.add(Request("seven"), id="j")
     settle(store)
@@ -143,6 +146,7 @@ def test_dead_jobs_are_grouped_by_error_and_a_group_is_retried(store, server, qu
     assert ("step", "plan", "done", "dropped") in tracks_of(server, "a")
 
 
+@pytest.mark.slow
 def test_an_answer_that_does_not_fit_is_refused_everywhere(cluster, store, server, queue, run, monkeypatch):
     job, which = queue.add(Request(asks=True), id="j"), {"queue": "research", "id": "j"}
     settle(store)
@@ -165,6 +169,7 @@ def test_an_answer_that_does_not_fit_is_refused_everywhere(cluster, store, serve
     assert "type was not checked" in run(*send).err
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(bool(MISSING), reason="needs Debian's chromium and chromium-driver")
 def test_a_person_answers_in_a_form_and_corrects_a_field(store, server, queue, tmp_path):
     job = queue.add(Request(asks=True), id="j")
@@ -185,6 +190,7 @@ def test_a_person_answers_in_a_form_and_corrects_a_field(store, server, queue, t
     assert job.result(0) == Approval(False, "final", 15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "inputs", "typed", "value"),
     [

@@ -68,18 +68,21 @@ def test_the_search_finds_labels_ids_and_owners_in_all_queues_newest_first(store
     assert [server.get("search", text="order=17", limit=it)["is_partial"] for it in (2, 3)] == [True, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", ["path=C:\\x", "who=O'Neil's"])
 def test_a_label_is_found_as_the_job_s_page_shows_it(store, server, label):
     add(store, "a", "1", labels=dict([label.split("=")]))
     assert found(server, label) == [("a", "1")]
 
 
+@pytest.mark.slow
 def test_a_list_reads_the_rarest_label(store, server):
     for number in range(5):
         add(store, "a", str(number), labels={"plan": "pro", "order": str(number)})
     assert server.get("jobs", labels="plan=pro order=4")["looked"] == 1
 
 
+@pytest.mark.slow
 def test_a_list_is_filtered_by_labels(store, server):
     for id, plan in ("1", "pro"), ("2", "free"), ("3", "pro"):
         add(store, "a", id, labels={"shop": "x", "plan": plan}, owner=f"owner {id}")
@@ -101,6 +104,7 @@ def test_labels_are_found_in_an_encrypted_store(tmp_path, monkeypatch):
         assert found(server, "order=17") == found(server, "ann") == [("a", "j")]
 
 
+@pytest.mark.slow
 def test_a_bulk_retry_reaches_only_the_jobs_of_the_filter(store, server):
     queue = store.queue("a", retries=0)
     jobs = [queue.add(id=plan, labels={"plan": plan}) for plan in ("pro", "free")]
@@ -115,6 +119,7 @@ def test_a_bulk_retry_reaches_only_the_jobs_of_the_filter(store, server):
     assert [queue.job(job.id).status for job in jobs] == ["waiting", "dead"]
 
 
+@pytest.mark.slow
 def test_a_loop_shows_its_kept_rounds(store, server):
     renew(store, "ann", 1, 2, 3)
     which = {"queue": "subscription", "id": "ann"}
@@ -130,6 +135,7 @@ def test_a_loop_shows_its_kept_rounds(store, server):
     assert "from_step=" not in server.ask("/job", **which, round=2).text
 
 
+@pytest.mark.slow
 def test_a_follower_is_told_that_its_line_is_gone(store, server):
     renew(store, "ann", 1)
     which = {"queue": "subscription", "id": "ann"}
@@ -157,6 +163,7 @@ def test_a_schedule_shows_its_last_runs_as_they_change(store, server):
         assert ">cancelled<" in next(pages)["data"]
 
 
+@pytest.mark.slow
 def test_a_run_by_hand_has_the_labels_and_keeps_the_overlap_of_its_schedule(store, server):
     queue = store.queue("reports")
     schedule = queue.add(id="hourly", cron="@hourly", overlap="skip", labels={"team": "ops"})
@@ -166,6 +173,7 @@ def test_a_run_by_hand_has_the_labels_and_keeps_the_overlap_of_its_schedule(stor
     assert [each.status for each in schedule.runs()] == ["skipped"]
 
 
+@pytest.mark.slow
 def test_all_places_count_a_delayed_job_as_waiting(store, server):
     store.queue("a").add(delay=3_600)
 
@@ -179,6 +187,7 @@ def test_all_places_count_a_delayed_job_as_waiting(store, server):
     assert " a 1 1 0 " in text_of("/queues")
 
 
+@pytest.mark.slow
 def test_home_speaks_of_no_nodes_on_a_database(tmp_path):
     url = f"sqlite:///{tmp_path / 'state.db'}"
     with raftstate.connect(url) as store:
@@ -200,6 +209,7 @@ def test_work_passes_a_tab_that_needs_keys(tmp_path, monkeypatch):
         assert server.ask("/work").headers["location"] == "/queues"
 
 
+@pytest.mark.slow
 def test_work_opens_the_first_tab_that_has_something(tmp_path):
     url = f"embedded:{tmp_path}"
     with raftstate.connect(url) as store, serving(url, "--timeout", TIMEOUT_S) as server:
@@ -213,6 +223,7 @@ def test_work_opens_the_first_tab_that_has_something(tmp_path):
         assert server.ask("/work").headers["location"] == "/queues"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(bool(MISSING), reason="needs Debian's chromium and chromium-driver")
 def test_a_person_goes_from_the_search_box_to_last_month_s_charge(store, server, tmp_path):
     renew(store, "ann", 1, 2)

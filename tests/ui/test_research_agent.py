@@ -45,7 +45,7 @@ def listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(bool(MISSING), reason="needs Debian's chromium and chromium-driver")
 def test_a_browser_shows_each_answer_once_although_worker_and_server_are_killed(tmp_path: Path) -> None:

@@ -35,6 +35,7 @@ def test_home_names_dead_jobs_failed_workflows_and_questions(server):
     assert "All is well" not in server.ask("/").text
 
 
+@pytest.mark.slow
 def test_a_job_is_one_picture_of_its_tries_steps_children_and_waits(server):
     picture = server.get("job", queue="orders", id="order-1187")["picture"]
     assert tracks_of(picture) == [
@@ -58,12 +59,14 @@ def test_a_job_is_one_picture_of_its_tries_steps_children_and_waits(server):
     )
 
 
+@pytest.mark.slow
 def test_each_try_of_a_job_is_kept_and_an_error_outside_of_steps_stands_in_the_tries(server):
     job = server.get("job", queue="mail", id="receipt-1042")
     assert [(it["number"], it["outcome"]) for it in job["attempts"]] == [(1, "failed"), (2, "failed")]
     assert (tracks_of(job["picture"]), job["picture"]["culprit"]) == ([("tries", "", ["failed"] * 2)], 0)
 
 
+@pytest.mark.slow
 def test_a_workflow_is_the_same_picture(server):
     picture = server.get("workflow", name="labels/night")["picture"]
     assert tracks_of(picture) == [
@@ -90,6 +93,7 @@ def test_the_picture_of_a_long_run_has_its_last_calls(server, store):
     assert [(it["is_large"], it["result"]) for it in picture["tracks"][1:]] == [(True, None)] * 2
 
 
+@pytest.mark.slow
 def test_workflows_come_failed_first_or_newest_first_and_each_once(server, store):
     with store.workflow("running").claim():
         by_name = whole(server, "workflows", "name")
@@ -102,6 +106,7 @@ def test_workflows_come_failed_first_or_newest_first_and_each_once(server, store
     assert whole(server, "workflows", "name", outcome="failed") == ["labels/night"]
 
 
+@pytest.mark.slow
 def test_a_workflow_whose_worker_has_died_is_listed_as_abandoned(server, store):
     with suppress(ConflictError), store.workflow("crashed").claim() as run:
         run.step("one", int)
@@ -114,6 +119,7 @@ def test_a_workflow_whose_worker_has_died_is_listed_as_abandoned(server, store):
     assert (listed, "Its last run was abandoned" in page.text) == (["crashed"], True)
 
 
+@pytest.mark.slow
 def test_an_answer_goes_to_the_question_that_was_seen_and_never_to_the_next(server, store):
     queue, which = store.queue("asking"), {"queue": "asking", "id": "j"}
     job = queue.add(id="j")
@@ -143,6 +149,7 @@ def test_a_queue_is_paused_and_resumed_and_its_dead_jobs_are_retried_at_once(ser
     assert not queue.limits().paused
 
 
+@pytest.mark.slow
 def test_a_delayed_job_and_a_schedule_run_now(server, store):
     queue = store.queue("early")
     queue.add("late", id="delayed", delay=timedelta(days=1))
@@ -159,6 +166,7 @@ def test_a_delayed_job_and_a_schedule_run_now(server, store):
     assert "-01-01 07:00 JST" in server.ask("/job", queue="early", id="daily").text
 
 
+@pytest.mark.slow
 def test_a_program_adds_a_job_sends_to_it_and_follows_it_and_may_repeat_each_call(server, store):
     which = {"queue": "front end", "id": "j"}
     assert [server.post("job/add", **which, data=n, owner="di").json["new"] for n in (1, 2)] == [True, False]
@@ -174,6 +182,7 @@ def test_a_program_adds_a_job_sends_to_it_and_follows_it_and_may_repeat_each_cal
     assert server.post("job/add", queue="front end", delay=-1).json["field"] == "delay"
 
 
+@pytest.mark.slow
 def test_a_program_may_repeat_an_event_and_a_message(server, store):
     store.agent("front end", states={"off": {"start": "on"}, "on": {}}).declare()
     sent = [server.post("agent/event", name="front end", event="start", id="click").json for _ in range(2)]
@@ -198,6 +207,7 @@ def test_a_thread_has_its_messages_its_interrupt_and_its_history_in_pages(server
     assert server.ask("/thread", id="none").status == 404
 
 
+@pytest.mark.slow
 def test_a_number_that_json_lacks_is_not_shown_as_null(server, store):
     job = store.queue("scores").add({"score": float("nan"), "range": [float("-inf"), float("inf")]})
     page = server.ask("/job", queue="scores", id=job.id).text
@@ -205,6 +215,7 @@ def test_a_number_that_json_lacks_is_not_shown_as_null(server, store):
     assert all(f"&#34;{word}&#34;" in page for word in ("NaN", "-Infinity", "Infinity"))
 
 
+@pytest.mark.slow
 def test_a_file_shows_its_start_if_that_is_text(server, store):
     for name, content in (("long", b"x" + "é".encode() * 40_000), ("binary", b"\xff")):
         with store.file(name, "wb") as file:
@@ -214,6 +225,7 @@ def test_a_file_shows_its_start_if_that_is_text(server, store):
     assert server.get("file", name="binary")["text"] is None
 
 
+@pytest.mark.slow
 def test_a_person_has_things_in_all_models_until_they_are_forgotten(server, store):
     def counts(owner):
         found = server.get("person", owner=owner)

@@ -196,7 +196,7 @@ async def test_leases_are_only_read_if_new_changes_name_unknown_ones(
     assert len(asked) == known > 0
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @everywhere
 async def test_changes_are_stored_while_they_are_followed(client: AsyncClient, files: Files) -> None:
     async with begin_backup(client, files) as backup:
@@ -482,7 +482,7 @@ async def test_a_stalled_write_does_not_change_the_next_backup(
     assert restored(files, tmp_path / "restored") == await pairs(client, chain.last)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 async def test_a_change_is_rewritten_only_a_few_times_if_changes_are_stored_often(
     client: AsyncClient, files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -359,7 +359,7 @@ def test_a_restore_says_that_logouts_are_undone(tmp_path: Path, run: Run) -> Non
     assert "session end --all" in told
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_restore_into_a_folder_that_is_named_like_a_sqlite_file_says_how_to_get_one(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,7 +42,7 @@ def test_models_keep_their_order(tmp_path: Path, run: Run) -> None:
         assert store.workflow("w").restore().state == {"name": "mango"}
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.parametrize("written", ["before the base", "after it", "on both sides"])
 def test_all_models_are_whole(tmp_path: Path, run: Run, written: str) -> None:
     def back_up() -> None:
@@ -102,7 +102,7 @@ def _seen(store: raftstate.Client) -> list[object]:
         ]
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_workflow_still_expires_in_time(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     first, second = (f"embedded:{tmp_path / name}" for name in ("first", "second"))
     with raftstate.connect(first, timeout=60) as store:
@@ -116,7 +116,7 @@ def test_a_workflow_still_expires_in_time(tmp_path: Path, run: Run, monkeypatch:
         assert [*store.workflows()] == []
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_thread_of_langgraph_goes_on(tmp_path: Path, run: Run) -> None:
     graphs = pytest.importorskip("langgraph.graph")
     from raftstate.integrations.langgraph import RaftSaver

@@ -298,7 +298,7 @@ async def replace_and_die(client: AsyncClient, files: Files, dies_at: int, *, is
     return dying.changes
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1, 10))
 @pytest.mark.usefixtures("small_parts")
 async def test_no_stored_revision_is_lost_if_a_copy_is_interrupted_anywhere(

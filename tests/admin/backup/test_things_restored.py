@@ -184,6 +184,7 @@ def test_after_random_work_and_any_restore_lists_agree_and_jobs_run(site: Site, 
     assert site.repair() == []
 
 
+@pytest.mark.slow
 @gate
 @pytest.mark.parametrize("site", ["plain", "encrypted"], indirect=True)
 def test_lost_lists_are_rebuilt_and_lost_rows_are_named(site: Site) -> None:
@@ -217,6 +218,7 @@ def test_lost_lists_are_rebuilt_and_lost_rows_are_named(site: Site) -> None:
     assert (site.repair(), site.run_jobs()) == (["job 7 of queue q"], ["8"])
 
 
+@pytest.mark.slow
 @gate
 def test_jobs_return_behind_their_group_in_their_order(site: Site) -> None:
     queue = site.store.queue("q")
@@ -229,6 +231,7 @@ def test_jobs_return_behind_their_group_in_their_order(site: Site) -> None:
     assert (told["things_written"], site.run_jobs()) == (3, ["new", "z", "a", "m"])
 
 
+@pytest.mark.slow
 @gate
 def test_a_job_that_was_running_runs_again_though_its_worker_lives(site: Site) -> None:
     queue, runs = site.store.queue("q"), []
@@ -265,6 +268,7 @@ def test_a_restored_parent_gets_the_result_of_its_child(site: Site, child: str) 
     assert queue.job("7").result(0) == "a box with a pen"
 
 
+@pytest.mark.slow
 @gate
 def test_what_cannot_come_back_is_named_and_the_rest_does(site: Site) -> None:
     chats = {name: site.store.conversation(name) for name in ("forked", "torn", "whole")}
@@ -286,6 +290,7 @@ def test_what_cannot_come_back_is_named_and_the_rest_does(site: Site) -> None:
     assert {name: site.said(name) for name in site.store.conversations()} == {"fork": [1, 2], "whole": [1]}
 
 
+@pytest.mark.slow
 @gate
 def test_a_fork_comes_back_without_its_parent_and_then_with_it(site: Site) -> None:
     chat = site.store.conversation("parent")
@@ -302,6 +307,7 @@ def test_a_fork_comes_back_without_its_parent_and_then_with_it(site: Site) -> No
     assert (site.said("parent"), site.said("fork")) == ([1, 2], [1, 3])
 
 
+@pytest.mark.slow
 @gate
 @pytest.mark.parametrize("name", ["conversation:c", "workflow:c"])
 def test_an_interrupted_restore_is_finished_by_the_next(
@@ -352,6 +358,7 @@ def test_an_encrypted_store_moves_or_the_command_fails(
         assert (move(keyless).code, seen(keyless)) == (0, before)
 
 
+@pytest.mark.slow
 @gate
 @pytest.mark.parametrize("site", ["encrypted"], indirect=True)
 def test_deleted_things_come_back_without_master_keys(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -378,6 +385,7 @@ def test_deleted_things_come_back_without_master_keys(site: Site, monkeypatch: p
     assert sorted(site.run_jobs()) == ["a", "b", "c"]
 
 
+@pytest.mark.slow
 @gate
 @pytest.mark.parametrize("site", ["encrypted"], indirect=True)
 @pytest.mark.parametrize("seed", range(6))
@@ -401,6 +409,7 @@ def test_a_restore_without_master_keys_does_no_harm(
     assert {job.status for job in site.store.queue("q").jobs()} <= {"done"}
 
 
+@pytest.mark.slow
 @gate
 def test_deleted_memories_come_back_also_if_they_were_learned(site: Site) -> None:
     memory, chat = site.store.memory("ann"), site.store.conversation("c")

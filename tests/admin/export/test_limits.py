@@ -49,6 +49,7 @@ def test_the_limits_of_the_models_hold(source: Place) -> None:
         assert f"limit is {limit}" in done.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("encoding", "filler"), [("utf-8", "xxx"), ("utf-16", "xxx"), ("utf-8", "[],")])
 def test_a_huge_line_is_not_read_to_its_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str, filler: str
@@ -64,12 +65,14 @@ def test_a_huge_line_is_not_read_to_its_end(
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_a_state_may_be_larger_than_a_value(source: Place) -> None:
     source.store.workflow("w").checkpoint("," * (11 << 20))
     source.take(source.export(), "--replace")
     assert len(source.store.workflow("w").restore().state) == 11 << 20
 
 
+@pytest.mark.slow
 def test_the_value_that_grows_most_as_json_is_read(source: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftstate.admin.export.file.VALUE_BYTES_MAX", 5_000)
     monkeypatch.setattr("raftstate.admin.export.file._PIECE_LENGTH", 1_000)
@@ -100,6 +103,7 @@ class Counting(MiddlewareStore):
         return await self.inner.range(start, end, **named)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["key", "job", "event"])
 def test_many_lines_share_a_request(source: Place, tmp_path: Path, kind: str) -> None:
     names = [f"{number:03}" for number in range(300)]
@@ -122,6 +126,7 @@ def test_many_lines_share_a_request(source: Place, tmp_path: Path, kind: str) ->
     ] == lines
 
 
+@pytest.mark.slow
 def test_a_key_that_exists_stays_among_new_ones(source: Place) -> None:
     source.store.put("c", b"old")
     lines = [{"type": "key", "name": name, "value": "new"} for name in "abcdefgh"]
@@ -129,6 +134,7 @@ def test_a_key_that_exists_stays_among_new_ones(source: Place) -> None:
     assert [each["name"] for each in source.export() if each["value"] == "old"] == ["c"]
 
 
+@pytest.mark.slow
 def test_the_parts_of_a_workflow_keep_any_order(source: Place) -> None:
     lines: list[Any] = [WORKFLOW]
     for number, kind in enumerate(random.Random(1).choices(["step", "event", "checkpoint"], k=90)):
@@ -165,6 +171,7 @@ def test_shared_reads_find_what_single_ones_find(source: Place, wrapper: type[Co
         source.store._run(compare())
 
 
+@pytest.mark.slow
 def test_an_export_names_what_it_leaves_out(source: Place, tmp_path: Path) -> None:
     def left_out(*arguments: str) -> list[str]:
         done = source.run("export", tmp_path / "all", "--overwrite", "--json", *arguments)

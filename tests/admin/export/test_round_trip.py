@@ -121,7 +121,7 @@ def test_a_person_moves_between_engines_with_and_without_keys_and_can_be_forgott
         assert target.export() == []
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_imported_things_go_on(source: Place, target: Place) -> None:
     fill(source.store, "ann")
     target.take(source.export())
@@ -223,7 +223,7 @@ def test_a_new_field_of_a_record_is_not_lost(record: Any, line: Any, others: str
     assert missing == {*others.split()}
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_ended_jobs_are_archived_and_come_back_after_their_keep_only_if_asked(
     source: Place, target: Place
 ) -> None:
@@ -273,7 +273,7 @@ def test_an_import_that_was_cut_off_shows_no_half_thing_and_can_be_repeated(
     check_cuts(source.export("--model", model), target, tmp_path, model)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_long_conversation_that_was_cut_off_is_hidden_and_can_be_forgotten(
     target: Place, tmp_path: Path
 ) -> None:

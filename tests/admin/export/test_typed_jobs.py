@@ -34,6 +34,7 @@ def test_a_stream_goes_on_that_has_grown_during_its_export(source: Place, target
     assert finished(target) == finished(source)
 
 
+@pytest.mark.slow
 def test_a_typed_job_that_waits_goes_on_after_an_import_with_the_same_stream(
     source: Place, target: Place
 ) -> None:

@@ -93,6 +93,7 @@ def test_a_zeroed_block_raises_an_error_that_names_the_command(folder: Path, wal
     assert values_of(folder) == before
 
 
+@pytest.mark.slow
 def test_damage_of_the_log_that_is_found_after_the_start_ends_the_calls(folder: Path) -> None:
     with opened(folder) as store:
         store.put("large", b"x" * 3 * BLOCK)
@@ -108,6 +109,7 @@ def test_damage_of_the_log_that_is_found_after_the_start_ends_the_calls(folder: 
         read_on()
 
 
+@pytest.mark.slow
 def test_a_deleted_state_is_rebuilt_only_from_a_complete_log(folder: Path) -> None:
     before = values_of(stopped(folder, 5))
     shutil.rmtree(state_file(folder).parent)
@@ -118,6 +120,7 @@ def test_a_deleted_state_is_rebuilt_only_from_a_complete_log(folder: Path) -> No
         recover(folder)
 
 
+@pytest.mark.slow
 def test_lost_things_are_named_and_the_others_go_on(folder: Path, run: Run) -> None:
     with without_log(folder) as store:
         for id in "789":
@@ -165,6 +168,7 @@ def test_a_chat_goes_on_without_its_lost_messages(folder: Path, run: Run, lost: 
         assert not [row.key for row in store.scan() if b"log" in row.key]
 
 
+@pytest.mark.slow
 def test_a_backup_gives_only_current_values(folder: Path, tmp_path: Path, run: Run) -> None:
     with opened(folder) as store:
         for key in ("same", "replaced", "deleted", "erased"):
@@ -181,6 +185,7 @@ def test_a_backup_gives_only_current_values(folder: Path, tmp_path: Path, run: R
     assert {key: value for key, value in values_of(folder).items() if key.isalpha()} == {b"same": b"hit here"}
 
 
+@pytest.mark.slow
 def test_a_key_stays_deleted_when_all_traces_of_its_deletion_are_lost(folder: Path) -> None:
     with opened(stopped(folder, 3)) as store:
         store.delete("key1")
@@ -194,6 +199,7 @@ def test_a_key_stays_deleted_when_all_traces_of_its_deletion_are_lost(folder: Pa
     assert values_of(folder) == {b"key0": b"value 0", b"key2": b"value 2"}
 
 
+@pytest.mark.slow
 def test_values_come_from_the_log_their_own_pages_and_their_checksums(folder: Path) -> None:
     with without_log(folder) as store:
         store.put("flipped", b"one bit")
@@ -225,6 +231,7 @@ def test_a_forget_behind_a_lost_entry_holds(folder: Path) -> None:
         assert values_of(folder) == {b"bob": b"secret"}
 
 
+@pytest.mark.slow
 def test_lists_that_need_the_keys_are_repaired_by_a_second_run(folder: Path) -> None:
     with keys_of("encrypted"), without_log(folder) as store:
         for id in ("first", "second"):
@@ -239,6 +246,7 @@ def test_lists_that_need_the_keys_are_repaired_by_a_second_run(folder: Path) -> 
             assert [job.id for job in store.queue("mail").jobs()] == ["second"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_automatic", [True, False])
 def test_a_start_finishes_a_recovery_with_keys_given_in_code(folder: Path, is_automatic: bool) -> None:
     url, keys = f"embedded:{folder}", Keyring({"main": b"k" * 32}.get, "main")
@@ -261,6 +269,7 @@ def test_a_start_finishes_a_recovery_with_keys_given_in_code(folder: Path, is_au
     assert reports == ["job first of queue mail is lost\n"]
 
 
+@pytest.mark.slow
 def test_jobs_are_held_if_the_last_writes_are_lost(folder: Path) -> None:
     with without_log(folder) as store:
         store.queue("mail").add("letter", id="7")
@@ -295,6 +304,7 @@ def test_a_schedule_does_not_repeat_a_job_of_the_lost_writes(folder: Path) -> No
     assert losses[1].startswith(f"job {ran[0]} of queue bills is dead until you retry it")
 
 
+@pytest.mark.slow
 def test_a_held_parent_says_that_its_held_children_come_first(folder: Path) -> None:
     damages.effects.clear()
     with without_log(folder) as store:
@@ -315,6 +325,7 @@ def test_a_held_parent_says_that_its_held_children_come_first(folder: Path) -> N
     assert [what for what, _ in damages.effects] == ["reserve 7", "charge 7", "thank 7"]
 
 
+@pytest.mark.slow
 def test_a_store_that_has_lost_its_users_stays_closed(folder: Path) -> None:
     with without_log(folder) as store:
         store.add_user("annabel", roles=["admin"])
@@ -325,6 +336,7 @@ def test_a_store_that_has_lost_its_users_stays_closed(folder: Path) -> None:
         assert [user.name for user in store.users().users] == ["recovered"]
 
 
+@pytest.mark.slow
 def test_a_lone_node_recovers_by_itself_if_its_settings_say_so(folder: Path) -> None:
     recover(stopped(folder, 2))
     wipe(state_file(folder), b"value 1")
@@ -358,6 +370,7 @@ def test_a_recovery_keeps_to_its_folder_in_any_environment(folder: Path, tmp_pat
         assert [job.id for job in store.queue("q").jobs()] == ["b"]
 
 
+@pytest.mark.slow
 def test_an_interrupted_recovery_can_be_repeated(folder: Path, tmp_path: Path) -> None:
     before = values_of(stopped(folder, 2))
     wipe(state_file(folder), b"value 1")
@@ -426,6 +439,7 @@ def use(folder: Path, values: dict[bytes, bytes]) -> None:
         assert "raftstate recover DIR" in error.message  # noqa: PT017 - the damage may have hit nothing
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [pytest.param(n, marks=() if n in SAMPLE else pytest.mark.prove) for n in range(200)]
 )

@@ -199,7 +199,7 @@ def test_a_backup_gives_only_current_values(file, tmp_path, run):
     assert {key: value for key, value in values_of(file).items() if key.isalpha()} == {b"same": b"hit here"}
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_backup_gives_no_value_of_a_lost_past(file, tmp_path, run):
     def put_and_back_up(key, value):
         with opened(file) as store:

@@ -159,6 +159,7 @@ def test_every_command_that_talks_to_a_cluster_has_a_row() -> None:
         assert [words for words in tried if words[: len(path)] == path], f"no row for {' '.join(path)}"
 
 
+@pytest.mark.slow
 def test_a_command_needs_exactly_the_rights_in_its_row(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

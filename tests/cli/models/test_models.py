@@ -199,7 +199,7 @@ def test_special_characters_in_names_and_messages_are_escaped(run: Run, url: str
     assert run("conversation", "show", "a\nb").out.endswith(b"  two\\nlines \\x1b[31m\n")
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_thread_of_langgraph_is_shown_without_langgraph(run: Run, url: str) -> None:
     threads.store(url, "t")
     program = "import sys; sys.modules['langgraph'] = None; from raftstate.cli import main; main()"

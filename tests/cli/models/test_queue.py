@@ -107,7 +107,7 @@ def test_mistakes_are_named(run: Run) -> None:
         assert (result.code, says in result.err) == (code, True), result
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.usefixtures("_worked")
 def test_limits_pauses_and_changes_in_bulk(run: Run) -> None:
     assert run("queue", "limits", "send", "--limit", 3, "--rate", "10/60").code == 0
@@ -123,7 +123,7 @@ def test_limits_pauses_and_changes_in_bulk(run: Run) -> None:
     assert [each["outcome"] for each in lines(run, "show", "send", "bad")[0]["attempts"]] == ["failed"]
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_waiting_job_is_shown_answered_and_cancelled(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -160,7 +160,7 @@ def test_a_waiting_job_is_shown_answered_and_cancelled(
     assert b'"ann"' in run("queue", "timeline", "ask", "a").out
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.usefixtures("_worked")
 def test_jobs_are_added_and_listed_by_pages(run: Run) -> None:
     added = ("add", "send", '{"to": "ann"}', "--id", "a", "--owner", "ann", "--priority", 3, "--group", "g")
@@ -188,7 +188,7 @@ def test_add_points_out_mistakes(run: Run) -> None:
     assert "double" in run("queue", "add", "send", "{to: ann}").err
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.usefixtures("_worked")
 def test_a_retry_from_a_step_shows_its_plan_and_asks(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     def order(job: raftstate.models.Job) -> None:

@@ -184,7 +184,7 @@ async def test_raftstate_s_own_keys_in_an_etcd_are_hidden_and_removed_with_the_c
         await store.lease(id=session.index).time_to_live()
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_the_etcd_modules_are_not_imported_for_another_store() -> None:
     program = (
         "import asyncio, sys, raftstate\n"

@@ -151,7 +151,7 @@ class _OldSaver(RaftSaver):
         return (current or 0) + 1
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [RaftSaver, _OldSaver])
 def test_threads_can_move_to_another_saver_and_go_on_there(
     source: Any, store: raftstate.Client, kind: type[RaftSaver]

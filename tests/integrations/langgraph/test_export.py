@@ -72,6 +72,7 @@ def test_a_persons_thread_comes_back_with_its_history_and_goes_on_after_an_edit(
         assert target.export() == []
 
 
+@pytest.mark.slow
 def test_items_come_back_with_their_times_embeddings_and_owners(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -433,7 +433,7 @@ async def test_a_private_thread_expires_but_a_named_one_stays(async_store, monke
     assert "have outlived `keep`" in job.error
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 async def test_the_thread_belongs_to_the_owner_of_the_job(tmp_path):
     url = f"sqlite:///{tmp_path / 'store.db'}"  # other tests may share a store, and keys would stay there
     async with raftstate.connect_async(url, timeout=30, keys=keyring()) as store:

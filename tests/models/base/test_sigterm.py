@@ -88,7 +88,7 @@ def test_all_tasks_save_their_states_at_sigterm(tmp_path: Path) -> None:
     assert left_by(program, tmp_path, 3) == (128 + signal.SIGTERM, {"a": "a", "b": "b", "c": "c"}, [])
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_claim_around_the_tasks_of_others_ends_at_sigterm(tmp_path: Path) -> None:
     program = (

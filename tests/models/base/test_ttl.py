@@ -253,7 +253,7 @@ async def test_what_an_older_release_wrote_is_kept_from_when_upkeep_finds_it(wha
     assert not await is_there(store)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 async def test_upkeep_that_dies_at_any_request_shows_nothing_and_is_finished_by_the_next(
     count: int, clock: Clock
 ) -> None:

@@ -174,7 +174,7 @@ EVERYTHING = st.builds(
 )
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @on_a_busy_machine
 @given(EVERYTHING)
 def test_every_state_that_can_be_encoded_decodes_to_its_own_type(state: Everything) -> None:

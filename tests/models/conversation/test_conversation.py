@@ -492,7 +492,7 @@ async def test_a_context_read_during_an_erase_has_only_the_new_messages(
     assert await chat.context(100, count=count) == ["new"]
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_the_synchronous_api_and_invalid_arguments(url: str) -> None:
     with raftstate.connect(url) as store:
         chat = store.conversation("c" * 1_000)
@@ -539,7 +539,7 @@ with raftstate.connect(sys.argv[1], timeout=30) as store:
 """
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "kills", [1, pytest.param(200, marks=[pytest.mark.prove, pytest.mark.timeout(1_800)])]

@@ -58,7 +58,7 @@ def test_a_recorded_stream_that_ends_early_is_refused():
         assert content_of(chunks)["role"] == "assistant", name
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_recorded_responses_keep_all_their_items():
     for name, chunks in recorded("response."):
         items = [each["item"] for each in chunks if each["type"] == "response.output_item.done"]
@@ -72,7 +72,7 @@ def test_recorded_responses_keep_all_their_items():
             assert all(each in request for each in wanted if each), name
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_recorded_messages_are_what_anthropics_sdk_makes_of_them():
     pytest.importorskip("anthropic")
     from anthropic.lib.streaming._beta_messages import accumulate_event
@@ -91,7 +91,7 @@ def test_recorded_messages_are_what_anthropics_sdk_makes_of_them():
             assert without_none(ours) == without_none(blocks), name
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_recorded_completions_are_what_openais_sdk_makes_of_them():
     pytest.importorskip("openai")
     from openai.lib.streaming._deltas import accumulate_delta

@@ -172,7 +172,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.parametrize("program", [["-m", "shop"], ["shop"]], ids=" ".join)
 def test_the_function_may_be_in_the_main_file_of_a_package(tmp_path: Path, program: list[str]) -> None:
     (tmp_path / "shop").mkdir()

@@ -37,6 +37,7 @@ def test_a_crash_costs_its_job_alone_and_a_cancel_kills(url: str, tmp_path: Path
                 os.kill(pid, 0)
 
 
+@pytest.mark.slow
 async def test_children_are_renewed_and_one_that_can_t_start_costs_no_job(
     store: raftstate.AsyncClient,
 ) -> None:
@@ -51,6 +52,7 @@ async def test_children_are_renewed_and_one_that_can_t_start_costs_no_job(
     assert first == second != third
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, a child needs the GIL to end itself")
 def test_a_child_ends_with_its_killed_parent(url: str) -> None:
     command = [sys.executable, "-m", "raftstate", "queue", "work", f"{bad_jobs.__name__}:plain", "--url", url]

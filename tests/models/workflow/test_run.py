@@ -544,7 +544,7 @@ with raftstate.connect(url, timeout=30) as store, store.workflow("w").claim(ttl=
 """
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "kills", [2, pytest.param(200, marks=[pytest.mark.prove, pytest.mark.timeout(1_800)])]

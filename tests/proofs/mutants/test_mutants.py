@@ -105,7 +105,7 @@ def test_the_report_says_which_failures_are_a_proof(tmp_path: Path) -> None:
     ]
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_mutant_whose_test_is_skipped_has_not_survived(tmp_path: Path) -> None:
     test = tmp_path / "test_root.py"
     test.write_text("import pytest\n@pytest.mark.skip(reason='needs root')\ndef test_it(): pass\n")
@@ -158,7 +158,7 @@ def product(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "MUTANTS", mutants)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.usefixtures("product")
 def test_the_last_line_counts_only_caught_mutants(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     report = tmp_path / "report.json"

@@ -110,6 +110,7 @@ def test_a_job_s_log_keeps_its_order_and_its_reader_gets_the_rest(stores, way):
     assert (lines, end.data.status) == (["asked", "approved"][way != "import" :], "done")
 
 
+@pytest.mark.slow
 @each_way
 def test_children_keep_the_order_of_their_starts_and_of_their_ends(stores, way):
     stores.first.queue("parents").add(id="j")
@@ -121,6 +122,7 @@ def test_children_keep_the_order_of_their_starts_and_of_their_ends(stores, way):
     assert winner(store) == "c"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["import", "restore"])
 def test_a_parent_that_comes_back_takes_the_child_that_has_ended_first_since(stores, way):
     store, saved = stores.first, stores.folder / "saved"
@@ -136,6 +138,7 @@ def test_a_parent_that_comes_back_takes_the_child_that_has_ended_first_since(sto
     assert winner(store) == "c"
 
 
+@pytest.mark.slow
 def test_an_import_that_replaces_a_job_replaces_the_order_of_its_children_s_ends(stores):
     stores.first.queue("parents").add(id="j")
     work(stores.first, parents=ask)
@@ -161,12 +164,14 @@ def test_a_cancel_that_was_interrupted_reaches_the_children_after_a_move(stores,
     assert [each.status for each in store.queue("children").jobs()] == ["cancelled"] * 3
 
 
+@pytest.mark.slow
 def test_runs_in_two_stores_are_told_apart_although_they_have_the_same_token():
     places = [(10, 5, 1), (11, 5, 2), (20, 9, 1), (30, 5, 3), (40, 5, 1), (41, 5, 2)]
     rows = [Row(pack(("timeline", *each)), b"", number, number, 1) for number, each in enumerate(places, 1)]
     assert [moment.run[1] for moment in _moments(rows).values()] == [10, 10, 20, 30, 40, 40]
 
 
+@pytest.mark.slow
 def test_a_stream_s_reader_starts_over_if_a_restore_took_the_stream_back(stores):
     job = stores.first.queue(moves.supplier).add("acme", id="j")
     earlier = stores.copy("restore")
@@ -198,6 +203,7 @@ def grow(store, kind, word):
     return log.follow
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["stream", "chat", "events", "agent"])
 def test_a_reader_starts_over_if_a_restored_thing_has_grown_past_it(stores, kind):
     grow(stores.first, kind, "old")
@@ -219,6 +225,7 @@ def test_a_conversation_s_reader_gets_an_edit_although_a_copy_repeats_the_revisi
     assert [each.data.content for each in take(chat.follow(after=last.id))] == [3]
 
 
+@pytest.mark.slow
 @each_way
 def test_a_workflow_s_reader_starts_over_although_its_revision_is_in_use(stores, way):
     with stores.first.workflow("w").claim(ttl=600) as run:
@@ -232,6 +239,7 @@ def test_a_workflow_s_reader_starts_over_although_its_revision_is_in_use(stores,
     assert kinds(workflow.follow(after=last.id)) == ["deleted", *["step"] * 71]
 
 
+@pytest.mark.slow
 def test_ids_of_earlier_releases_resume_in_their_store_and_start_over_in_another(stores):
     """These had no checksums, and revisions in their place."""
     store = stores.first

@@ -153,6 +153,7 @@ def test_no_ready_pod_restarts_while_another_is_down(release: Release) -> None:
     assert release.changed() == [True, True, True]
 
 
+@pytest.mark.slow
 def test_a_rollback_repairs_the_one_pod_that_an_upgrade_has_broken(release: Release) -> None:
     release.helm("install", CHART, PLAIN)
     before = release.ids()
@@ -168,6 +169,7 @@ def test_a_rollback_repairs_the_one_pod_that_an_upgrade_has_broken(release: Rele
     assert (release.changed(), release.ids()[:2]) == ([False, False, False], before[:2])
 
 
+@pytest.mark.slow
 def test_an_upgrade_repairs_an_install_that_never_ran(release: Release) -> None:
     release.helm("install", CHART, PLAIN)
     release.set_ready()
@@ -179,6 +181,7 @@ def test_an_upgrade_repairs_an_install_that_never_ran(release: Release) -> None:
     assert (release.changed(), release.founded()) == ([True, True, True], "false")
 
 
+@pytest.mark.slow
 def test_without_the_updater_kubernetes_restarts_the_pods(release: Release) -> None:
     release.helm("install", CHART, PLAIN)
     release.helm("upgrade", CHART, PLAIN, "--set=updater.enabled=false")
@@ -203,6 +206,7 @@ def test_founded_lasts_as_long_as_a_volume(release: Release) -> None:
         assert release.founded() == founded
 
 
+@pytest.mark.slow
 def test_a_reinstall_keeps_the_certificates_and_refuses_nodes_that_they_lack(release: Release) -> None:
     release.helm("install", CHART)
     before = release.certificates()
@@ -213,6 +217,7 @@ def test_a_reinstall_keeps_the_certificates_and_refuses_nodes_that_they_lack(rel
     assert release.certificates() == before
 
 
+@pytest.mark.slow
 def test_an_install_of_the_first_released_chart_upgrades_and_rolls_back(
     release: Release, tmp_path: Path
 ) -> None:

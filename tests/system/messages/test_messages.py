@@ -56,14 +56,14 @@ def test_the_ledger_names_each_kind_of_violation(tmp_path: Path, lines: list[tup
     assert violation in found
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 async def test_a_search_reads_as_many_rows_among_more_jobs(store: raftstate.AsyncClient) -> None:
     few, many = [[each.rows for each in pair] async for pair in sizes.searches(store, [300, 900])]
     assert few == many
     assert sizes.FOUND <= few[0] <= 4 * sizes.FOUND
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 async def test_a_loop_grows_only_by_its_message_ids(store: raftstate.AsyncClient) -> None:
     early, late = [each async for each in sizes.loop_sizes(store, [10, 30])]
     assert (late.rows, early.ids, late.ids) == (early.rows, 10, 30)

@@ -67,7 +67,7 @@ def test_each_test_gets_an_empty_store_that_is_closed_afterwards(
     result.assert_outcomes(passed=5, failed=1)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_cluster_fixture_survives_the_death_of_its_leader(pytester: pytest.Pytester) -> None:
     result = run_suite(

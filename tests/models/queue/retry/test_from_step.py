@@ -314,7 +314,7 @@ async def test_the_next_retry_finishes_a_drop_whose_caller_died(
     assert await job.result(0) == [1] * first + [2] * (110 - first)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 async def test_two_retries_at_once_run_each_step_once_more(queue: AsyncQueue) -> None:
     runs = Counter[int]()
 

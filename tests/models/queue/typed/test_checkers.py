@@ -129,6 +129,7 @@ def test_mypy(programs, tmp_path):
     assert {(name, int(at)) for name, at in re.findall(r"^(.+?):(\d+): error", told, re.M)} == programs, told
 
 
+@pytest.mark.slow
 def test_pyright(programs, tmp_path):
     pytest.importorskip("pyright", reason="pip install 'pyright[nodejs]'")
     (tmp_path / "pyrightconfig.json").write_text(json.dumps({"extraPaths": [str(ROOT)]}))
