@@ -60,6 +60,7 @@ SLOW = f"slow and not prove and {OTHERS}"
 MORE_SLOW = ("tests/ui", "tests/compat", "tests/system/examples")
 """The gate runs more of the slow tests in these folders than of the others."""
 A_THIRD = "--one-in 3 --cover file --keep-critical"
+INTEGRATIONS = f"{PYTHON} -m tests.integrations --installed --only-on-store --one-in 5 --results={{results}}"
 FRAMEWORKS = ("langgraph", "django", "pydantic-ai", "openai-agents", "fastmcp", "claude-agent-sdk")
 
 # Stages run one after the other. A step that fills both cores has a stage to itself. Long steps come first.
@@ -103,7 +104,7 @@ STAGES: list[list[Step]] = [
         *(
             Step(
                 name,
-                f"{PYTHON} -m tests.integrations {name} --only-on-store --one-in 5 --results={{results}}",
+                f"{INTEGRATIONS} {name}",
             )
             for name in FRAMEWORKS
         ),

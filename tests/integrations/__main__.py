@@ -157,7 +157,7 @@ def install(name: str, *packages: str) -> Path:
     if not python.exists():
         venv.create(folder, symlinks=True)
     pins = ("-c", str(ROOT / "constraints.txt"))
-    # pip writes into the folder that it builds from, and the gate installs several frameworks at once.
+    # pip writes into the folder that it builds from, and several runs may install at once.
     with tempfile.TemporaryDirectory() as source:
         shutil.copytree(ROOT / "raftstate", Path(source, "raftstate"))
         for file in ("pyproject.toml", "README.md", "LICENSE"):
@@ -185,11 +185,19 @@ def fetch(python: Path, package: str) -> Path:
 
 
 def run(
-    name: str, framework: Framework, store: Store, results: Path | None, *, only_on_store: bool, one_in: int
+    name: str,
+    framework: Framework,
+    store: Store,
+    results: Path | None,
+    *,
+    only_on_store: bool,
+    one_in: int,
+    installed: bool,
 ) -> bool:
     """Return whether all tests of a framework pass. `main` explains the options."""
     print(f"== {name}", flush=True)
-    python = install(name, *framework.packages, *(["psycopg[binary]"] if store is postgres else []))
+    packages = (*framework.packages, *(["psycopg[binary]"] if store is postgres else []))
+    python = Path(sys.executable) if installed else install(name, *packages)
     tests = map(str, sorted(ROOT.glob(framework.tests)))
     shared = (
         "tests/integrations/test_roles.py",
@@ -273,6 +281,9 @@ def main() -> int:
     parser.add_argument(
         "--one-in", type=int, default=1, metavar="N", help="of raftstate's own tests, run one in N"
     )
+    parser.add_argument(
+        "--installed", action="store_true", help="use this environment; it needs the extra all-tests"
+    )
     parser.add_argument("--results", type=Path, metavar="FOLDER", help="keep junit.xml and the store's logs")
     options = parser.parse_args()
     keep_to_own_ports()
@@ -296,6 +307,7 @@ def main() -> int:
             options.results,
             only_on_store=options.only_on_store,
             one_in=options.one_in,
+            installed=options.installed,
         )
     ]
     print(
