@@ -44,7 +44,6 @@ def test_the_docs_show_the_newest_run_even_if_its_verdict_is_unknown(tmp_path: P
     assert second.rpartition("-->")[2] == page.rpartition("-->")[2]
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize(
     ("error", "code", "shown"),
     [
@@ -71,7 +70,6 @@ def test_an_aborted_run_is_recorded_too(
     assert f"| verdict | {shown} |" in chaos_page(page, ledger)
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("error", [TimeoutError(), NoLeaderError("nobody answers"), KeyError("a defect")])
 def test_an_aborted_run_keeps_the_logs_and_says_where(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], error: Exception
