@@ -157,7 +157,7 @@ def install(name: str, *packages: str) -> Path:
     if not python.exists():
         venv.create(folder, symlinks=True)
     pins = ("-c", str(ROOT / "constraints.txt"))
-    # pip writes into the folder that it builds from, and the gate installs several frameworks at once.
+    # pip writes into the folder that it builds from, and several runs may install at once.
     with tempfile.TemporaryDirectory() as source:
         shutil.copytree(ROOT / "raftstate", Path(source, "raftstate"))
         for file in ("pyproject.toml", "README.md", "LICENSE"):
@@ -184,10 +184,20 @@ def fetch(python: Path, package: str) -> Path:
     return folder
 
 
-def run(name: str, framework: Framework, store: Store, results: Path | None, *, only_on_store: bool) -> bool:
+def run(
+    name: str,
+    framework: Framework,
+    store: Store,
+    results: Path | None,
+    *,
+    only_on_store: bool,
+    one_in: int,
+    installed: bool,
+) -> bool:
     """Return whether all tests of a framework pass. `main` explains the options."""
     print(f"== {name}", flush=True)
-    python = install(name, *framework.packages, *(["psycopg[binary]"] if store is postgres else []))
+    packages = (*framework.packages, *(["psycopg[binary]"] if store is postgres else []))
+    python = Path(sys.executable) if installed else install(name, *packages)
     tests = map(str, sorted(ROOT.glob(framework.tests)))
     shared = (
         "tests/integrations/test_roles.py",
@@ -203,7 +213,7 @@ def run(name: str, framework: Framework, store: Store, results: Path | None, *, 
         (*tests, "-m", "any_store") if only_on_store else (*tests, *shared, "-k", chosen, "-m", "not prove")
     )
     of_ours, of_suite = (results and results / f"{name}-{part}" for part in ("ours", "suite"))
-    passes = run_tests(store, python, ROOT, of_ours, *ours)
+    passes = run_tests(store, python, ROOT, of_ours, *ours, f"--one-in={one_in}", "--cover=file")
     if framework.source:
         folder = fetch(python, framework.source)
         plugin = ("-p", framework.plugin) if framework.plugin else ()
@@ -268,6 +278,12 @@ def main() -> int:
         action="store_true",
         help="leave out long suites, and tests that use a store of their own",
     )
+    parser.add_argument(
+        "--one-in", type=int, default=1, metavar="N", help="of raftstate's own tests, run one in N"
+    )
+    parser.add_argument(
+        "--installed", action="store_true", help="use this environment; it needs the extra all-tests"
+    )
     parser.add_argument("--results", type=Path, metavar="FOLDER", help="keep junit.xml and the store's logs")
     options = parser.parse_args()
     keep_to_own_ports()
@@ -284,7 +300,15 @@ def main() -> int:
     failed = [
         name
         for name in names
-        if not run(name, FRAMEWORKS[name], store, options.results, only_on_store=options.only_on_store)
+        if not run(
+            name,
+            FRAMEWORKS[name],
+            store,
+            options.results,
+            only_on_store=options.only_on_store,
+            one_in=options.one_in,
+            installed=options.installed,
+        )
     ]
     print(
         f"{len(names) - len(failed)} of {len(names)} frameworks passed"

@@ -92,6 +92,7 @@ def test_new_test_files_count_and_deleted_ones_and_helpers_do_not(file):
     assert changed_tests(None) == ["tests/deep/test_untracked.py", "tests/test_staged.py"]
 
 
+@pytest.mark.gate
 def test_commits_count_since_the_merge_base_with_the_upstream_branch(file):
     git("branch", "topic")
     file.write_text(TESTS.replace("assert 1", "assert 4"))
@@ -110,7 +111,7 @@ def test_it_says_when_nothing_has_changed(file):
     assert (ran.returncode, ran.stdout) == (0, "Nothing to repeat: no test is new or changed.\n")
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_it_ends_with_how_often_each_test_failed(file):
     Path("tests/test_new.py").write_text(FLAKY)
     names = ["steady", "flaky", "fails_twice_in_a_run", "kills_its_worker", "misspelled"]
@@ -124,7 +125,7 @@ def test_it_ends_with_how_often_each_test_failed(file):
     ]
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_the_busy_processes_end_when_their_parent_is_killed():
     program = "from tests.repeat import busy_cores\nwith busy_cores(): print('busy', flush=True); input()"
     command = [sys.executable, "-c", program]

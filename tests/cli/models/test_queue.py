@@ -47,6 +47,7 @@ def lines(run: Run, *arguments: object) -> list[dict[str, object]]:
     return [json.loads(line) for line in run("queue", *arguments, "--json").out.splitlines()]
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("_worked")
 def test_queues_and_jobs_are_shown(run: Run) -> None:
     [queue] = lines(run, "list")
@@ -73,6 +74,7 @@ def test_jobs_are_retried_and_cancelled(run: Run) -> None:
     assert [job["id"] for job in lines(run, "show", "send", "--status", "waiting")] == ["bad"]
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("_worked")
 def test_a_worker_is_told_how_long_dead_jobs_stay(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     assert lines(run, "retry", "send", "--dead") == [{"retried": ["bad"]}]
@@ -105,7 +107,7 @@ def test_mistakes_are_named(run: Run) -> None:
         assert (result.code, says in result.err) == (code, True), result
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.usefixtures("_worked")
 def test_limits_pauses_and_changes_in_bulk(run: Run) -> None:
     assert run("queue", "limits", "send", "--limit", 3, "--rate", "10/60").code == 0
@@ -121,7 +123,7 @@ def test_limits_pauses_and_changes_in_bulk(run: Run) -> None:
     assert [each["outcome"] for each in lines(run, "show", "send", "bad")[0]["attempts"]] == ["failed"]
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_waiting_job_is_shown_answered_and_cancelled(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -158,7 +160,7 @@ def test_a_waiting_job_is_shown_answered_and_cancelled(
     assert b'"ann"' in run("queue", "timeline", "ask", "a").out
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.usefixtures("_worked")
 def test_jobs_are_added_and_listed_by_pages(run: Run) -> None:
     added = ("add", "send", '{"to": "ann"}', "--id", "a", "--owner", "ann", "--priority", 3, "--group", "g")
@@ -186,7 +188,7 @@ def test_add_points_out_mistakes(run: Run) -> None:
     assert "double" in run("queue", "add", "send", "{to: ann}").err
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.usefixtures("_worked")
 def test_a_retry_from_a_step_shows_its_plan_and_asks(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     def order(job: raftstate.models.Job) -> None:
@@ -210,6 +212,7 @@ def test_a_retry_from_a_step_shows_its_plan_and_asks(run: Run, monkeypatch: pyte
     assert b"step (dropped)" in run("queue", "timeline", "orders", "a").out
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("_worked")
 def test_jobs_are_found_retried_and_cancelled_by_their_labels(run: Run) -> None:
     assert run("queue", "cancel", "send", "later").code == 0
@@ -235,6 +238,7 @@ def test_jobs_are_found_retried_and_cancelled_by_their_labels(run: Run) -> None:
     assert [job["id"] for job in lines(run, "show", "send", "--status", "waiting")] == ["b"]
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("_worked")
 def test_a_message_adds_its_job_and_the_rounds_are_shown(run: Run) -> None:
     send = "send", "subscription", "ann", "paid", 1
@@ -251,6 +255,7 @@ def test_a_message_adds_its_job_and_the_rounds_are_shown(run: Run) -> None:
     assert "has no round 1" in run("queue", "timeline", "subscription", "ann", "--round", 1).err
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("_worked")
 def test_a_schedule_shows_its_overlap_and_its_last_runs(run: Run) -> None:
     assert (

@@ -58,7 +58,7 @@ def test_a_recorded_stream_that_ends_early_is_refused():
         assert content_of(chunks)["role"] == "assistant", name
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_recorded_responses_keep_all_their_items():
     for name, chunks in recorded("response."):
         items = [each["item"] for each in chunks if each["type"] == "response.output_item.done"]
@@ -72,9 +72,9 @@ def test_recorded_responses_keep_all_their_items():
             assert all(each in request for each in wanted if each), name
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_recorded_messages_are_what_anthropics_sdk_makes_of_them():
-    pytest.importorskip("anthropic", reason="anthropic is not installed")
+    pytest.importorskip("anthropic")
     from anthropic.lib.streaming._beta_messages import accumulate_event
 
     for name, chunks in recorded("message_start"):
@@ -91,9 +91,9 @@ def test_recorded_messages_are_what_anthropics_sdk_makes_of_them():
             assert without_none(ours) == without_none(blocks), name
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_recorded_completions_are_what_openais_sdk_makes_of_them():
-    pytest.importorskip("openai", reason="openai is not installed")
+    pytest.importorskip("openai")
     from openai.lib.streaming._deltas import accumulate_delta
 
     def said(message):
@@ -293,7 +293,7 @@ def consume(value):
 async def test_the_context_of_a_random_chat_fits_the_types_of_its_sdk(store, caplog, form, module, name):
     from pydantic import TypeAdapter
 
-    kind = TypeAdapter(list[getattr(pytest.importorskip(module, reason=f"{module} is not installed"), name)])
+    kind = TypeAdapter(list[getattr(pytest.importorskip(module), name)])
     for seed in range(12):
         random, chat = Random(seed), store.conversation(str(seed))
         for message in (each for number in range(3) for each in turn(form, random, f"call{number}")):

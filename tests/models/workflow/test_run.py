@@ -194,6 +194,7 @@ async def test_the_error_for_a_lost_claim_tells_that_the_event_loop_stood_still(
                     await run.step("slow", block)
 
 
+@pytest.mark.gate
 def test_old_checkpoints_are_deleted_and_the_others_still_restore(store: raftstate.Client) -> None:
     workflow = store.workflow("w")
     states = [{"turns": list(range(1_000 + number))} for number in range(40)]
@@ -543,7 +544,7 @@ with raftstate.connect(url, timeout=30) as store, store.workflow("w").claim(ttl=
 """
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "kills", [2, pytest.param(200, marks=[pytest.mark.prove, pytest.mark.timeout(1_800)])]
