@@ -1,11 +1,11 @@
-"""Measures how soon a follower shows a write, and how much the nodes write to disk meanwhile.
+"""Measures the lag: the time from a write's acknowledgement until a follower shows it.
 
 The probe of `raftstate lag` times single writes, while another process writes at a share of the highest load.
-That is the load which 256 writers reach beside the same probe. Each run starts a system afresh, the systems
+That is the load which 4,096 writers reach beside the same probe. Each run starts a system afresh, the systems
 take turns, and the times of all runs are pooled.
 
-    raftstate      idle, at 50 % and 80 % of its highest load, and with more than it can carry
-    etcd-batched   at the same rates, with the puts that are issued together in one transaction
+    raftstate      idle, at 50 % and 80 % of its highest load, with more than it can carry, and at the highest
+    etcd-batched   at the same rates and at its own highest, with concurrent puts in one transaction
     etcd           with a call for each put, at shares of its own highest load, in one run
     release        an earlier release of raftstate, at the same rates, in one run
 
@@ -37,14 +37,16 @@ from raftstate.admin.lag_probe import summary
 HELP = "measure how soon a follower shows a write, beside etcd"
 BATCHED, RELEASED = "etcd-batched", "release"
 PEERS = (BATCHED, "etcd", RELEASED)
-SHARES = {"idle": 0.0, "load50": 0.5, "load80": 0.8, "overload": 1.5}
+HIGHEST = "highest"
+SHARES = {"idle": 0.0, "load50": 0.5, "load80": 0.8, "overload": 1.5, HIGHEST: None}
 STOLEN_PERCENT_MAX = 2
 REACHED_SHARE_MIN = 0.95
 _PAIRED = {
-    "propagation_p50_ms": "p50",
-    "propagation_p99_ms": "p99",
-    "after_acknowledgement_p99_ms": "ack p99",
-    "bound_p99_ms": "bound",
+    "after_acknowledgement_p99_ms": "lag p99",
+    "watch_p99_ms": "watch p99",
+    "propagation_p99_ms": "sent p99",
+    "acknowledged_p99_ms": "write p99",
+    "load_per_s": "writes/s",
 }
 
 
@@ -61,7 +63,7 @@ class Subject(NamedTuple):
 
 SUBJECTS = {
     OURS: Subject(OURS, OURS, tuple(SHARES)),
-    BATCHED: Subject(BATCHED, OURS),
+    BATCHED: Subject(BATCHED, OURS, ("load50", "load80", HIGHEST)),
     "etcd": Subject("etcd", "etcd", ("idle", "load50", "load80"), is_repeated=False),
     RELEASED: Subject(OURS, OURS, is_repeated=False),
 }
@@ -73,9 +75,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--runs", type=positive_int, default=1, help="runs of each system")
     parser.add_argument("--peers", default="", help=f"comma-separated, of: {', '.join(PEERS)}")
     parser.add_argument(
-        "--rates", type=numbers, help="comma-separated writes a second, instead of shares of the highest load"
+        "--rates",
+        type=_rates,
+        help=f"comma-separated writes a second or `{HIGHEST}`, instead of shares of the highest load",
     )
     against.add_option(parser)
+
+
+def _rates(text: str) -> list[int | None]:
+    return [None if word == HIGHEST else numbers(word)[0] for word in text.split(",")]
 
 
 def systems(peers: str) -> list[str]:
@@ -120,14 +128,18 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     return figures
 
 
-def _loads(subject: Subject, args: argparse.Namespace, highest: float) -> dict[str, tuple[float, float]]:
-    """Return the writes per second of each load, and its seconds."""
+def _loads(
+    subject: Subject, args: argparse.Namespace, highest: float
+) -> dict[str, tuple[float | None, float]]:
+    """Return the writes per second of each load (None: the highest), and its seconds."""
     if args.rates:
-        return {f"rate{rate}": (rate, args.seconds) for rate in args.rates}
-    return {
-        load: (SHARES[load] * highest, args.seconds if 0 < SHARES[load] < 1 else args.seconds / 2)
-        for load in subject.loads
-    }
+        return {HIGHEST if rate is None else f"rate{rate}": (rate, args.seconds) for rate in args.rates}
+    loads = {}
+    for load in subject.loads:
+        share = SHARES[load]
+        seconds = args.seconds / 2 if load in ("idle", "overload") else args.seconds
+        loads[load] = None if share is None else share * highest, seconds
+    return loads
 
 
 def pooled(runs: Sequence[dict[str, Any]]) -> dict[str, Any]:
@@ -146,7 +158,7 @@ def pooled(runs: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
 def _of_each(runs: Sequence[dict[str, Any]]) -> list[dict[str, float]]:
     """Return the figures of each run that are compared in pairs."""
-    kinds = ("propagation", "after_acknowledgement", "bound")
+    kinds = ("propagation", "after_acknowledgement", "watch", "acknowledged", "bound")
     return [
         {f"{kind}_{rank}_ms": row[f"{kind}_ms"][rank] for kind in kinds for rank in ("p50", "p99")}
         | {"load_per_s": row["load_per_s"]}
@@ -160,23 +172,22 @@ def print_figures(console: Console, args: argparse.Namespace, figures: dict[str,
         box=SIMPLE_HEAD,
         pad_edge=False,
         collapse_padding=True,
-        caption="ms from the sending of a write until a follower shows it; ack: from its acknowledgement;"
-        " bound: p99 of the age that reads promised; MB/s: written to all disks of the machine",
+        caption="p50 and p99 of the lag: ms from a write's acknowledgement until reads at a follower show it."
+        " Further p99s: the lag by a watch; from the sending; the age that reads promised."
+        " MB/s: written to all disks of the machine",
     )
-    for column in ("system", "load", "writes/s", "p50", "p99", "max", "ack p99", "bound", "MB/s"):
+    for column in ("system", "load", "writes/s", "p50", "p99", "watch", "sent", "bound", "MB/s"):
         table.add_column(column, justify="left" if column in ("system", "load") else "right")
     for name, loads in figures["systems"].items():
         for load, row in loads.items():
-            lag = row["propagation_ms"]
-            bound = row.get("bound_ms", {}).get("p99")
-            cells = (*lag.values(), row["after_acknowledgement_ms"]["p99"], bound, row["disk_mb_per_s"])
+            lag = row["after_acknowledgement_ms"]
+            others = (row.get(f"{kind}_ms", {}).get("p99") for kind in ("watch", "propagation", "bound"))
+            cells = (lag["p50"], lag["p99"], *others, row["disk_mb_per_s"])
             texts = ("" if cell is None else f"{cell:.1f}" for cell in cells)
             table.add_row(name, load, f"{row['load_per_s']:,}", *texts)
     console.print(table)
     for load, compared in figures.get("pairs", {}).items():
-        against.print_pairs(
-            console, f"{load}: ms of {OURS}/{args.against}, and their ratio", compared, _PAIRED
-        )
+        against.print_pairs(console, f"{load}: {OURS}/{args.against}, and their ratio", compared, _PAIRED)
     for name, loads in figures["systems"].items():
         for load, row in loads.items():
             if load not in SHARES and row["load_per_s"] < REACHED_SHARE_MIN * int(load.removeprefix("rate")):

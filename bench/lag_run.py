@@ -10,6 +10,7 @@ import asyncio
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import aclosing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,14 +30,14 @@ WARM_UP_S = 0.5
 
 
 async def measure(
-    client: str, is_release: bool, loads: Sequence[tuple[float, float]], highest_s: float | None
+    client: str, is_release: bool, loads: Sequence[tuple[float | None, float]], highest_s: float | None
 ) -> dict[str, Any]:
     """Return what was measured under each load, and the highest load if that was wanted.
 
     Args:
         client: one of `load_client.CLIENTS`, which also names the system.
         is_release: run the nodes of `RELEASE`.
-        loads: the writes per second of each, and its seconds.
+        loads: the writes per second of each (None: the highest), and its seconds.
         highest_s: first find the highest load for so long, and take `loads` as shares of it; None: don't.
     """
     with tempfile.TemporaryDirectory(prefix="raftstate-bench-") as folder:
@@ -51,7 +52,9 @@ async def measure(
                 if highest_s is not None:
                     flat_out = await _under_load(store, load, None, highest_s)
                     highest = flat_out["acknowledged"] / flat_out["load_s"]
-                    loads = [(share * highest, seconds) for share, seconds in loads]
+                    loads = [
+                        (None if share is None else share * highest, seconds) for share, seconds in loads
+                    ]
                 return {
                     "highest": highest,
                     "loads": [await _under_load(store, load, *each) for each in loads],
@@ -82,7 +85,10 @@ async def _under_load(
 
 
 async def time_writes(store: Followed, seconds: float) -> dict[str, list[float]]:
-    """Return `Reader.times_ms` of the follower. Raises `TimeoutError` if a write does not arrive."""
+    """Return `Reader.times_ms` of the follower, and its lag by a watch (`watch_ms`).
+
+    Raises `TimeoutError` if a write does not arrive.
+    """
 
     async def put() -> int:
         while True:
@@ -93,5 +99,17 @@ async def time_writes(store: Followed, seconds: float) -> dict[str, list[float]]
 
     reader = Reader(partial(store.read_at_follower, KEY), store.errors)
     limit_s = seconds + ARRIVAL_TIMEOUT_S
-    async with asyncio.timeout(limit_s):
-        return reader.times_ms(await probe(put, [reader], seconds, limit_s))
+    async with asyncio.timeout(limit_s), aclosing(store.watch_at_follower(KEY)) as revisions:
+
+        async def next_event() -> tuple[int, None]:
+            return await anext(revisions), None
+
+        await next_event()
+        watcher = Reader(next_event, store.errors)
+        async with asyncio.TaskGroup() as tasks:
+            watching = tasks.create_task(watcher.follow(0))
+            writes = await probe(put, [reader], seconds, limit_s)
+            watcher.last_revision = reader.last_revision
+            if watcher.times_ms(writes):  # no further event will come
+                watching.cancel()
+    return reader.times_ms(writes) | {"watch_ms": watcher.times_ms(writes)["after_acknowledgement_ms"]}

@@ -22,10 +22,9 @@ import uvloop
 
 from bench.load import VALUE_BYTES, Keys, Put, prefill, without_garbage_collection, write_flat_out
 from bench.systems import OURS, UnavailableError, etcd, raftstate
-from raftstate.admin.lag_probe import write_at
+from raftstate.admin.lag_probe import UNDER_WAY_MAX, write_at
 
 SEED = 20_250_102
-WORKERS = 256
 CLIENTS: dict[str, tuple[Callable[[str], AbstractAsyncContextManager[Put]], type[Exception]]] = {
     OURS: (raftstate.writer, raftstate.RaftstateStore.errors),
     "etcd": (etcd.writer, etcd.EtcdStore.errors),
@@ -99,7 +98,7 @@ async def _serve(client: str, address: str) -> None:
             with without_garbage_collection():
                 if per_s is None:
                     began = time.perf_counter()
-                    done = await write_flat_out(put, stream, seconds, WORKERS)
+                    done = await write_flat_out(put, stream, seconds, UNDER_WAY_MAX)
                     loaded = done, 0, time.perf_counter() - began
                 else:
                     loaded = await write_at(

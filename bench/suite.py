@@ -35,7 +35,7 @@ CASES = (
     Case("get-unary", 64),
     Case("put-pipeline", 64),
 )
-LAG_RATES = "2000,8000,12000"
+LAG_RATES = "2000,8000,12000,highest"
 Parts = dict[str, tuple[ModuleType, argparse.Namespace]]
 
 

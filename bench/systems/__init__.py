@@ -5,7 +5,7 @@ Each has a module that starts a fresh, durable instance of three nodes on loopba
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable
 from contextlib import AbstractAsyncContextManager
 from importlib import import_module
 from pathlib import Path
@@ -72,6 +72,10 @@ class Followed(Protocol):
         """Return a key's revision at a follower (0: it is missing), and the answer's greatest age in ms
         (None: the system promises none).
         """
+        ...
+
+    def watch_at_follower(self, key: bytes) -> AsyncGenerator[int]:
+        """Yield 0 once the same follower watches a key, and then the revision of each change."""
         ...
 
 

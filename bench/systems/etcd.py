@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from itertools import cycle
@@ -93,6 +93,7 @@ class EtcdStore:
         self._put: _Call = leader.unary_unary("/etcdserverpb.KV/Put")
         self._txn: _Call = leader.unary_unary("/etcdserverpb.KV/Txn")
         self._watch = leader.stream_stream("/etcdserverpb.Watch/Watch")
+        self._watch_there = follower.stream_stream("/etcdserverpb.Watch/Watch")
         self._range: _Call = leader.unary_unary("/etcdserverpb.KV/Range")
         self._range_there: _Call = follower.unary_unary("/etcdserverpb.KV/Range")
         self._puts: Iterator[_Call] = cycle(
@@ -166,6 +167,18 @@ class EtcdStore:
         revision = dict(_fields(pair))[3] if isinstance(pair, bytes) else 0
         assert isinstance(revision, int)
         return revision, None
+
+    async def watch_at_follower(self, key: bytes) -> AsyncGenerator[int]:
+        """See `Followed.watch_at_follower`."""
+        call = self._watch_there()
+        try:
+            await call.write(_field(1, _field(1, key)))
+            await call.read()  # the first answer confirms the watch
+            yield 0
+            while (answer := await call.read()) is not grpc.aio.EOF:
+                yield _revision(answer)
+        finally:
+            call.cancel()
 
     async def put_anywhere(self, key: bytes, value: bytes) -> object:
         """See `SelfHealing.put_anywhere`: each put goes to the next member."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -94,6 +94,13 @@ class RaftstateStore:
         """See `Followed.read_at_follower`."""
         pair = await self._of_follower.get(key, consistency="bounded", if_stale="wait")
         return (0, None) if pair is None else (pair.mod_revision, pair.staleness_ms)
+
+    async def watch_at_follower(self, key: bytes) -> AsyncGenerator[int]:
+        """See `Followed.watch_at_follower`."""
+        async with self._of_follower.watch(key) as watch:
+            yield 0
+            async for event in watch:
+                yield event.revision
 
     async def leader_pid(self) -> int:
         """See `SelfHealing.leader_pid`."""

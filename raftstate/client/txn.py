@@ -31,7 +31,7 @@ _size_bytes = attrgetter("size_bytes")
 class TxnCommand:
     """A complete transaction. Implements `operations.Operation`."""
 
-    __slots__ = ("compares", "failure", "size_bytes", "success")
+    __slots__ = ("compares", "failure", "size_bytes", "success", "weight")
 
     def __init__(
         self,
@@ -49,6 +49,7 @@ class TxnCommand:
                 f" {len(compares):,} + {len(success):,} + {len(failure):,}; split it",
                 field="operations",
             )
+        self.weight = 1 + len(items)
         self.size_bytes = _TXN_BYTES + len(items) * _ITEM_BYTES + sum(map(_size_bytes, items))
         if self.size_bytes > limits.COMMAND_BYTES_MAX:
             raise InvalidArgumentError(

@@ -35,6 +35,10 @@ class Operation(Protocol[T]):
     def size_bytes(self) -> int:
         """An upper bound of the command's size on the wire."""
 
+    @property
+    def weight(self) -> int:
+        """How much it counts towards `BatchReply.batch_operations`."""
+
     def fill(self, command: pipeline_pb2.Command) -> None:
         """Write the operation into a command that so far holds only its serial."""
 
@@ -49,6 +53,7 @@ class _Command:
     """The base of most operations. It treats a bare revision as an answer without other fields."""
 
     __slots__ = ()
+    weight: ClassVar[int] = 1
 
     def done(self: Operation[T], revision: int) -> T:
         """See `Operation.done`."""
@@ -83,6 +88,7 @@ class Put:
     needs: bytes = field(repr=False)
     owner: str | None = field(repr=False)
     size_bytes: int = field(repr=False, compare=False)
+    weight: ClassVar[int] = 1
 
     def __init__(
         self,

@@ -70,7 +70,7 @@ class EpochClock:
     def __init__(self, node: SimNode, epoch: int) -> None:
         self._node, self._epoch = node, epoch
         self._time = node.cluster.time
-        self.monotonic_ns = self.boot_ns = node.local_ns
+        self.monotonic_ns = self.boot_ns = self.cpu_ns = node.local_ns
 
     def wall_ns(self) -> int:
         # Both clocks of a machine have the same rate. Only a step changes their difference.

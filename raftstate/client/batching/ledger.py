@@ -52,6 +52,11 @@ BATCHES_MAX = SESSION_WINDOW // BATCH_COMMANDS_MAX
 gives short ones large batches.
 """
 
+SMALL_BATCHES_MAX = 48
+"""The same limit if the node asks for smaller batches. Together they have no more bytes than BATCHES_MAX full
+ones. A node reads 64 batches of a stream at a time, and renewals need some of those.
+"""
+
 LINGER_S = 0.01
 """While fewer than BATCHES_MAX writes are open, the next ones wait only this long after the last batch, also
 if the cluster is slow or far away. A client with more writes does wait for answers: its many small batches
@@ -69,6 +74,7 @@ If a copy were still in flight at the deadline, the certain "not applied" would 
 
 LESS_AT_ONCE = "write less at once, or give it more time (timeout=)"
 
+_NO_ADVICE = 1 << 29
 _HEADER_BYTES = 128
 _SERIAL_BYTES = 10
 _TIMEOUT_MS_MAX = (1 << 32) - 1
@@ -86,11 +92,12 @@ class Advice(Enum):
 class Batch:
     """Commands that are sent together. `open`: the number of unanswered ones."""
 
-    __slots__ = ("message", "open")
+    __slots__ = ("message", "open", "size_bytes")
 
     def __init__(self, message: pipeline_pb2.CommandBatch) -> None:
         self.message = message
         self.open = 0
+        self.size_bytes = 0
 
 
 class Write:
@@ -158,6 +165,9 @@ class Ledger:
     def __init__(self) -> None:
         self.queue: deque[Write] = deque()
         self.batches_in_flight = 0
+        self._bytes_in_flight = 0
+        self._operations_max = _NO_ADVICE
+        """A batch ends at this size, as the node has advised: see `BatchReply.batch_operations`."""
         self.answers = 0
         self._open: dict[int, Write] = {}
         self._given_up: set[int] = set()
@@ -225,6 +235,7 @@ class Ledger:
         left_ms = int((deadline - now) * 1_000 * _ANSWER_PART)
         message.timeout_ms = min(_TIMEOUT_MS_MAX, max(1, left_ms))
         self.batches_in_flight += 1
+        self._bytes_in_flight += batch.size_bytes
         self._sent_at = now
         return batch
 
@@ -238,10 +249,13 @@ class Ledger:
             if not isinstance(write.operation, RenewLease):
                 break
             renewals += 1
-        if renewals and self.batches_in_flight < 2 * BATCHES_MAX:
+        is_advised = self._operations_max != _NO_ADVICE
+        batches_max = SMALL_BATCHES_MAX if is_advised else BATCHES_MAX
+        if renewals and self.batches_in_flight < batches_max + BATCHES_MAX:
             return renewals
         is_due = self.is_light and now - self._sent_at >= LINGER_S
-        has_room = self.batches_in_flight < BATCHES_MAX
+        has_few_bytes = self._bytes_in_flight < (BATCHES_MAX - 1) * BATCH_BYTES_MAX
+        has_room = self.batches_in_flight < (batches_max if has_few_bytes else BATCHES_MAX)
         return BATCH_COMMANDS_MAX if has_room and (is_due or self._fills_a_batch()) else 0
 
     def _queue_resends(self) -> None:
@@ -258,11 +272,11 @@ class Ledger:
         """
         queue, opened, add = self.queue, self._open, batch.message.commands.add
         free_bytes = BATCH_BYTES_MAX - _HEADER_BYTES - _SERIAL_BYTES * len(self._given_up)
-        deadline = 0.0
-        count = 0
-        while queue and count < count_max:
+        deadline, others_s = 0.0, self._others_s()
+        count, free_operations = 0, self._operations_max
+        while queue and count < count_max and free_operations > 0:
             write = queue[0]
-            due = self._deadline_of(write)
+            due = self._deadline_of(write, others_s)
             if write.refusal is not None and not write.lost and due - now < RESEND_S_MIN:
                 write.end(_refusal_error(write, write.refusal))
                 self.give_up(write)
@@ -286,19 +300,25 @@ class Ledger:
             operation.fill(command)
             write.batch = batch
             free_bytes -= size_bytes
+            free_operations -= operation.weight
             count += 1
             if due > deadline:
                 deadline = due
-        batch.open = count
+        batch.open, batch.size_bytes = count, BATCH_BYTES_MAX - free_bytes
         return deadline
 
     def _fills_a_batch(self) -> bool:
-        if len(self.queue) >= BATCH_COMMANDS_MAX:
+        """Return whether a full batch is queued, and has room in the session's window."""
+        count = len(self.queue)
+        if not self.queue[0].serial:
+            count = min(count, self.floor + SESSION_WINDOW - 1 - self._serial)
+        if count >= min(BATCH_COMMANDS_MAX, self._operations_max):
             return True
-        total_bytes = 0
-        for write in self.queue:
+        total_bytes = operations = 0
+        for write in islice(self.queue, count):
             total_bytes += write.operation.size_bytes
-            if total_bytes >= BATCH_BYTES_MAX:
+            operations += write.operation.weight
+            if total_bytes >= BATCH_BYTES_MAX or operations >= self._operations_max:
                 return True
         return False
 
@@ -309,6 +329,7 @@ class Ledger:
         behind it.
         """
         self.answers += 1
+        self._operations_max = reply.batch_operations or _NO_ADVICE
         open_before = len(self._open)
         take = self._open.pop
         for serial, revision in zip(reply.serials, reply.revisions, strict=False):
@@ -319,7 +340,7 @@ class Ledger:
             if batch is not None:
                 batch.open -= 1
                 if not batch.open:
-                    self.batches_in_flight -= 1
+                    self._end_batch(batch)
             future = write.future
             if not future.done():
                 try:
@@ -400,7 +421,7 @@ class Ledger:
             write.batch = None
             write.lost = True
         self._to_resend.extend(unanswered)
-        self.batches_in_flight = 0
+        self.batches_in_flight = self._bytes_in_flight = 0
 
     def session_lost(self, reason: RaftstateError) -> None:
         """Prepare for a new session, with nothing in flight. Writes that may have run under the old one must
@@ -433,23 +454,27 @@ class Ledger:
         self._queue_resends()
         ahead = len(self._open)  # before this gives them up
         for write in self._unfinished():
-            if self._deadline_of(write) <= now and not write.future.done():
+            if self._deadline_of(write, self._others_s()) <= now and not write.future.done():
                 write.end(self._timeout_error(write, ahead, unsent, advice))
                 self.give_up(write)
         self.queue = deque(write for write in self.queue if not write.future.done())
 
     def next_deadline(self) -> float | None:
         """Return the earliest deadline; None: there are no writes."""
+        others_s = self._others_s()
         return min(
-            (self._deadline_of(write) for write in self._unfinished() if not write.future.done()),
+            (self._deadline_of(write, others_s) for write in self._unfinished() if not write.future.done()),
             default=None,
         )
 
-    def _deadline_of(self, write: Write) -> float:
+    def _others_s(self) -> float:
+        """Return how long the batches in flight may take before a write has its turn."""
+        return BATCH_S * max(0, min(self.batches_in_flight, BATCHES_MAX) - 1)
+
+    def _deadline_of(self, write: Write, others_s: float) -> float:
         """Return when a write times out, unless the cluster finishes others before."""
         if not write.extends:
             return write.deadline
-        others_s = BATCH_S * max(0, self.batches_in_flight - 1)
         return max(write.deadline, self._settled_at + write.timeout_s) + others_s
 
     def end_all(self, reason: RaftstateError) -> None:
@@ -494,7 +519,11 @@ class Ledger:
         if batch is not None:
             batch.open -= 1
             if not batch.open:
-                self.batches_in_flight -= 1
+                self._end_batch(batch)
+
+    def _end_batch(self, batch: Batch) -> None:
+        self.batches_in_flight -= 1
+        self._bytes_in_flight -= batch.size_bytes
 
 
 def _refusal_error(write: Write, error: common_pb2.Error) -> NoLeaderError:

@@ -81,16 +81,18 @@ class LeaseRenewCommand(_message.Message):
     def __init__(self, id: _Optional[int] = ...) -> None: ...
 
 class BatchReply(_message.Message):
-    __slots__ = ("header", "serials", "revisions", "answers")
+    __slots__ = ("header", "serials", "revisions", "answers", "batch_operations")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     SERIALS_FIELD_NUMBER: _ClassVar[int]
     REVISIONS_FIELD_NUMBER: _ClassVar[int]
     ANSWERS_FIELD_NUMBER: _ClassVar[int]
+    BATCH_OPERATIONS_FIELD_NUMBER: _ClassVar[int]
     header: _common_pb2.ResponseHeader
     serials: _containers.RepeatedScalarFieldContainer[int]
     revisions: _containers.RepeatedScalarFieldContainer[int]
     answers: _containers.RepeatedCompositeFieldContainer[Answer]
-    def __init__(self, header: _Optional[_Union[_common_pb2.ResponseHeader, _Mapping]] = ..., serials: _Optional[_Iterable[int]] = ..., revisions: _Optional[_Iterable[int]] = ..., answers: _Optional[_Iterable[_Union[Answer, _Mapping]]] = ...) -> None: ...
+    batch_operations: int
+    def __init__(self, header: _Optional[_Union[_common_pb2.ResponseHeader, _Mapping]] = ..., serials: _Optional[_Iterable[int]] = ..., revisions: _Optional[_Iterable[int]] = ..., answers: _Optional[_Iterable[_Union[Answer, _Mapping]]] = ..., batch_operations: _Optional[int] = ...) -> None: ...
 
 class Answer(_message.Message):
     __slots__ = ("serial", "revision", "error", "deleted", "prev_kvs", "txn", "lease")

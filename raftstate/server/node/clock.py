@@ -38,6 +38,10 @@ class LoopClock:
         """Return the time of day."""
         return time.time_ns()
 
+    def cpu_ns(self) -> int:
+        """Return the CPU time of the calling thread."""
+        return time.thread_time_ns()
+
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
         """Call the function on the loop after `delay_s` seconds."""
         return self._loop.call_later(delay_s, callback)

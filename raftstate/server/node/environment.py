@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from raftstate.errors import FailedPreconditionError
 from raftstate.server.machine.types import EntryResult
@@ -40,6 +40,9 @@ class Clock(Protocol):
 
     def wall_ns(self) -> int:
         """Return the time of day. It only serves to detect pauses of the machine, by its jumps."""
+
+    def cpu_ns(self) -> int:
+        """Return the CPU time of the calling thread."""
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> Timer:
         """Call the function once, after `delay_s` seconds."""
@@ -172,11 +175,20 @@ LAZY_S = 0.040
 costs more than a put in it. This is half the default heartbeat, which such a follower may have waited for."""
 
 
+class ApplyTime(NamedTuple):
+    """How long applying took, and for how much of that the event loop did not run."""
+
+    took_ns: int
+    waited_ns: int
+
+
 class Applier(Protocol):
     """Applies committed entries, in order."""
 
     full: str | None
     """The disk's error, while it has no room for the state. None: there is room."""
+    apply_time: ApplyTime
+    """During a call of `done`: the share of its entries in their transaction's time."""
 
     def apply(
         self,

@@ -229,8 +229,13 @@ class LocalService(DriverPart):
 
     # -- writes
 
+    @property
+    def batch_operations(self) -> int:
+        """The size of the batches that clients should send; 0: unknown."""
+        return self.driver.requests.batch_operations
+
     async def write(
-        self, item: Item, *, commands: int, timeout_s: float, client: Hashable = None
+        self, item: Item, *, commands: int, timeout_s: float, client: Hashable = None, txn_operations: int = 0
     ) -> tuple[int, int, ItemResult]:
         """Apply one item. Return (index of its log entry, revision after it, result). A `Refused` result is
         returned, not raised.
@@ -241,7 +246,9 @@ class LocalService(DriverPart):
         and `ClosedError`. `IndefiniteError`: the outcome is unknown after `timeout_s`.
         """
         waiting: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        request = self.driver.submit(item, commands, int(timeout_s * 1e9), resolver(waiting), client)
+        request = self.driver.submit(
+            item, commands, int(timeout_s * 1e9), resolver(waiting), client, txn_operations
+        )
         try:
             outcome = await waiting
         except asyncio.CancelledError:

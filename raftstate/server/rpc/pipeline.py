@@ -197,7 +197,7 @@ class _Pipeline:
                 raw = batch.SerializeToString()
             else:
                 checked_key = self._service.checked.add(raw, batch, check)
-            index, revision, result = await self._write(author, Batch(raw), batch)
+            index, revision, result = await self._write(author, Batch(raw), batch, check.operations)
         except Exception as error:  # noqa: BLE001 - every command gets an answer, and unexpected errors are logged
             error_message = refusal_of_error(error, write=True).error
             refused += [
@@ -218,7 +218,7 @@ class _Pipeline:
         return _Done(size_bytes, index, revision, result.serials, result.revisions, answers)
 
     async def _write(
-        self, author: Author, item: Batch, batch: pipeline_pb2.CommandBatch
+        self, author: Author, item: Batch, batch: pipeline_pb2.CommandBatch, txn_operations: int
     ) -> tuple[int, int, BatchResult]:
         """Apply a checked batch. Return (index of its log entry, revision, result)."""
         if not batch.commands and not batch.HasField("session"):
@@ -230,6 +230,7 @@ class _Pipeline:
             BatchResult,
             client=self,
             commands=len(batch.commands),
+            txn_operations=txn_operations,
             timeout_s=_timeout_s(batch),
         )
 
@@ -256,6 +257,7 @@ class _Pipeline:
         self, reply: pipeline_pb2.BatchReply, index: int, revision: int
     ) -> pipeline_pb2.BatchReply:
         reply.header.CopyFrom(write_header(self._service, index=index, revision=revision))
+        reply.batch_operations = self._service.batch_operations
         return reply
 
 

@@ -62,9 +62,15 @@ class PlainWrites:
         """
         service = self._service
         author = author_of_call(service)  # before any wait, because rights may change meanwhile
-        raw = await checked_batch(service, command, context, timeout_s)
+        raw, operations = await checked_batch(service, command, context, timeout_s)
         index, _, result = await apply_as(
-            service, author, Batch(raw), BatchResult, client=current_caller.get().address, timeout_s=timeout_s
+            service,
+            author,
+            Batch(raw),
+            BatchResult,
+            client=current_caller.get().address,
+            txn_operations=operations,
+            timeout_s=timeout_s,
         )
         answer = only_answer(result)
         if answer.fault is not None:

@@ -72,6 +72,7 @@ async def apply_as(
     *,
     client: Hashable,
     commands: int = 1,
+    txn_operations: int = 0,
     timeout_s: float,
 ) -> tuple[int, int, Result]:
     """Apply an item.
@@ -83,6 +84,7 @@ async def apply_as(
         expected: the type of its result.
         client: in overload, clients take turns.
         commands: the number of commands in a batch; 1 for other items.
+        txn_operations: the number of compares and operations in its transactions.
         timeout_s: how long the node may take, in seconds.
 
     Returns:
@@ -96,7 +98,7 @@ async def apply_as(
     if isinstance(item, ClientItem) and author is not None:
         to_write = ByUser(*author, item)
     index, revision, result = await service.write(
-        to_write, commands=commands, timeout_s=timeout_s, client=client
+        to_write, commands=commands, timeout_s=timeout_s, client=client, txn_operations=txn_operations
     )
     if isinstance(result, Refused):
         raise RefusedError(refusal_of_fault(result.fault))
@@ -109,8 +111,8 @@ async def apply_as(
 
 async def checked_batch(
     service: LocalService, command: pipeline_pb2.Command, context: kv_pb2.WriteContext, timeout_s: float
-) -> bytes:
-    """Check a call's command, and return a serialized batch of it. See `PlainWrites.apply`."""
+) -> tuple[bytes, int]:
+    """Check a call's command. Return a serialized batch of it, and `BatchCheck.operations`."""
     raw = _batch_of_one(service, command, context).SerializeToString()
     # The same check runs on every node that applies the command. So oversized commands are also refused
     # before they reach the log.
@@ -120,7 +122,7 @@ async def checked_batch(
     check = check_batch(batch, size_bytes=len(raw))
     raise_if_fault(check.fault or check.faults.get(0))
     raise_if_fault((await refuse_too_new(service, batch, timeout_s)).get(0))
-    return raw
+    return raw, check.operations
 
 
 async def refuse_too_new(

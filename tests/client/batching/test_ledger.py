@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from raftstate.client.batching.ledger import LINGER_S, Advice, Ledger, Write
+from raftstate.client.txn import TxnCommand
 from raftstate.errors import ClosedError, DeadlineError, IndefiniteError, NoLeaderError, SessionExpiredError
 from raftstate.pb.v1 import common_pb2, pipeline_pb2, txn_pb2
 from raftstate.protocol.operations import Delete, Put, RenewLease
@@ -381,3 +382,42 @@ async def test_a_renewal_leaves_at_once_and_alone_beside_large_writes(in_flight)
     ledger.add_first(write(RenewLease(7)))
     assert [command.WhichOneof("op") for command in send(ledger).commands] == ["lease_renew"]
     assert send(ledger) is None
+
+
+def advised(operations: int) -> Ledger:
+    ledger = Ledger()
+    ledger.accept(pipeline_pb2.BatchReply(batch_operations=operations), NOW)
+    return ledger
+
+
+def sizes_sent(ledger: Ledger) -> list[int]:
+    return [len(serials) for serials in iter(lambda: sent_serials(ledger), None)]
+
+
+async def test_batches_have_the_advised_size_and_grow_with_it_although_the_window_is_full() -> None:
+    ledger = advised(100)
+    add(ledger, 5_000)
+    assert sizes_sent(ledger) == [100] * 40
+    for first, expected in (1, []), (101, [250]):
+        reply = done(*range(first, first + 100))
+        reply.batch_operations = 250
+        ledger.accept(reply, NOW)
+        assert sizes_sent(ledger) == expected
+
+
+async def test_the_operations_of_transactions_count_towards_the_advised_size() -> None:
+    ledger = advised(100)
+    for _ in range(12):
+        ledger.add(write(TxnCommand((), tuple(Put(f"k{number}", b"") for number in range(24)), ())))
+    assert sizes_sent(ledger) == [4, 4, 4]
+
+
+async def test_small_batches_leave_room_for_renewals_and_large_values_get_no_more_batches() -> None:
+    ledger = advised(10)
+    add(ledger, 1_000)
+    assert sizes_sent(ledger) == [10] * 48
+    ledger.add_first(write(RenewLease(7)))
+    assert sizes_sent(ledger) == [1]
+    ledger = advised(10)
+    add(ledger, 20, bytes(1 << 20))
+    assert sizes_sent(ledger) == [1] * 8

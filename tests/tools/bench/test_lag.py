@@ -49,11 +49,16 @@ async def test_a_refused_write_is_sent_again_and_measured() -> None:
         async def read_at_follower(self, key: bytes) -> tuple[int, None]:
             return int(self.calls == 3), None
 
+        async def watch_at_follower(self, key):
+            yield 0
+            await asyncio.sleep(0.05)  # later than the read
+            yield 1
+
     with without_garbage_collection():
         assert not gc.isenabled()
         times = await time_writes(Refusing(), 0.001)
     assert gc.isenabled()
-    assert len(times["propagation_ms"]) == 1
+    assert len(times["propagation_ms"]) == len(times["watch_ms"]) == 1
 
 
 @pytest.mark.slow
@@ -81,11 +86,15 @@ def test_lag_returns_the_delays_of_each_system_under_each_load() -> None:
     figures = json.loads(done.stdout)
     assert figures["highest_per_s"]["raftstate"] > 0
     ours, batched = figures["systems"].values()
-    assert (list(ours), list(batched)) == (["idle", "load50", "load80", "overload"], ["load50", "load80"])
+    assert (list(ours), list(batched)) == (
+        ["idle", "load50", "load80", "overload", "highest"],
+        ["load50", "load80", "highest"],
+    )
     for row in (*ours.values(), *batched.values()):
         lag = row["propagation_ms"]
         assert 0 < lag["p50"] <= lag["p99"] <= lag["max"]
         assert 0 <= row["after_acknowledgement_ms"]["max"] < lag["max"]
+        assert 0 <= row["watch_ms"]["p50"] <= row["watch_ms"]["max"]
         assert 0 <= row["stolen_percent"] < 100
     assert ours["idle"]["bound_ms"]["p50"] > 0
     assert ours["idle"]["load_per_s"] == 0 < ours["load50"]["load_per_s"]

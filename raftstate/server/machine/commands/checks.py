@@ -130,15 +130,12 @@ def check_batch(
     others: list[int] = []
     pairs: list[tuple[bytes, bytes]] = []
     for position, command in enumerate(commands):
-        # Nearly all commands are well-formed puts, so they are checked inline.
-        if command.HasField("put"):
-            put = command.put
-            key, value, needs = put.key, put.value, put.needs
-            if (
-                0 < len(key) <= KEY_BYTES_MAX
-                and len(needs) <= KEY_BYTES_MAX
-                and len(value) <= VALUE_BYTES_MAX
-            ):
+        # Nearly all commands are well-formed puts, so they are checked inline. Others have an empty `put`.
+        put = command.put
+        key = put.key
+        if key:
+            value, needs = put.value, put.needs
+            if len(key) <= KEY_BYTES_MAX and len(needs) <= KEY_BYTES_MAX and len(value) <= VALUE_BYTES_MAX:
                 if not (needs or put.lease or put.prev_kv):
                     pairs.append((key, value))
                 continue

@@ -29,8 +29,6 @@ WAIT_FRACTION_MAX = 0.8
 """A request is refused at once if it would wait for more than this fraction of its timeout."""
 RENEWALS_BYTES_MAX = 16 << 10
 """Larger batches are not searched for renewals of leases. Some hundreds of renewals fit."""
-COMMAND_BYTES = 8 << 10
-"""A command takes about as much time as this many bytes of a large value."""
 URGENT = "urgent"
 """Used instead of a client's identity for requests that go ahead of all others."""
 
@@ -81,7 +79,7 @@ class Backlog:
         if request.client is URGENT:
             queue.last_tag = 0
         else:
-            queue.last_tag += request.size_bytes + request.commands * COMMAND_BYTES
+            queue.last_tag += request.work
         queue.requests.append((request, len(queue.requests)))
         queue.size_bytes += request.size_bytes
         self.size_bytes += request.size_bytes

@@ -225,13 +225,21 @@ class Driver:
     # -- requests and messages
 
     def submit(
-        self, item: Item, commands: int, timeout_ns: int, reply: Reply, client: Hashable = None
+        self,
+        item: Item,
+        commands: int,
+        timeout_ns: int,
+        reply: Reply,
+        client: Hashable = None,
+        txn_operations: int = 0,
     ) -> Request | None:
         """Apply an item, and call `reply` once with the outcome. See `Requests.submit`."""
         if not self.running or self._retire_reason:
             reply(self._not_running())
             return None
-        request = self.requests.submit(item, commands, timeout_ns, reply, client)
+        request = self.requests.submit(
+            item, commands, timeout_ns, reply, client, txn_operations=txn_operations
+        )
         self.schedule_turn()
         return request
 
@@ -248,6 +256,7 @@ class Driver:
         if index is not None and index <= self.applied_index:
             done(self._clock.boot_ns())
             return
+        self.requests.admission.has_readers = True
         self.reads.submit(timeout_ns, done)
         self.schedule_turn()
 

@@ -67,6 +67,7 @@ class Inbox:
             return
         if message.type is MessageType.READ_INDEX:
             self._appends.asked(sender)
+            self._driver.requests.admission.has_readers = True
         self._driver.guard(self._step_peer, message)
         self._driver.round_trips.received(message)
         self._driver.lag.received(message)

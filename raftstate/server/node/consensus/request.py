@@ -10,6 +10,9 @@ from raftstate.server.machine.types import Batch, Item, plain
 from raftstate.server.node.peers.messages import Executed, Rejected, Reply
 from raftstate.server.raft.types import NONE
 
+COMMAND_BYTES = 8 << 10
+"""A command takes about as much time as this many bytes of a large value."""
+
 
 @dataclass(slots=True, eq=False)
 class Tally:
@@ -48,6 +51,15 @@ class Request:
     """When this node took it (monotonic)."""
     client: Hashable = None
     """Identifies the sender, so that clients can take turns in the backlog."""
+    txn_operations: int = 0
+    """The number of compares and operations in its transactions."""
+    work_ahead: int = 0
+    """The work that was under way when its turn came."""
+
+    @property
+    def work(self) -> int:
+        """About how many small puts take as long to apply as this request."""
+        return self.commands + self.txn_operations + self.size_bytes // COMMAND_BYTES
 
     @property
     def is_open(self) -> bool:

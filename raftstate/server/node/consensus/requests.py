@@ -7,7 +7,7 @@
                         │                                  └─ the link is lost, or deadline ───> unknown
                         └─ too little time left, or no leader for too long ────────────────────> refused
 
-    * if not too much is on its way already; otherwise the request waits for its turn (`backlog`)
+    * if not too much is on its way (`admission`); otherwise the request waits for its turn (`backlog`)
 
 A request leaves `held` once. No node proposes or forwards it a second time, because only the client knows
 whether it may be executed twice. If a request was proposed or forwarded, but not answered in time, its
@@ -27,6 +27,7 @@ from raftstate._util.logs import get_logger
 from raftstate.errors import InvariantError
 from raftstate.server.machine.limits import BATCH_BYTES_MAX, BATCH_COMMANDS_MAX
 from raftstate.server.machine.types import Code, EntryResult, Envelope, Fault, Item, Register, plain
+from raftstate.server.node.consensus.admission import Admission
 from raftstate.server.node.consensus.backlog import URGENT, Backlog, only_renews
 from raftstate.server.node.consensus.request import Request, Tally, size_of
 from raftstate.server.node.consensus.write_gate import Gate
@@ -63,10 +64,8 @@ TRICKLE_FRACTION = 0.25
 """While at most this fraction of the limit is in flight, a request of any size may follow. Small writes and
 renewals may overlap for ever, and a large request that waited for a gap would hold up all behind it.
 """
-PROPOSED_COMMANDS_MAX = 2_048
-"""The limit in commands. Applying so many takes some tens of milliseconds, and a read may have to wait
-for all that are committed. So in overload the writers wait, and readers and followers don't fall behind.
-"""
+PROPOSED_COMMANDS_MAX = 4_096
+"""The limit in commands. A leader reaches it only if the other nodes are far away: see `admission`."""
 WAIT_NS_MAX = 60_000_000_000
 """No request is kept in memory for longer, whatever its timeout. If it was proposed and is not committed by
 then, its outcome is unknown.
@@ -106,6 +105,9 @@ class Requests:
         self.held = Backlog()
         """Requests that wait for a leader or for their turn."""
         self.proposed_commands_max = PROPOSED_COMMANDS_MAX
+        self.admission = Admission(driver.world.clock, lambda: len(driver.applied.members) > 1, driver.turn)
+        self.batch_operations = 0
+        """The size of the batches that the leader wants; 0: unknown."""
         self._proposed: dict[int, tuple[int, list[Request]]] = {}
         """Log index -> (term, requests) of the entries that were proposed here."""
         self._forwarded: dict[int, Request] = {}
@@ -140,6 +142,7 @@ class Requests:
         reply: Reply,
         client: Hashable,
         *,
+        txn_operations: int = 0,
         forwarded: bool = False,
     ) -> Request | None:
         """Take a request. `reply` is called exactly once, at the latest soon after the deadline.
@@ -175,7 +178,9 @@ class Requests:
             tally=self.tally,
             arrived_ns=now_ns,
             client=client,
+            txn_operations=txn_operations,
         )
+        self.admission.note_client(client, now_ns)
         self.held.append(request)
         heapq.heappush(self._deadlines, (request.hold_until_ns, next(self._sequence), request))
         return request
@@ -193,7 +198,7 @@ class Requests:
                 self._network.send(sender, ForwardReply(forward.id, rejected=outcome))
                 return
             try:
-                self._network.send(sender, ForwardReply(forward.id, executed=outcome))
+                self._network.send(sender, ForwardReply(forward.id, outcome, None, self.batch_operations))
             except FrameError as error:
                 # The machine's limits keep answers smaller than a frame. If one is too large nevertheless,
                 # that is no reason to halt.
@@ -207,7 +212,15 @@ class Requests:
             reply(self._not_leading())
             return
         timeout_ns = forward.timeout_ms * 1_000_000
-        self.submit(forward.item, forward.commands, timeout_ns, reply, ("node", sender), forwarded=True)
+        self.submit(
+            forward.item,
+            forward.commands,
+            timeout_ns,
+            reply,
+            ("node", sender, forward.client),
+            txn_operations=forward.txn_operations,
+            forwarded=True,
+        )
 
     def flush(self) -> None:
         """Propose or forward the held requests, if there is a leader."""
@@ -216,11 +229,11 @@ class Requests:
         raft = self._raw.raft
         if raft.state is Role.LEADER:
             if self._may_propose():
-                self._propose(self._take_due(raft.uncommitted_bytes, self._proposed_commands()))
+                self._propose(self._take_due(raft.uncommitted_bytes, self._in_log()))
         elif raft.lead != NONE:
             sent = [request for request in self._forwarded.values() if request.sent_to == raft.lead]
             size_bytes = sum([request.size_bytes for request in sent])
-            for request in self._take_due(size_bytes, sum([request.commands for request in sent])):
+            for request in self._take_due(size_bytes, sent):
                 if request.forwarded:
                     request.answer(self._not_leading())
                 else:
@@ -235,8 +248,8 @@ class Requests:
         is_settled = raft.state is Role.LEADER and raft.lead_transferee == NONE
         return is_settled and not raft.raft_log.is_stuck
 
-    def _proposed_commands(self) -> int:
-        """Return the number of commands that are on their way through the log."""
+    def _in_log(self) -> list[Request]:
+        """Return the requests that are on their way through the log."""
         # Entries of earlier terms may be gone from the log, and then nothing would end the wait for them.
         term_now, applied_index = self._raw.raft.term, self._driver.applied_index
         groups = [
@@ -244,10 +257,10 @@ class Requests:
             for index, (term, group) in self._proposed.items()
             if term == term_now and index > applied_index
         ]
-        return sum([request.commands for group in groups for request in group])
+        return [request for group in groups for request in group]
 
-    def _take_due(self, size_bytes: int, commands: int) -> list[Request]:
-        """Remove the held requests whose turn has come, and return them. `size_bytes` and `commands` are on
+    def _take_due(self, size_bytes: int, sent: Sequence[Request]) -> list[Request]:
+        """Remove the held requests whose turn has come, and return them. `size_bytes` and `sent` are on
         their way already. If nothing is, return at least one, unless all are too late.
 
         A request is too late if it has less than twice the time left that the last one took. Those times vary
@@ -255,6 +268,8 @@ class Requests:
         single stall would refuse fresh writes.
         """
         bytes_max = PROPOSED_BYTES_WITH_LEASES_MAX if self._driver.applied.leases else PROPOSED_BYTES_MAX
+        commands, work = sum([each.commands for each in sent]), sum([each.work for each in sent])
+        is_leader = self._raw.raft.state is Role.LEADER
         taken: list[Request] = []
         now_ns = self._now_ns()
         while (request := self.held.first()) is not None:
@@ -267,7 +282,11 @@ class Requests:
             may_exceed = request.client is URGENT and commands < 2 * self.proposed_commands_max
             if (has_many_bytes or has_many_commands) and not may_exceed:
                 break
+            if is_leader and not may_exceed and not self.admission.admit(request.work, work, now_ns):
+                break
             taken.append(self.held.pop())
+            request.work_ahead = work
+            work += request.work
             commands += request.commands
             size_bytes += request.size_bytes
         return taken
@@ -329,7 +348,14 @@ class Requests:
         timeout_ms = max(1, (request.deadline_ns - self._now_ns()) // 1_000_000)
         if request.item is None:
             raise InvariantError("a request is forwarded a second time")
-        forward = Forward(next(self._forward_ids), timeout_ms, request.commands, request.item)
+        forward = Forward(
+            next(self._forward_ids),
+            timeout_ms,
+            request.commands,
+            request.item,
+            request.txn_operations,
+            hash(request.client),
+        )
         if not self._network.send(leader, forward):
             self.held.append(request)
             return
@@ -343,11 +369,9 @@ class Requests:
         """Answer the requests whose entries were applied. `withheld`: why their results must not be shown."""
         if not self._proposed:
             return
+        self._measure(results)
         for entry in results:
             term, requests = self._proposed.pop(entry.index, (0, ()))
-            if term == entry.term and requests:
-                self._took_ns = self._now_ns() - requests[0].sent_ns
-                self.tally.commit_seconds.observe_ns(self._took_ns)
             if term == entry.term and withheld:
                 for request in requests:
                     request.answer(unknown(f"the write was applied, but its result is not shown: {withheld}"))
@@ -361,6 +385,19 @@ class Requests:
                 for request in requests:
                     request.answer(refused(Code.NO_LEADER, message))
 
+    def _measure(self, results: Sequence[EntryResult]) -> None:
+        """Learn from the times that these entries took."""
+        now_ns, applying, work = self._now_ns(), self._driver.world.applier.apply_time, 0
+        for entry in results:
+            term, requests = self._proposed.get(entry.index, (0, ()))
+            if term == entry.term and requests:
+                self._took_ns = now_ns - requests[0].sent_ns
+                self.tally.commit_seconds.observe_ns(self._took_ns)
+                self.admission.note_commit(self._took_ns - applying.took_ns, requests[0].work_ahead, now_ns)
+                work += sum([request.work for request in requests])
+        self.admission.note_apply(applying, work)
+        self.batch_operations = self.admission.batch_operations
+
     def replied(self, sender: int, reply: ForwardReply) -> None:
         """Take the leader's answer to a forwarded request. Late and repeated answers are ignored."""
         request = self._forwarded.get(reply.id)
@@ -369,6 +406,7 @@ class Requests:
         del self._forwarded[reply.id]
         if reply.executed is not None:
             self._took_ns = self._now_ns() - request.sent_ns
+            self.batch_operations = reply.batch_operations
         request.answer(reply.executed or reply.rejected or unknown("the leader sent an empty answer"))
 
     def skipped_to(self, index: int, reason: str) -> None:

@@ -22,7 +22,7 @@ from raftstate._util.threads import Workers
 from raftstate.errors import DataLossError, RaftstateError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.types import BatchResult, EntryResult, LongApply
-from raftstate.server.node.environment import LAZY_S, Clock, Done, Thread, Timer
+from raftstate.server.node.environment import LAZY_S, ApplyTime, Clock, Done, Thread, Timer
 from raftstate.server.node.files.checkpoints import FULL_RETRY_S, Checkpoints
 from raftstate.server.node.files.log_compaction import LogCompaction
 from raftstate.server.node.files.state_queue import StateQueue
@@ -34,6 +34,9 @@ from raftstate.server.storage.state.state import StateStore
 
 log = get_logger("raftstate.node.files.applier")
 
+LONG_NS, YIELDED_TURNS, YIELDED_NS_MAX = 1_000_000, 8, 20_000_000
+"""After a long transaction, the next one waits for some turns of the event loop. A request needs several
+turns, and would otherwise wait for a transaction in each of them."""
 KEYS_ON_LOOP_MAX = 2_000
 """The most keys that ranges and revoked leases may cover in a transaction on the event loop. Four operations
 of client transactions count as one key. This takes about 20 ms. A longer transaction runs on a thread."""
@@ -50,6 +53,7 @@ class _Transaction:
 
     def __init__(self, batches: list[_Batch]) -> None:
         self.batches = batches
+        self.waited_ns = 0
         self.entries = [entry for batch in batches for entry in batch.entries]
         self.conf_states = {index: state for batch in batches for index, state in batch.conf_states.items()}
 
@@ -140,6 +144,9 @@ class StateApplier:
         )
         self._waiting: list[_Batch] = []
         self._lazy_timer: Timer | None = None
+        self._is_yielding = False
+        self._is_wanted = False
+        """Whether a transaction was put off, because the applier yields."""
         self.commands_applied = 0
         """Number of commands applied since the start."""
         self._notified = (machine.revision, machine.compacted_revision)
@@ -150,6 +157,8 @@ class StateApplier:
         """The disk's error, while it has no room for the state. None: there is room."""
         self._waits_for_room = False
         self._failed = False
+        self.apply_time = ApplyTime(0, 0)
+        """See `environment.Applier.apply_time`."""
         self.apply_seconds = Histogram()
         """Durations of the transactions that apply entries, including their commit."""
 
@@ -195,9 +204,12 @@ class StateApplier:
             self._lazy_timer = None
         if not self._waiting or not self._may_write():
             return
+        if self._is_yielding:
+            self._is_wanted = True
+            return
         transaction = _Transaction(self._waiting)
         self._waiting = []
-        began_ns = self._clock.monotonic_ns()
+        began_ns, cpu_ns = self._clock.monotonic_ns(), self._clock.cpu_ns()
         try:
             with self._state.write() as tables:
                 results = self._machine.apply(
@@ -212,6 +224,7 @@ class StateApplier:
         except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node, or is tried again
             self._finish(transaction, began_ns, error)
         else:
+            transaction.waited_ns = self._clock.monotonic_ns() - began_ns - (self._clock.cpu_ns() - cpu_ns)
             self._finish(transaction, began_ns, results)
 
     def _apply_on_thread(self, transaction: _Transaction) -> list[EntryResult]:
@@ -245,21 +258,36 @@ class StateApplier:
             else:
                 self._wait_for_room(result)
             return
-        self.apply_seconds.observe_ns(self._clock.monotonic_ns() - began_ns)
+        took_ns = self._clock.monotonic_ns() - began_ns
+        self.apply_seconds.observe_ns(took_ns)
+        if took_ns >= LONG_NS:
+            self._yield(YIELDED_TURNS, began_ns + took_ns + YIELDED_NS_MAX)
         self._clear_full()
         commands = sum(map(_count_commands, result))
         self.commands_applied += commands
-        self.log.applied(transaction.entries[-1].index, payload_bytes(transaction.entries))
+        size_bytes = payload_bytes(transaction.entries)
+        self.log.applied(transaction.entries[-1].index, size_bytes)
         # If the state was replaced, the new one may already contain the first entries. These have no results.
         start = len(result) - len(transaction.entries)
         for batch in transaction.batches:
             end = start + len(batch.entries)
+            share = payload_bytes(batch.entries) / max(1, size_bytes)
+            self.apply_time = ApplyTime(int(share * took_ns), int(share * transaction.waited_ns))
             batch.done(result[max(0, start) : max(0, end)])
             start = end
         self._sweep.applied()
         self._notify()
         self._sweep.resume()
         self.checkpoints.applied(commands)
+
+    def _yield(self, turns: int, until_ns: int) -> None:
+        """Leave the event loop to others: see `YIELDED_TURNS`."""
+        self._is_yielding = turns > 0 and self._clock.monotonic_ns() < until_ns
+        if self._is_yielding:
+            self._clock.call_soon(lambda: self._yield(turns - 1, until_ns))
+        elif self._is_wanted:
+            self._is_wanted = False
+            self.apply_now()
 
     def _notify(self) -> None:
         revisions = (self._machine.revision, self._machine.compacted_revision)

@@ -58,14 +58,20 @@ class Forward(msgspec.Struct, array_like=True, frozen=True, tag=1):
     commands: int
     """The number of commands in the item, so that the leader can fill its entries without parsing it."""
     item: Item
+    txn_operations: Uint = 0
+    """The number of compares and operations in the item's transactions."""
+    client: int = 0
+    """Tells the sender's clients apart, so that they take turns at the leader."""
 
 
 class ForwardReply(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """The answer to the Forward with that id. Exactly one of the two fields is set."""
+    """The answer to the Forward with that id. Either `executed` or `rejected` is set."""
 
     id: int
     executed: Executed | None = None
     rejected: Rejected | None = None
+    batch_operations: Uint = 0
+    """The size of the batches that the leader wants; 0: it doesn't say."""
 
 
 class TransferLeader(msgspec.Struct, array_like=True, frozen=True, tag=3):

@@ -158,6 +158,8 @@ class WatchHub:
                 meta = read_meta(tables)
                 self.groups.see_compaction(meta.compacted_revision)
                 more = self.groups.read_new(tables, meta)
+                if more:  # with pauses, the watches would fall behind a bulk writer
+                    gap_ns = 0
                 more = self.groups.read_old(tables, meta) or more
         except ResourceExhaustedError:
             gap_ns, more = RETRY_NS, True

@@ -15,7 +15,8 @@ and an abort only has to drop the copy.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from operator import lt
 from typing import Generic, TypeVar
@@ -58,20 +59,28 @@ class Buffer:
         copy.keys, copy.added, copy.removed = self.keys.copy(), self.added.copy(), self.removed.copy()
         return copy
 
-    def put(self, stored: ReadTables, table: Table, rows: Sequence[tuple[bytes, bytes]]) -> None:
-        """Insert or replace rows."""
-        buffered = self.rows
+    def put(
+        self,
+        stored: ReadTables,
+        table: Table,
+        rows: Sequence[tuple[bytes, bytes]],
+        known: Mapping[bytes, bool],
+    ) -> None:
+        """Insert or replace rows. `known`: for some keys, whether they have a stored row."""
+        buffered, keys, size_bytes = self.rows, self.keys, self.size_bytes
         for key, row in rows:
             if key not in buffered:
-                if stored.get(table, key) is None:
+                is_stored = known[key] if key in known else stored.get(table, key) is not None
+                if not is_stored:
                     insort(self.added, key)
-                insort(self.keys, key)
-                self.size_bytes += len(key) + len(row)
+                insort(keys, key)
+                size_bytes += len(key) + len(row)
             else:
                 if (before := buffered[key]) is None:
                     _discard(self.removed, key)
-                self.size_bytes += len(row) - len(before or b"")
+                size_bytes += len(row) - len(before or b"")
             buffered[key] = row
+        self.size_bytes = size_bytes
 
     def append(self, rows: Sequence[tuple[bytes, bytes]], size_bytes: int) -> None:
         """Add rows whose keys follow all others, in order."""
@@ -179,13 +188,24 @@ class BufferedWrites(BufferedReads[Writable]):
     and drop this.
     """
 
-    __slots__ = ("_copied", "_rows_max")
+    __slots__ = ("_copied", "_known", "_rows_max")
 
     def __init__(self, stored: Writable, buffers: Buffers, rows_max: int = ROWS_MAX) -> None:
         super().__init__(stored, dict(buffers))
         self._rows_max = rows_max
         self._copied: set[Table] = set()
         """The tables whose buffers nobody else sees."""
+        self._known: dict[Table, dict[bytes, bool]] = defaultdict(dict)
+        """Whether the keys that were read have a stored row. Most are written next, and need no second look."""
+
+    def get(self, table: Table, key: bytes) -> bytes | None:
+        """See `ReadTables.get`."""
+        buffer = self._buffers.get(table)
+        if buffer is not None and key in buffer.rows:
+            return buffer.rows[key]
+        row = self._stored.get(table, key)
+        self._known[table][key] = row is not None
+        return row
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
         """See `WriteTables.put`."""
@@ -193,7 +213,7 @@ class BufferedWrites(BufferedReads[Writable]):
         if buffer is None:
             self._stored.put(table, key, value)
         else:
-            buffer.put(self._stored, table, ((key, value),))
+            buffer.put(self._stored, table, ((key, value),), self._known[table])
 
     def put_many(self, table: Table, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
         """See `WriteTables.put_many`."""
@@ -206,7 +226,7 @@ class BufferedWrites(BufferedReads[Writable]):
         elif append:
             buffer.append(rows, size_bytes)
         else:
-            buffer.put(self._stored, table, rows)
+            buffer.put(self._stored, table, rows, self._known[table])
 
     def delete_many(self, table: Table, keys: Sequence[bytes]) -> None:
         """See `WriteTables.delete_many`."""
@@ -255,6 +275,7 @@ class BufferedWrites(BufferedReads[Writable]):
             self._flush(table)
 
     def _flush(self, table: Table) -> None:
+        self._known.pop(table, None)  # every change of a stored table begins here
         buffer = self._buffers.pop(table, None)
         if buffer is not None:
             buffered = buffer.rows

@@ -74,6 +74,19 @@ async def test_changes_of_one_turn_or_shortly_after_it_are_read_in_one_pass() ->
     assert len(events_of(poll(stream))[1]) == 20
 
 
+async def test_watches_get_through_a_bulk_of_changes_without_a_pause() -> None:
+    rig = WatchRig()
+    stream = rig.open()
+    await created(stream, spec(1, b"k"))
+    rig.settle()
+    for _ in range(3):
+        rig.write(*(put(serial, b"bulk", b"") for serial in range(1, 257)))
+    rig.put(b"k")
+    for _ in range(4):
+        rig.clock.turn()
+    assert len(events_of(poll(stream))[1]) == 1
+
+
 async def test_nothing_is_read_while_there_are_no_watches() -> None:
     rig = WatchRig()
     rig.put(b"k")

@@ -1,0 +1,150 @@
+"""Limits the work that a leader has in its log, by the time that applying it takes.
+
+A follower's lag is about the time that it takes to apply what is committed, and a small write waits for all
+that is before it in the log. So the log gets only some milliseconds of work. The rest waits in the backlog,
+where clients take turns. Three measurements say how much the log may have:
+
+- The **cost** of an operation: how long this node took to apply recent ones, by the clock. It sets the size
+  of the clients' batches.
+- The **transit time**: how long disks and network take to commit an entry. Work in transit keeps no node
+  busy, so the log may have that much more. Otherwise distance would shrink the rate. That work enters at the
+  pace at which it is applied, so that it doesn't reach the nodes all at once.
+- The **contention**: the share of the cost in which this node did not run. If CPUs are short, entries are
+  slow for that reason, and more of them would only wait longer. So the log gets less, down to one batch.
+
+The transit time must not include waiting behind other work, or a long queue would allow a longer one. So only
+entries with little work before them can raise it. If a full log has had none for a while, it is drained to
+get one, as in the congestion control BBR.
+
+Only the quorum counts, so one slow or dead follower slows nobody. Safety never depends on these figures.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Hashable
+
+from raftstate.server.node.environment import ApplyTime, Clock
+
+BATCH_NS = 6_000_000
+"""How long a client's batch should take to apply. Each entry costs all nodes a sync and a transaction, so
+smaller batches lower the rate.
+"""
+SOLE_BATCH_NS, SOLE_AFTER_NS = 24_000_000, 1_000_000_000
+"""The batch of a sole client: nobody else has written, and nobody has read, for `SOLE_AFTER_NS`."""
+LOG_BATCHES = 1.25
+"""The log takes another request while it has less work than this. So the disks write one batch while the
+nodes apply another.
+"""
+TRANSIT_FACTOR = 2
+"""The transit time counts twice, because an entry may find the disks busy with the previous one."""
+CONTENTION_OWN, CONTENTION_NS = 0.1, 200_000_000
+"""A node's own threads explain some contention. The rest, multiplied by this time, is taken off the limit. So
+nodes that are near and share their CPUs get one batch at a time.
+"""
+OPERATIONS_MIN = 64
+"""The smallest batch. Below it, the fixed cost of an entry is most of its time."""
+OPERATIONS_ALONE = 2_048
+"""The limit of a node without followers. It has no lag, and its times say little if it shares the interpreter
+with a program.
+"""
+COST_NS_FIRST, COST_NS_MIN = 30_000, 1_000
+"""The cost of an operation before any was measured, and the least that is believed."""
+AVERAGE_NS = 200_000_000
+"""Cost and contention are averages over about this much applying. That includes flushes of the buffers."""
+TRANSIT_SAMPLES = 16
+"""The shortest of so many counts, so that a stall doesn't open the log wide."""
+DRAIN_EVERY, DRAIN_NS_MIN = 30, 200_000_000
+"""A full log is drained after this many transit times without a sample. That costs 3 % of the rate."""
+PAUSE_NS_MIN = 1_000_000
+"""Timers are not more precise."""
+
+
+class Admission:
+    """A leader's measurements, and the limits that follow from them. Work is counted as in `Request.work`.
+
+    `resume`: called after a pause that has held a request back.
+    """
+
+    def __init__(self, clock: Clock, has_followers: Callable[[], bool], resume: Callable[[], None]) -> None:
+        self._clock = clock
+        self._has_followers = has_followers
+        self._resume = resume
+        self.has_readers = False
+        """Set this whenever a node asks for a read index."""
+        self._last_client: Hashable = None
+        self._sole_from_ns = 0
+        self._batch_ns = BATCH_NS
+        self._cost_ns = float(COST_NS_FIRST)
+        self._spent_ns, self._waited_ns, self._work = float(BATCH_NS), 0.0, BATCH_NS / COST_NS_FIRST
+        """Sums over recent transactions, in which older ones count less."""
+        self._transits_ns: deque[int] = deque(maxlen=TRANSIT_SAMPLES)
+        self._drain_at_ns: int | None = None
+        """None: a sample is on its way."""
+        self._is_draining = self._is_pausing = False
+        self._busy_until_ns = 0
+        """When all admitted work would be applied, if it had no transit."""
+
+    @property
+    def batch_operations(self) -> int:
+        """The size of the batches that clients should send; 0: any."""
+        return round(self._batch_ns / self._cost_ns) if self._has_followers() else 0
+
+    def note_client(self, client: Hashable, now_ns: int) -> None:
+        """Note that a client's request has arrived."""
+        if self.has_readers or client != self._last_client:
+            self.has_readers, self._last_client, self._sole_from_ns = False, client, now_ns + SOLE_AFTER_NS
+        self._batch_ns = SOLE_BATCH_NS if now_ns >= self._sole_from_ns else BATCH_NS
+
+    def admit(self, work: int, ahead: int, now_ns: int) -> bool:
+        """Return whether a request may enter the log now, behind the work `ahead`. If so, count it."""
+        if not self._has_followers():
+            return ahead < OPERATIONS_ALONE
+        ahead_ns = ahead * self._cost_ns
+        busy_ns = min(max(0, self._busy_until_ns - now_ns), ahead_ns)
+        if self._is_little(ahead):
+            self._is_draining, self._drain_at_ns = False, None
+        elif self._is_draining or ahead_ns >= self._limit_ns():
+            self._is_draining = self._drain_at_ns is not None and now_ns >= self._drain_at_ns
+            return False
+        elif busy_ns >= LOG_BATCHES * self._batch_ns:
+            self._pause(busy_ns - LOG_BATCHES * self._batch_ns)
+            return False
+        self._busy_until_ns = now_ns + int(busy_ns + work * self._cost_ns)
+        return True
+
+    def _is_little(self, work: int) -> bool:
+        return work * self._cost_ns < BATCH_NS / 2
+
+    def _transit_ns(self) -> int:
+        return min(self._transits_ns, default=0)
+
+    def _limit_ns(self) -> float:
+        contention = max(0.0, self._waited_ns / self._spent_ns - CONTENTION_OWN)
+        return LOG_BATCHES * self._batch_ns + TRANSIT_FACTOR * self._transit_ns() - contention * CONTENTION_NS
+
+    def _pause(self, pause_ns: float) -> None:
+        def end() -> None:
+            self._is_pausing = False
+            self._resume()
+
+        if not self._is_pausing:
+            self._is_pausing = True
+            self._clock.call_later(max(PAUSE_NS_MIN, pause_ns) / 1e9, end)
+
+    def note_commit(self, took_ns: int, ahead: int, now_ns: int) -> None:
+        """Note how long an entry took until it could be applied. `ahead`: the work that was before it."""
+        if self._is_little(ahead) or took_ns < self._transit_ns():
+            self._transits_ns.append(took_ns)
+        if self._drain_at_ns is None:
+            self._drain_at_ns = now_ns + max(DRAIN_NS_MIN, DRAIN_EVERY * self._transit_ns())
+
+    def note_apply(self, time: ApplyTime, work: int) -> None:
+        """Note how long a transaction took. A small one shows only the fixed cost, and is left out."""
+        if work < OPERATIONS_MIN // 2:
+            return
+        kept = AVERAGE_NS / (AVERAGE_NS + max(time.took_ns, BATCH_NS))
+        self._spent_ns = self._spent_ns * kept + max(time.took_ns, work * COST_NS_MIN)
+        self._waited_ns = self._waited_ns * kept + time.waited_ns
+        self._work = self._work * kept + work
+        self._cost_ns = min(self._spent_ns / self._work, BATCH_NS / OPERATIONS_MIN)

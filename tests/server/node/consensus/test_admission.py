@@ -1,0 +1,167 @@
+"""A leader admits writes by the time that they take. All times here are simulated."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import msgspec
+import pytest
+
+from chaos.sim.world.cluster import SimCluster
+from raftstate.server.machine.types import Batch, Item, LongApply
+from raftstate.server.node.consensus.admission import BATCH_NS, OPERATIONS_MIN, Admission
+from raftstate.server.node.environment import ApplyTime
+from raftstate.server.node.peers.messages import Executed, Forward
+from tests.server.node.consensus.test_backlog import puts, submit
+from tests.server.node.watch.rig import ManualClock
+
+MS = 1_000_000
+PUT = Batch(puts(1).SerializeToString())
+
+
+class Bulk:
+    """Keeps 48 batches of the advised size under way. Each holds one put, but claims more operations, and the
+    leader takes `cost_us` for each of those.
+    """
+
+    def __init__(self, cost_us, *, is_read=True, one_way_ms=0, at_follower=False):
+        self.cluster = cluster = SimCluster(3, 19)
+        cluster.distance_s = lambda _sender, _to: one_way_ms / 1e3
+        self.leader = leader = cluster.elect()
+        cluster.run_for(0.5)
+        self.followers = [node for node in cluster.nodes.values() if node is not leader]
+        self.node = self.followers[0] if at_follower else leader
+        self.cost_us, self.done = cost_us, 0
+        self.followers[1].driver.is_followed = lambda: is_read
+        self._slow_down_applying()
+        for _ in range(48):
+            self._send()
+        cluster.run_for(2)
+
+    def _slow_down_applying(self):
+        leader, apply, work = self.leader, self.leader.machine.apply, 0
+
+        def on_thread(tables, entries, conf_states, **on_loop):
+            nonlocal work
+            if not on_loop:
+                return apply(tables, entries, conf_states)
+            proposed = leader.driver.requests._proposed
+            work = sum(request.work for entry in entries for request in proposed.get(entry.index, (0, []))[1])
+            raise LongApply  # only a thread takes simulated time
+
+        leader.machine.apply = on_thread
+        leader.driver.world.applier._threads[0].run = lambda job, done: self.cluster.time.call_later(
+            work * self.cost_us / 1e6, lambda: done(job())
+        )
+
+    def _send(self):
+        size = self.node.driver.requests.batch_operations or 100
+        self.node.driver.submit(PUT, 1, 60_000 * MS, partial(self._answered, size), "bulk", size - 1)
+
+    def _answered(self, size, outcome):
+        assert isinstance(outcome, Executed)
+        self.done += size
+        self._send()
+
+    def busy_share(self):
+        """Return the share of the next second that the leader spends on applying."""
+        before = self.done
+        self.cluster.run_for(1)
+        return (self.done - before) * self.cost_us / 1e6
+
+    def small_write_ms(self):
+        began_ns, outcomes = self.cluster.time.now_ns, submit(self.node, "other", puts(1))
+        self.cluster.run_until(lambda: outcomes)
+        return (self.cluster.time.now_ns - began_ns) / MS
+
+
+@pytest.mark.case(106)
+@pytest.mark.parametrize(
+    ("cost_us", "at_follower"), [(80, False), pytest.param(10, False, marks=pytest.mark.gate), (80, True)]
+)
+def test_a_small_write_waits_for_some_milliseconds_of_bulk_on_any_machine(cost_us, at_follower):
+    bulk = Bulk(cost_us, at_follower=at_follower)
+    assert max(bulk.small_write_ms() for _ in range(10)) < 40
+    assert bulk.node.driver.requests.batch_operations == pytest.approx(BATCH_NS / 1e3 / cost_us, rel=0.2)
+
+
+@pytest.mark.gate
+def test_distance_does_not_shrink_the_rate():
+    assert Bulk(50, one_way_ms=80).busy_share() > 0.85
+
+
+@pytest.mark.gate
+def test_the_log_follows_disks_that_become_slow_and_fast_again():
+    bulk = Bulk(50)
+    for node in bulk.followers:
+        node.disk_delay_ms = 40
+    bulk.cluster.run_for(8)
+    assert bulk.busy_share() > 0.5
+    for node in bulk.followers:
+        node.disk_delay_ms = 1
+    bulk.cluster.run_for(3)
+    assert max(bulk.small_write_ms() for _ in range(10)) < 40
+
+
+@pytest.mark.gate
+def test_one_slow_or_dead_follower_does_not_slow_the_cluster():
+    bulk = Bulk(50)
+    healthy = bulk.busy_share()
+    bulk.followers[0].disk_delay_ms = 300
+    assert bulk.busy_share() > 0.85 * healthy
+    bulk.cluster.crash(bulk.followers[0].id)
+    assert bulk.busy_share() > 0.85 * healthy
+
+
+def new_admission():
+    return Admission(ManualClock(), lambda: True, lambda: None)
+
+
+def test_neither_a_stall_nor_a_queue_opens_the_log():
+    admission = new_admission()
+    batch = admission.batch_operations
+    admission.note_commit(2 * MS, 0, 0)
+    admission.note_commit(900 * MS, 0, 0)
+    for _ in range(100):
+        admission.note_commit(900 * MS, batch, 0)
+    assert not admission.admit(1, 3 * batch, 0)
+
+
+@pytest.mark.parametrize(("waited_ms", "admits"), [(0, True), (3, False)])
+def test_a_leader_that_waits_for_the_cpu_takes_one_batch_at_a_time(waited_ms, admits):
+    admission = new_admission()
+    for _ in range(20):
+        admission.note_commit(12 * MS, 0, 0)
+        admission.note_apply(ApplyTime(6 * MS, waited_ms * MS), 200)
+    assert admission.admit(200, 0, 0)
+    assert admission.admit(200, 200, 0) is admits
+
+
+def test_lone_writes_leave_the_batch_as_it_is_and_a_stall_leaves_a_minimum():
+    admission = new_admission()
+    batch = admission.batch_operations
+    for _ in range(100):
+        admission.note_apply(ApplyTime(MS, 0), 1)
+    assert admission.batch_operations == batch
+    admission.note_apply(ApplyTime(60_000 * MS, 0), batch)
+    assert admission.batch_operations == OPERATIONS_MIN
+
+
+def test_a_sole_client_gets_larger_batches_until_a_follower_is_read():
+    bulk = Bulk(80, is_read=False)
+    large = bulk.leader.driver.requests.batch_operations
+    bulk.followers[0].driver.read(1_000 * MS, lambda _: None)
+    bulk.cluster.run_for(0.2)
+    assert large / bulk.leader.driver.requests.batch_operations == pytest.approx(4, rel=0.1)
+
+
+def test_released_nodes_and_new_ones_read_each_other_s_forwarded_writes():
+    class Released(msgspec.Struct, array_like=True, tag=1):
+        id: int
+        timeout_ms: int
+        commands: int
+        item: Item
+
+    encode, decode = msgspec.msgpack.encode, msgspec.msgpack.decode
+    assert decode(encode(Forward(1, 2, 3, PUT, 4, -5)), type=Released) == Released(1, 2, 3, PUT)
+    assert decode(encode(Released(1, 2, 3, PUT)), type=Forward) == Forward(1, 2, 3, PUT)
