@@ -72,7 +72,7 @@ class Admission:
         self._resume = resume
         self.has_readers = False
         """Set this whenever a node asks for a read index."""
-        self._last_client: Hashable = None
+        self._last_client: Hashable = object()
         self._sole_from_ns = 0
         self._batch_ns = BATCH_NS
         self._cost_ns = float(COST_NS_FIRST)

@@ -196,7 +196,7 @@ class BufferedWrites(BufferedReads[Writable]):
         self._copied: set[Table] = set()
         """The tables whose buffers nobody else sees."""
         self._known: dict[Table, dict[bytes, bool]] = defaultdict(dict)
-        """Whether the keys that were read have a stored row. Most are written next, and need no second look."""
+        """Whether the keys that were read have a stored row. That saves their writes a second look."""
 
     def get(self, table: Table, key: bytes) -> bytes | None:
         """See `ReadTables.get`."""

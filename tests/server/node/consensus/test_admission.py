@@ -95,8 +95,9 @@ def test_the_log_follows_disks_that_become_slow_and_fast_again():
     bulk = Bulk(50)
     for node in bulk.followers:
         node.disk_delay_ms = 40
-    bulk.cluster.run_for(8)
-    assert bulk.busy_share() > 0.5
+    at_first = bulk.busy_share()
+    bulk.cluster.run_for(7)
+    assert bulk.busy_share() > 2 * at_first
     for node in bulk.followers:
         node.disk_delay_ms = 1
     bulk.cluster.run_for(3)

@@ -37,6 +37,18 @@ async def test_lazy_portions_share_a_transaction_and_each_gets_its_own_results(r
     assert sum(rig.applier.apply_seconds.snapshot().counts) == before + 1
 
 
+async def test_after_a_long_transaction_others_get_some_turns_of_the_loop(rig: Rig, monkeypatch) -> None:
+    monkeypatch.setattr(applier_module, "LONG_NS", 0)
+    monkeypatch.setattr(applier_module, "YIELDED_NS_MAX", 10**12)
+    results, turns = [], 0
+    for key in "ab":
+        rig.applier.apply([rig.entry(rig.puts([key], b"v"))], {}, results.append, lazily=False)
+    while len(results) < 2:
+        turns += 1
+        await asyncio.sleep(0)
+    assert turns == applier_module.YIELDED_TURNS
+
+
 async def test_hurry_applies_lazy_entries_at_once(rig: Rig) -> None:
     pending = asyncio.ensure_future(rig.apply(rig.entry(rig.puts(["a"], b"v")), lazily=True))
     while rig.machine.applied_index == 0:
