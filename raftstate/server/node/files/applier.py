@@ -34,7 +34,7 @@ from raftstate.server.storage.state.state import StateStore
 
 log = get_logger("raftstate.node.files.applier")
 
-LONG_NS, YIELDED_TURNS, YIELDED_NS_MAX = 1_000_000, 8, 20_000_000
+LONG_NS, YIELDED_TURNS, YIELDED_NS_MAX = 1_000_000, 8, 3_000_000
 """After a long transaction, the next one waits for some turns of the event loop. A request needs several
 turns, and would otherwise wait for a transaction in each of them."""
 KEYS_ON_LOOP_MAX = 2_000
