@@ -12,7 +12,7 @@ from raftstate.server.machine.types import Batch, Item, LongApply
 from raftstate.server.node.consensus.admission import BATCH_NS, OPERATIONS_MIN, Admission
 from raftstate.server.node.environment import ApplyTime
 from raftstate.server.node.peers.messages import Executed, Forward
-from tests.server.node.consensus.test_backlog import puts, submit
+from tests.server.node.consensus.test_backlog import puts, renewal, submit
 from tests.server.node.watch.rig import ManualClock
 
 MS = 1_000_000
@@ -112,6 +112,39 @@ def test_one_slow_or_dead_follower_does_not_slow_the_cluster():
     assert bulk.busy_share() > 0.85 * healthy
     bulk.cluster.crash(bulk.followers[0].id)
     assert bulk.busy_share() > 0.85 * healthy
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("renewals", [1, 50])
+def test_steady_renewals_of_leases_do_not_shut_out_other_writes(renewals):
+    bulk, batch = Bulk(80, one_way_ms=10), renewal()
+    for serial in range(2, renewals + 1):
+        batch.commands.add(serial=serial).lease_renew.id = serial
+
+    def renew():
+        submit(bulk.leader, "holder", batch)
+        bulk.cluster.time.call_later(0.02, renew)
+
+    renew()
+    shares = [bulk.busy_share() for _ in range(3)]
+    outcomes = submit(bulk.leader, "other", puts(1))
+    bulk.cluster.run_until(lambda: outcomes)
+    assert isinstance(outcomes[0], Executed), shares
+    assert min(shares) > 0.5
+
+
+@pytest.mark.parametrize("at_follower", [False, True])
+def test_a_handover_refuses_no_write_that_waits_for_admission(at_follower):
+    cluster = SimCluster(3, 19)
+    cluster.distance_s = lambda _sender, _to: 0.001
+    leader = cluster.elect()
+    cluster.run_for(0.5)
+    follower, successor = (node for node in cluster.nodes.values() if node is not leader)
+    writes = [submit(follower if at_follower else leader, client, puts(100)) for client in range(15)]
+    cluster.run_until(lambda: writes[0])
+    leader.driver.transfer_leader(successor.id)
+    cluster.run_until(lambda: all(writes))
+    assert [outcome for (outcome,) in writes if not isinstance(outcome, Executed)] == []
 
 
 def new_admission():
