@@ -101,13 +101,7 @@ STAGES: list[list[Step]] = [
         Step("sample", f"{PYTEST} -m '{SLOW}' --one-in 16 --ignore {' --ignore '.join(MORE_SLOW)}"),
         Step("postgres", f"{MAKE} --keep-going test-postgres ARGS='{KEPT} -n 0 {A_THIRD}'"),
         Step("keys", f"{MAKE} test-keys ARGS='{KEPT} -n 0 --one-in 8 --cover file --keep-critical'"),
-        *(
-            Step(
-                name,
-                f"{INTEGRATIONS} {name}",
-            )
-            for name in FRAMEWORKS
-        ),
+        *(Step(name, f"{INTEGRATIONS} {name}") for name in FRAMEWORKS),
         Step("mutants", f"{PYTHON} -m tests.mutants --by unit --sample 6"),
         Step(
             "frameworks-on-postgres",

@@ -12,7 +12,6 @@ from typing import NamedTuple
 from raftstate._connect import connect
 from raftstate.admin.doctor import access, jobs, postgres, sqlite
 from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note, ok, warning
-from raftstate.admin.follower_lag import follower_lags_ms, highest_lag_ms, lag_text
 from raftstate.admin.looking import allow_making, missing_store
 from raftstate.client import AsyncClient, Client, KeyValue, NodeStatus
 from raftstate.client.connection.engine import engine_of
@@ -239,10 +238,11 @@ def _judge_lag(nodes_up: Sequence[NodeStatus]) -> Finding:
     if behind:
         details = ", ".join(f"{node.name} by {commit - node.applied_index:,}" for node in behind)
         return warning("lag", f"behind index {commit:,}: {details}", "its disk or network may be slow")
-    found = f"at most {max(commit - node.applied_index for node in nodes_up):,} entries behind"
-    if follower_lags_ms(nodes_up):
-        found += f"; the slowest follower's lag is {lag_text(highest_lag_ms(nodes_up))}"
-    return ok("lag", found)
+    most = max(commit - node.applied_index for node in nodes_up)
+    return ok(
+        "lag",
+        f"the nodes that answer are at most {most:,} entries behind; `raftstate status` shows milliseconds",
+    )
 
 
 def _judge_alarms(nodes_up: Sequence[NodeStatus]) -> Finding:

@@ -22,8 +22,8 @@ from raftstate.errors import FailedPreconditionError, NeededKeyMissingError, Raf
 from raftstate.pb.v1.kv_pb2 import GetRequest
 from raftstate.protocol.limits import LAG_MS_MAX, MAX_LAG_MS_DEFAULT
 
-_KINDS = {"sent": "propagation_ms", "acked": "after_acknowledgement_ms", "bound": "bound_ms"}
-_COLUMNS = ("sent p50", "sent p99", "sent max", "acked p50", "acked p99", "bound p99")
+_KINDS = {"sent": "propagation_ms", "lag": "after_acknowledgement_ms", "bound": "bound_ms"}
+_COLUMNS = ("sent p50", "sent p99", "sent max", "lag p50", "lag p99", "bound p99")
 _TOO_FAST = "This machine or the cluster can't keep up, so the times include a backlog; lower --rate"
 
 
@@ -37,12 +37,12 @@ def lag(
     """Measure how soon each node shows a write, under a load that you choose.
 
     The table has the milliseconds until a node returned a write: from its planned start (sent), and from its
-    acknowledgement (acked; 0 if the node was first). The bound is the greatest age that the node promised for
+    acknowledgement (lag; 0 if the node was first). The bound is the greatest age that the node promised for
     its answers. With --json, these are `propagation_ms`, `after_acknowledgement_ms` and `bound_ms`, and
     `acknowledged_ms` is the time of the write itself.
 
-    The time from the acknowledgement is the lag. The last line says whether its p99 is within --max-lag-ms at
-    every follower. With --json, `verdict` is "ok", "high" or "unknown".
+    The last line says whether the lag's p99 is within --max-lag-ms at every follower.
+    With --json, `verdict` is "ok", "high" or "unknown".
 
     It looks for the timed writes with up to 1,000 bounded reads a second, which adds up to 1 ms for each
     node. One process makes the load and takes the times, so at thousands of writes a second its own delays
@@ -90,7 +90,7 @@ def _judge(nodes: list[dict[str, Any]], max_lag_ms: int, load_per_s: float) -> t
     """Return the verdict on the followers' lag, and its reason."""
     followers = [node for node in nodes if node["role"] != "leader"]
     missing = [node["name"] for node in followers if node["error"]]
-    measured = [(node[_KINDS["acked"]]["p99"], node["name"]) for node in followers if not node["error"]]
+    measured = [(node[_KINDS["lag"]]["p99"], node["name"]) for node in followers if not node["error"]]
     lag_ms, slowest = max(measured, default=(0, ""))
     found = f"the slowest follower, {slowest}, lags {lag_text(lag_ms)} (p99)"
     load = f"at {load_per_s:,} writes a second"

@@ -65,7 +65,9 @@ TRICKLE_FRACTION = 0.25
 renewals may overlap for ever, and a large request that waited for a gap would hold up all behind it.
 """
 PROPOSED_COMMANDS_MAX = 4_096
-"""The limit in commands. A leader reaches it only if the other nodes are far away: see `admission`."""
+"""The limit in commands. A leader reaches it only if the other nodes are far away: see `admission`.
+A follower forwards half as many, so that the leader can still take them all before a handover.
+"""
 WAIT_NS_MAX = 60_000_000_000
 """No request is kept in memory for longer, whatever its timeout. If it was proposed and is not committed by
 then, its outcome is unknown.
@@ -229,7 +231,7 @@ class Requests:
         raft = self._raw.raft
         if raft.state is Role.LEADER:
             if self._may_propose():
-                self._propose(self._take_due(raft.uncommitted_bytes, self._in_log()))
+                self._propose(self._take_due(raft.uncommitted_bytes, self._in_log(), self.admission))
         elif raft.lead != NONE:
             sent = [request for request in self._forwarded.values() if request.sent_to == raft.lead]
             size_bytes = sum([request.size_bytes for request in sent])
@@ -238,6 +240,11 @@ class Requests:
                     request.answer(self._not_leading())
                 else:
                     self._forward(raft.lead, request)
+
+    def before_handover(self) -> None:
+        """Propose the forwarded requests that wait, because they can't be forwarded to the next leader."""
+        if self._may_propose() and any(request.forwarded for request in self.held):
+            self._propose(self._take_due(self._raw.raft.uncommitted_bytes, self._in_log()))
 
     def _not_leading(self) -> Rejected:
         known = self._driver.leadership.describe_leader()
@@ -259,17 +266,22 @@ class Requests:
         ]
         return [request for group in groups for request in group]
 
-    def _take_due(self, size_bytes: int, sent: Sequence[Request]) -> list[Request]:
+    def _take_due(
+        self, size_bytes: int, sent: Sequence[Request], admission: Admission | None = None
+    ) -> list[Request]:
         """Remove the held requests whose turn has come, and return them. `size_bytes` and `sent` are on
-        their way already. If nothing is, return at least one, unless all are too late.
+        their way already. If nothing is, return at least one, unless all are too late. Without
+        `admission`, only a follower's limits apply.
 
         A request is too late if it has less than twice the time left that the last one took. Those times vary
         widely, so its outcome might be unknown. It must also have waited for more than half of its time, or a
         single stall would refuse fresh writes.
         """
         bytes_max = PROPOSED_BYTES_WITH_LEASES_MAX if self._driver.applied.leases else PROPOSED_BYTES_MAX
-        commands, work = sum([each.commands for each in sent]), sum([each.work for each in sent])
-        is_leader = self._raw.raft.state is Role.LEADER
+        commands_max = self.proposed_commands_max if admission else self.proposed_commands_max // 2
+        commands = sum([each.commands for each in sent])
+        # Admission can't hold renewals back. If they counted, a steady flow of them would shut out the rest.
+        work = sum([each.work for each in sent if each.client is not URGENT])
         taken: list[Request] = []
         now_ns = self._now_ns()
         while (request := self.held.first()) is not None:
@@ -277,16 +289,16 @@ class Requests:
                 self._refuse_late(request)
                 continue
             has_many_bytes = size_bytes > max(bytes_max - request.size_bytes, bytes_max * TRICKLE_FRACTION)
-            has_many_commands = commands and commands + request.commands > self.proposed_commands_max
+            has_many_commands = commands and commands + request.commands > commands_max
             # Renewals may exceed the limits, but only twofold, so that reads don't fall behind.
             may_exceed = request.client is URGENT and commands < 2 * self.proposed_commands_max
             if (has_many_bytes or has_many_commands) and not may_exceed:
                 break
-            if is_leader and not may_exceed and not self.admission.admit(request.work, work, now_ns):
+            if admission and not may_exceed and not admission.admit(request.work, work, now_ns):
                 break
             taken.append(self.held.pop())
             request.work_ahead = work
-            work += request.work
+            work += 0 if request.client is URGENT else request.work
             commands += request.commands
             size_bytes += request.size_bytes
         return taken
