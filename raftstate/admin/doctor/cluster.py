@@ -241,7 +241,7 @@ def _judge_lag(nodes_up: Sequence[NodeStatus]) -> Finding:
     most = max(commit - node.applied_index for node in nodes_up)
     return ok(
         "lag",
-        f"the nodes that answer are at most {most:,} entries behind; `raftstate status` shows milliseconds",
+        f"the nodes that answer are at most {most:,} entries behind; `status` shows the lag in ms",
     )
 
 

@@ -100,7 +100,7 @@ class Admission:
         """Return whether a request may enter the log now, behind the work `ahead`. If so, count it."""
         if not self._has_followers():
             return ahead < OPERATIONS_ALONE
-        ahead_ns = ahead * self._cost_ns
+        ahead_ns = self.apply_ns(ahead)
         busy_ns = min(max(0, self._busy_until_ns - now_ns), ahead_ns)
         if self._is_little(ahead):
             self._is_draining, self._drain_at_ns = False, None
@@ -110,11 +110,15 @@ class Admission:
         elif busy_ns >= LOG_BATCHES * self._batch_ns:
             self._pause(busy_ns - LOG_BATCHES * self._batch_ns)
             return False
-        self._busy_until_ns = now_ns + int(busy_ns + work * self._cost_ns)
+        self._busy_until_ns = now_ns + int(busy_ns + self.apply_ns(work))
         return True
 
+    def apply_ns(self, work: int) -> float:
+        """Return about how long it takes to apply this much work."""
+        return work * self._cost_ns
+
     def _is_little(self, work: int) -> bool:
-        return work * self._cost_ns < BATCH_NS / 2
+        return self.apply_ns(work) < BATCH_NS / 2
 
     def _transit_ns(self) -> int:
         return min(self._transits_ns, default=0)

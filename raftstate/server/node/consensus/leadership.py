@@ -199,7 +199,8 @@ class Leadership:
             chosen = target or self._best_successor()
             if chosen != NONE:
                 self.transferred_to = chosen
-                self._driver.guard(self._driver.requests.before_handover)
+                if chosen != raft.id:
+                    self._driver.guard(self._driver.requests.before_handover)
                 self._driver.guard(lambda: self._raw.transfer_leader(chosen))
         elif raft.lead != NONE:
             self._driver.world.network.send(raft.lead, TransferLeader(target, knows_users))

@@ -17,7 +17,7 @@ outcome is *unknown*. A refused request is *not applied*, and never will be.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from itertools import count
 from typing import TYPE_CHECKING
 
@@ -66,7 +66,7 @@ renewals may overlap for ever, and a large request that waited for a gap would h
 """
 PROPOSED_COMMANDS_MAX = 4_096
 """The limit in commands. A leader reaches it only if the other nodes are far away: see `admission`.
-A follower forwards half as many, so that the leader can still take them all before a handover.
+A follower forwards half as many, because they may wait at the leader, where a change of leader refuses them.
 """
 WAIT_NS_MAX = 60_000_000_000
 """No request is kept in memory for longer, whatever its timeout. If it was proposed and is not committed by
@@ -231,7 +231,7 @@ class Requests:
         raft = self._raw.raft
         if raft.state is Role.LEADER:
             if self._may_propose():
-                self._propose(self._take_due(raft.uncommitted_bytes, self._in_log(), self.admission))
+                self._propose(self._take_due(raft.uncommitted_bytes, self._in_log(), self.admission.admit))
         elif raft.lead != NONE:
             sent = [request for request in self._forwarded.values() if request.sent_to == raft.lead]
             size_bytes = sum([request.size_bytes for request in sent])
@@ -242,9 +242,16 @@ class Requests:
                     self._forward(raft.lead, request)
 
     def before_handover(self) -> None:
-        """Propose the forwarded requests that wait, because they can't be forwarded to the next leader."""
+        """Propose more than usual if forwarded requests wait, because they can't be forwarded again.
+
+        Followers don't wait long for a replaced leader. So the rest is refused, rather than left unknown.
+        """
+
+        def ends_in_time(work: int, ahead: int, _now_ns: int) -> bool:
+            return self.admission.apply_ns(ahead + work) <= REPLACED_NS_MAX / 3
+
         if self._may_propose() and any(request.forwarded for request in self.held):
-            self._propose(self._take_due(self._raw.raft.uncommitted_bytes, self._in_log()))
+            self._propose(self._take_due(self._raw.raft.uncommitted_bytes, self._in_log(), ends_in_time))
 
     def _not_leading(self) -> Rejected:
         known = self._driver.leadership.describe_leader()
@@ -267,18 +274,18 @@ class Requests:
         return [request for group in groups for request in group]
 
     def _take_due(
-        self, size_bytes: int, sent: Sequence[Request], admission: Admission | None = None
+        self, size_bytes: int, sent: Sequence[Request], admit: Callable[[int, int, int], bool] | None = None
     ) -> list[Request]:
         """Remove the held requests whose turn has come, and return them. `size_bytes` and `sent` are on
-        their way already. If nothing is, return at least one, unless all are too late. Without
-        `admission`, only a follower's limits apply.
+        their way already. If nothing is, return at least one, unless all are too late. `admit`: a
+        leader's further limit, like `Admission.admit`.
 
         A request is too late if it has less than twice the time left that the last one took. Those times vary
         widely, so its outcome might be unknown. It must also have waited for more than half of its time, or a
         single stall would refuse fresh writes.
         """
         bytes_max = PROPOSED_BYTES_WITH_LEASES_MAX if self._driver.applied.leases else PROPOSED_BYTES_MAX
-        commands_max = self.proposed_commands_max if admission else self.proposed_commands_max // 2
+        commands_max = self.proposed_commands_max if admit else self.proposed_commands_max // 2
         commands = sum([each.commands for each in sent])
         # Admission can't hold renewals back. If they counted, a steady flow of them would shut out the rest.
         work = sum([each.work for each in sent if each.client is not URGENT])
@@ -294,7 +301,7 @@ class Requests:
             may_exceed = request.client is URGENT and commands < 2 * self.proposed_commands_max
             if (has_many_bytes or has_many_commands) and not may_exceed:
                 break
-            if admission and not may_exceed and not admission.admit(request.work, work, now_ns):
+            if admit and not may_exceed and not admit(request.work, work, now_ns):
                 break
             taken.append(self.held.pop())
             request.work_ahead = work

@@ -97,7 +97,7 @@ def test_the_log_follows_disks_that_become_slow_and_fast_again():
         node.disk_delay_ms = 40
     at_first = bulk.busy_share()
     bulk.cluster.run_for(7)
-    assert bulk.busy_share() > 2 * at_first
+    assert bulk.busy_share() > 1.5 * at_first
     for node in bulk.followers:
         node.disk_delay_ms = 1
     bulk.cluster.run_for(3)

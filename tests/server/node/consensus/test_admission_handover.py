@@ -25,6 +25,8 @@ def forward_transactions():
 @pytest.mark.parametrize("counts", [(0, 15, 15), (20, 15, 0)])
 def test_a_handover_takes_the_forwarded_writes_if_several_nodes_write(counts):
     rig = Idle(1, one_way_ms=1)
+    measured = [submit(rig.leader, "first", puts(100)) for _ in range(5)]
+    rig.cluster.run_until(lambda: all(measured))
     nodes = zip([rig.leader, *rig.followers], counts, strict=True)
     writes = [submit(node, client, puts(100)) for node, count in nodes for client in range(count)]
     rig.cluster.run_for(0.004)
