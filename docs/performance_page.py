@@ -18,13 +18,14 @@ them. Clients that make a load pause their garbage collection. `python -m bench 
 the sections name their parts.
 """
 LAG = """
-These are the milliseconds until a follower returned a write's value (`lag`), by the probe of
+The lag is the time from a write's acknowledgement until a follower shows it, here in milliseconds (`lag`).
+The probe is that of
 [`raftstate lag`](../operations/monitoring.md#measure-the-lag). It times 50 writes a second, while another
 process makes the load. The times of all runs are pooled, and none is left out.
 """
 LAG_NOTES = """
-The bound is the age that raftstate's bounded reads promised. In overload, reads get slower, and their answers
-stay fresh. `etcd-batched` is etcd, with the puts that are due together in one transaction; its reads promise
+The bound is the age that raftstate's bounded reads promised. 
+`etcd-batched` is etcd, with the puts that are due together in one transaction; its reads promise
 no age. If a system can't reach its rate, up to 4,096 writes queue before it. "Stolen" is the time that the
 virtual machine's host gave to others. Both raise the lags.
 """
@@ -172,22 +173,25 @@ def _settings(systems: dict[str, Any]) -> str:
 def _lag(figures: dict[str, Any]) -> Iterator[str]:
     systems = figures["systems"]
     columns = {
-        "from the sending: median": ("propagation_ms", "p50"),
-        "99 %": ("propagation_ms", "p99"),
-        "longest": ("propagation_ms", "max"),
-        "from the acknowledgement: 99 %": ("after_acknowledgement_ms", "p99"),
+        "lag by reads: median": ("after_acknowledgement_ms", "p50"),
+        "99 %": ("after_acknowledgement_ms", "p99"),
+        "longest": ("after_acknowledgement_ms", "max"),
+        "by a watch: 99 %": ("watch_ms", "p99"),
+        "from the sending: 99 %": ("propagation_ms", "p99"),
         "bound: 99 %": ("bound_ms", "p99"),
     }
     rows = []
     for load in systems["raftstate"]:
-        rate = int(load.removeprefix("rate"))
+        rate = load if load == "highest" else f"{int(load.removeprefix('rate')):,}"
         for name, loads in systems.items():
             row = loads[load]
             lags = [f"{row[kind][rank]:.1f}" if kind in row else "" for kind, rank in columns.values()]
-            rows.append((f"{rate:,}", name, f"{row['load_per_s']:,}", *lags, f"{row['stolen_percent']:.1f}"))
+            rows.append((rate, name, f"{row['load_per_s']:,}", *lags, f"{row['stolen_percent']:.1f}"))
     yield prose(LAG)
     if "commit" in figures:
         yield f"This part had {figures['runs']} runs at commit `{figures['commit']}`: {figures['machine']}."
+    if figures["against"]:
+        yield f"`{figures['against']}` is raftstate at that commit, in the same runs."
     yield table(("writes/s", "system", "reached", *columns, "stolen CPU, %"), rows)
     yield prose(LAG_NOTES)
 

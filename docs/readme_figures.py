@@ -44,6 +44,9 @@ def _rows(results: dict[str, Any]) -> list[tuple[str, ...]]:
     def systems(part: str) -> Any:
         return results[part]["systems"].items()
 
+    def lag(load: str) -> Figures:
+        return {name: its[load]["after_acknowledgement_ms"]["p99"] for name, its in systems("lag")}
+
     def with_steps(figure: str) -> Figures:
         if "durable" not in results:
             return {}
@@ -52,14 +55,15 @@ def _rows(results: dict[str, Any]) -> list[tuple[str, ...]]:
 
     # raftstate's client batches its puts, so it is fair to show etcd with batches, too.
     puts = requests("put", 64) | {"etcd-batched": requests("put-pipeline", 64)["etcd"]}
-    lag = {name: its["rate8000"]["propagation_ms"]["p99"] for name, its in systems("lag")}
+    *_, highest = results["lag"]["systems"]["raftstate"]
+    bulk = {name: its[highest]["load_per_s"] for name, its in systems("lag")}
     failover = {name: its["median_ms"] for name, its in systems("failover")}
     jobs = {name: its["done_per_s"] for name, its in systems("jobs")}
     turn = {name: its["turn"]["p50_ms"] for name, its in systems("agents")}
     return [
-        _row(
-            "from sending a write until a follower shows it, p99 at 8,000 writes a second", lag, "{:.1f} ms"
-        ),
+        _row("a follower's lag, p99 at 2,000 writes a second", lag("rate2000"), "{:.1f} ms"),
+        _row("the same beside a writer at full speed", lag(highest), "{:.1f} ms"),
+        _row("that writer's puts a second", bulk, RATE),
         _row("failover from a silent leader", failover, "{:,.0f} ms"),
         _row("puts a second, 64 at a time", puts, RATE),
         _row("one put alone", requests("put", 1), "{:.2f} ms"),
