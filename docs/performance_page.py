@@ -24,7 +24,7 @@ The probe is that of
 process makes the load. The times of all runs are pooled, and none is left out.
 """
 LAG_NOTES = """
-The bound is the age that raftstate's bounded reads promised. 
+The bound is the age that raftstate's bounded reads promised.
 `etcd-batched` is etcd, with the puts that are due together in one transaction; its reads promise
 no age. If a system can't reach its rate, up to 4,096 writes queue before it. "Stolen" is the time that the
 virtual machine's host gave to others. Both raise the lags.

@@ -61,8 +61,7 @@ def _rows(results: dict[str, Any]) -> list[tuple[str, ...]]:
     jobs = {name: its["done_per_s"] for name, its in systems("jobs")}
     turn = {name: its["turn"]["p50_ms"] for name, its in systems("agents")}
     return [
-        _row("a follower's lag, p99 at 2,000 writes a second", lag("rate2000"), "{:.1f} ms"),
-        _row("the same beside a writer at full speed", lag(highest), "{:.1f} ms"),
+        _row("a follower's lag beside a writer at full speed, p99", lag(highest), "{:.1f} ms"),
         _row("that writer's puts a second", bulk, RATE),
         _row("failover from a silent leader", failover, "{:,.0f} ms"),
         _row("puts a second, 64 at a time", puts, RATE),

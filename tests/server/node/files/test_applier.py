@@ -184,6 +184,7 @@ async def test_no_answer_is_sent_before_its_transaction_has_committed(
         rig.applier.apply(
             [entry], {}, lambda results: answered.extend(each.index for each in results), lazily=False
         )
+    await until_async(lambda: len(answered) == 2)  # the applier may yield after the first
     assert (answered_at_commits, answered) == ([[], [1]], [1, 2])
 
 
