@@ -40,7 +40,7 @@ TRANSIT_FACTOR = 2
 """The transit time counts twice, because an entry may find the disks busy with the previous one."""
 CONTENTION_OWN, CONTENTION_NS = 0.1, 200_000_000
 """A node's own threads explain some contention. The rest, multiplied by this time, is taken off the limit. So
-nodes that are near and share their CPUs get one batch at a time.
+nodes that are near and share their CPUs get one batch at a time, unless a sole client writes.
 """
 OPERATIONS_MIN = 64
 """The smallest batch. Below it, the fixed cost of an entry is most of its time."""
@@ -124,7 +124,8 @@ class Admission:
         return min(self._transits_ns, default=0)
 
     def _limit_ns(self) -> float:
-        contention = max(0.0, self._waited_ns / self._spent_ns - CONTENTION_OWN)
+        is_sole = self._batch_ns == SOLE_BATCH_NS
+        contention = 0.0 if is_sole else max(0.0, self._waited_ns / self._spent_ns - CONTENTION_OWN)
         return LOG_BATCHES * self._batch_ns + TRANSIT_FACTOR * self._transit_ns() - contention * CONTENTION_NS
 
     def _pause(self, pause_ns: float) -> None:

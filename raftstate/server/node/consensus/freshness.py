@@ -22,7 +22,7 @@ from typing import NamedTuple
 from raftstate.errors import DeadlineError, NoLeaderError, RaftstateError
 from raftstate.server.node.clock import resolver
 from raftstate.server.node.consensus.read_index import ReadDone
-from raftstate.server.node.environment import Clock
+from raftstate.server.node.environment import Clock, Timer
 from raftstate.server.node.peers.messages import Rejected
 
 DRIFT = 1.12
@@ -40,15 +40,21 @@ look like a clock that was set.
 """
 
 BUSY_NS = 3_000_000
-"""The interval of renewals if a bounded read came within the last `CALM_NS`."""
+"""The interval of renewals if a bounded read came within the last `CALM_NS`, and the nodes keep up with
+it. On full nodes, so many questions would take time from applying.
+"""
 CALM_NS = 15_000_000
-"""The interval of renewals otherwise. It keeps confirmations younger than the 50 ms that most reads allow."""
+"""The interval of renewals otherwise. It keeps confirmations younger than the 50 ms that most reads allow.
+
+A renewal doesn't wait longer than this for the previous one. On a busy node, each takes as long as applying a
+batch, and the newest confirmation would get twice as old as that.
+"""
 KEPT_NS = 1_000_000_000
 """If bounded reads are further apart than this, each is confirmed by itself. That costs less than constant
 renewals.
 """
 ANSWER_NS_MAX = 1_000_000_000
-"""If a renewal gets no answer within this time, the node stops renewing until the next bounded read."""
+"""How long a renewal waits for its answer."""
 
 
 class Confirmed(NamedTuple):
@@ -96,12 +102,16 @@ class Freshness:
         """The bounded reads that wait. The answer to anybody's question may be enough for them."""
         self._last_read_ns: int | None = None
         """The time of the last bounded read (boot time)."""
-        self.is_renewing = False
-        """Whether the node renews the confirmation by itself, because bounded reads come often."""
+        self._next_renewal: Timer | None = None
         self.young = 0
         """The number of bounded reads that found a young enough confirmation."""
         self.waited = 0
         """The number of bounded reads that had to wait for a new confirmation."""
+
+    @property
+    def is_renewing(self) -> bool:
+        """Whether the node renews the confirmation by itself, because bounded reads come often."""
+        return self._next_renewal is not None
 
     def newest(self) -> Confirmed | None:
         """Return the newest confirmation that is valid for the current state; None: there is none."""
@@ -275,18 +285,28 @@ class Freshness:
         now_ns, before_ns = self.clock.boot_ns(), self._last_read_ns
         self._last_read_ns = now_ns
         if not self.is_renewing and before_ns is not None and now_ns - before_ns <= KEPT_NS:
-            self.is_renewing = True
             self._renew()
 
-    def _renew(self) -> None:
-        self._ask(self._answer_ns_max, self._renewed)
-
-    def _renewed(self, outcome: Confirmed | Rejected) -> None:
+    def _unused_ns(self) -> int:
         assert self._last_read_ns is not None
-        now_ns = self.clock.boot_ns()
-        unused_ns = now_ns - self._last_read_ns
-        if isinstance(outcome, Rejected) or unused_ns > KEPT_NS:
-            self.is_renewing = False
+        return self.clock.boot_ns() - self._last_read_ns
+
+    def _renew(self) -> None:
+        if self._unused_ns() > KEPT_NS:
+            self._next_renewal = None
             return
-        due_ns = outcome.asked_ns + (BUSY_NS if unused_ns < CALM_NS else CALM_NS)
-        self.clock.call_later(max(0, due_ns - now_ns) / 1e9, self._renew)
+        timer = self._next_renewal = self.clock.call_later(CALM_NS * self.stretch / 1e9, self._renew)
+
+        def renewed(outcome: Confirmed | Rejected) -> None:
+            if self._next_renewal is not timer:
+                return
+            timer.cancel()
+            if isinstance(outcome, Rejected):
+                self._next_renewal = None
+                return
+            took_ns = self.clock.boot_ns() - outcome.asked_ns
+            is_prompt = took_ns - self.confirmation_ns() < BUSY_NS
+            interval_ns = BUSY_NS if is_prompt and self._unused_ns() < CALM_NS else CALM_NS
+            self._next_renewal = self.clock.call_later(max(0, interval_ns - took_ns) / 1e9, self._renew)
+
+        self._ask(self._answer_ns_max, renewed)

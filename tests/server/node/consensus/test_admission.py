@@ -171,6 +171,15 @@ def test_a_leader_that_waits_for_the_cpu_takes_one_batch_at_a_time(waited_ms, ad
     assert admission.admit(200, 200, 0) is admits
 
 
+def test_a_sole_client_keeps_the_disks_busy_although_cpus_are_short():
+    admission = new_admission()
+    for second in range(20):
+        admission.note_client("bulk", second * 1_000 * MS)
+        admission.note_apply(ApplyTime(6 * MS, 3 * MS), 200)
+    assert admission.admit(512, 0, 0)
+    assert admission.admit(512, 512, 0)
+
+
 def test_lone_writes_leave_the_batch_as_it_is_and_a_stall_leaves_a_minimum():
     admission = new_admission()
     batch = admission.batch_operations

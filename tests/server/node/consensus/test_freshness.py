@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 
@@ -35,8 +36,18 @@ class World:
     def wall_ns(self) -> int:
         return self.wall
 
-    def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
-        self.timers.append((round(delay_s * 1e9), callback))
+    def call_later(self, delay_s: float, callback: Callable[[], None]):
+        timer = round(delay_s * 1e9), callback
+        self.timers.append(timer)
+        return SimpleNamespace(cancel=lambda: self.timers.remove(timer))
+
+    def fire(self) -> int:
+        """Let the only timer run out, and return its delay in ns."""
+        [(delay_ns, callback)] = self.timers
+        self.timers.clear()
+        self.pass_ms(delay_ns / MS)
+        callback()
+        return delay_ns
 
     def _read(self, _timeout_ns: int, done: ReadDone) -> None:
         self.asked.append((self.boot, done))
@@ -253,11 +264,7 @@ async def test_a_node_asks_regularly_while_bounded_reads_come_and_stops_afterwar
         """Answer the open question. Return how long (ns) after it the node asks the next one."""
         world.pass_ms(after_ms)
         await world.answer()
-        [(delay_ns, callback)] = world.timers
-        world.timers.clear()
-        world.pass_ms(delay_ns / MS)
-        callback()
-        return delay_ns + int(after_ms * MS)
+        return world.fire() + int(after_ms * MS)
 
     await world.confirmed()
     await world.within(1_000)
@@ -269,8 +276,27 @@ async def test_a_node_asks_regularly_while_bounded_reads_come_and_stops_afterwar
     assert [await ask_again() for _ in range(3)][1:] == [CALM_NS] * 2
     await world.within(1_000)
     assert await ask_again() == BUSY_NS
+    assert await ask_again(after_ms=5) == CALM_NS  # the nodes are full
+    await world.within(1_000)
+    world.freshness.confirmation_ns = lambda: 4 * MS
+    assert await ask_again(after_ms=5) == 5 * MS  # they are only far apart
     # The answer took longer than the interval, so the node asks again at once.
     assert await ask_again(after_ms=20) == 20 * MS
     world.pass_ms(KEPT_NS / MS)
     await world.answer()
+    world.fire()
     assert (world.asked, world.timers) == ([], [])
+
+
+async def test_a_slow_renewal_does_not_hold_up_the_next_ones() -> None:
+    world = World()
+    await world.confirmed()
+    await world.within(1_000)
+    await world.within(1_000)
+    assert [world.fire(), world.fire()] == [CALM_NS] * 2
+    assert len(world.asked) == 3
+    await world.answer()
+    assert len(world.timers) == 1
+    world.fire()
+    await world.answer(REFUSED)
+    assert (world.timers, world.freshness.is_renewing) == ([], False)
