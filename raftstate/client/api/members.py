@@ -113,6 +113,8 @@ class MemberCalls(BaseClient):
     ) -> tuple[MemberStatus, ...]:
         """Remove members for good, several in one step if you like. Their nodes stop by themselves.
 
+        After an `IndefiniteError`, they may be left as learners. If they are still listed, remove them again.
+
         Args:
             names: the members' names, without duplicates. The leader may be among them.
             timeout: seconds for the whole call; None: the client's.
@@ -122,8 +124,8 @@ class MemberCalls(BaseClient):
 
         Raises:
             InvalidArgumentError: there is no such member.
-            FailedPreconditionError: no voter would be left, or so many of the remaining ones don't answer
-                that the cluster would lose its quorum.
+            FailedPreconditionError: no voter would be left, or so many of the remaining ones are down or
+                have a hung disk that the cluster would lose its quorum.
             RaftstateError: otherwise as `add_member`.
         """
         if isinstance(names, str):

@@ -21,7 +21,7 @@ from raftstate.server.app.parameters import peer_addresses, timing_of
 from raftstate.server.app.ports import client_server, open_metrics, open_streams
 from raftstate.server.app.security import NO_PORTS, port_security
 from raftstate.server.app.stores import Stores
-from raftstate.server.machine.types import MACHINE_VERSION, Birth, EntryResult, Member
+from raftstate.server.machine.types import MACHINE_VERSION, EntryResult, Member
 from raftstate.server.node.clock import LoopClock
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
@@ -35,7 +35,7 @@ from raftstate.server.node.files.erase_files import NodeFiles
 from raftstate.server.node.files.state_swap import StateRebuilder
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.members.founding import read_founding
-from raftstate.server.node.members.member_cache import note_members, noted_birth, noted_caller, noted_members
+from raftstate.server.node.members.member_cache import MemberCache
 from raftstate.server.node.members.membership import Membership
 from raftstate.server.node.members.peer_access import OwnMember
 from raftstate.server.node.members.wiped_peers import WipedPeers
@@ -108,7 +108,8 @@ class Node(DriverPart):
         opens_ports = listen_clients or listen_peers or settings.listen_metrics is not None
         self._security = port_security(settings) if opens_ports else NO_PORTS
         self._founding = read_founding(stores.directory.path)
-        self._called_by = noted_caller(stores.directory.path, stores.directory.identity.cluster_id)
+        self._member_cache = MemberCache(stores.directory.path, stores.directory.identity.cluster_id)
+        self._called_by = self._member_cache.called_by
         # Each step uses the results of the ones before.
         self._make_writers(loop)
         self._make_driver(random.Random(secrets.randbits(64)))
@@ -201,11 +202,11 @@ class Node(DriverPart):
                 stores.directory.identity.incarnation,
                 MACHINE_VERSION,
                 security=self._security.peers if self._listen_peers else None,
-                birth=stores.machine.birth or self._noted_birth(),
+                birth=stores.machine.birth or self._member_cache.birth,
                 peer_address=settings.own_peer_address,
                 stretch=timing_of(settings).stretch,
             ),
-            peer_addresses(settings, stores.machine.members or self._noted_members()),
+            peer_addresses(settings, stores.machine.members or self._member_cache.members),
             LinkEvents(
                 body=lambda sender, body: self.driver.receive(sender, body),
                 turn=lambda: self.driver.turn(),
@@ -231,8 +232,8 @@ class Node(DriverPart):
             settings.own_peer_address,
             settings.client_address,
             alone=not self._listen_peers,
-            birth=self._noted_birth(),
-            others=frozenset(peer_addresses(settings, self._noted_members())),
+            birth=self._member_cache.birth,
+            others=frozenset(peer_addresses(settings, self._member_cache.members)),
             lowest_id=1 if self._founding is None else min(self._founding.members),
         )
         self.membership = Membership(self.driver, own, self._members_changed)
@@ -433,6 +434,7 @@ class Node(DriverPart):
             finally:
                 self.service.close()
                 await self._defragmenter.close()
+                await self._member_cache.close()
                 await self._repair.close()
                 await self._scrubber.close()
                 clean = await self._applier.close()
@@ -484,24 +486,14 @@ class Node(DriverPart):
     def _members_changed(self) -> None:
         members = self.driver.applied.members
         self._note_members(members)
-        known = members or self._noted_members()
+        known = members or self._member_cache.members
         self._links.birth = self.membership.peer_access.identity.own
         self._links.set_peers(peer_addresses(self._settings, known, self.membership.addresses.announced))
-
-    def _noted_members(self) -> list[Member]:
-        identity = self._stores.directory.identity
-        return noted_members(self._stores.directory.path, identity.cluster_id)
-
-    def _noted_birth(self) -> Birth | None:
-        identity = self._stores.directory.identity
-        return noted_birth(self._stores.directory.path, identity.cluster_id)
 
     def _note_members(self, members: Sequence[Member]) -> None:
         if members:
             name_nodes({member.id: member.name for member in members})
-            identity = self._stores.directory.identity
-            birth = self.driver.applied.birth
-            note_members(self._stores.directory.path, identity.cluster_id, members, birth, self._called_by)
+            self._member_cache.note(members, self.driver.applied.birth, self._called_by)
         if len(members) > 1 and self._settings.begins_alone:
             # While the other nodes are down, nobody could stop it, and data that only this node had
             # acknowledged would be lost.

@@ -25,7 +25,7 @@ from raftstate.server.app.stores import StateLostError, Stores, is_waiting, make
 from raftstate.server.machine.types import MACHINE_VERSION, Member
 from raftstate.server.node.members.first_start import Founders, GrownError, ReplacedError, ask_for_place
 from raftstate.server.node.members.founding import begin, read_founding, write_founding
-from raftstate.server.node.members.member_cache import note_members, noted_birth, noted_members
+from raftstate.server.node.members.member_cache import MemberCache, noted_birth, noted_members
 from raftstate.server.node.peers.links import LocalPeer
 from raftstate.server.node.peers.messages import Announce
 from raftstate.server.node.repair.lost_state import fetch_state
@@ -159,12 +159,13 @@ async def get_place(
     founders = _founders(settings, directory) if is_empty and not settings.join else None
     if is_empty:
         log.info("no data yet: asking the other members", node=settings.name)
+    member_cache = MemberCache(directory.path, directory.identity.cluster_id)
 
     def learn(reported: Sequence[Member], announced: Mapping[int, Announce]) -> dict[int, tuple[str, ...]]:
         if any(member.id == settings.node_id for member in reported):
             # Until it receives its state, this node uses these members to reach nodes that its settings don't
             # name.
-            note_members(directory.path, directory.identity.cluster_id, reported)
+            member_cache.note(reported)
         return peer_addresses(settings, reported or members, announced)
 
     async def ask() -> None:
@@ -205,6 +206,7 @@ async def get_place(
                 # The settings may date from the node's first start. An empty directory has no incarnation of
                 # its own, so the node asks to replace the current one.
                 incarnation = error.incarnation
+        await member_cache.close()  # no write may be under way while the directory is rebuilt
         if new_incarnation == identity.incarnation:
             log.info("all members were up: a new cluster begins", node=settings.name)
             replacement.begin_first(directory)
@@ -218,7 +220,10 @@ async def get_place(
         replacement.finish(directory, lambda path: make_data(settings, path))
 
     async with waiting_probes(settings, "no place in the cluster yet: see the log"):
-        return await _unless_stopped(ask(), stop)
+        try:
+            return await _unless_stopped(ask(), stop)
+        finally:
+            await member_cache.close()
 
 
 def _founders(settings: NodeSettings, directory: DataDirectory) -> Founders | None:

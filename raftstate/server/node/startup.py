@@ -164,4 +164,5 @@ def core_config(
         pre_vote=True,
         disable_proposal_forwarding=True,
         step_down_on_removal=True,
+        commit_in_votes=True,
     )

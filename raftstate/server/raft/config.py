@@ -103,6 +103,11 @@ class Config:
     step_down_on_removal: bool = False
     """Whether a leader becomes a follower when it applies its own removal or its demotion to a learner."""
 
+    commit_in_votes: bool = False
+    """Whether vote requests and refusals name the sender's last committed entry; see `election.learn_commit`.
+    etcd's raft has no such option.
+    """
+
     def validate(self) -> None:
         """Raise `ConfigError` if a setting is invalid, or if two don't fit together."""
         if self.id in (NONE, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD):

@@ -7,10 +7,12 @@ does not return with a higher term and depose a leader that everybody else hears
 
 from __future__ import annotations
 
+from contextlib import suppress
 from enum import Enum
 from typing import TYPE_CHECKING
 
 from raftstate.errors import InvariantError
+from raftstate.server.raft.errors import Damaged
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE, EntryType, Message, MessageType
 
@@ -70,7 +72,11 @@ def stand(raft: Raft, campaign: Campaign) -> None:
 
 def _has_unapplied_conf_change(raft: Raft) -> bool:
     log = raft.raft_log
-    return any(entry.type is not EntryType.NORMAL for entry in log.scan(log.applied + 1, log.committed + 1))
+    return _has_conf_change(raft, log.applied + 1, log.committed + 1)
+
+
+def _has_conf_change(raft: Raft, lo: int, hi: int) -> bool:
+    return any(entry.type is not EntryType.NORMAL for entry in raft.raft_log.scan(lo, hi))
 
 
 def run(raft: Raft, campaign: Campaign) -> None:
@@ -89,8 +95,11 @@ def run(raft: Raft, campaign: Campaign) -> None:
             raft.send(Message(response, to=node_id, term=term))
         else:
             context = TRANSFER_CONTEXT if campaign is Campaign.TRANSFER else b""
-            raft.send(
-                Message(request, to=node_id, term=term, index=last.index, log_term=last.term, context=context)
+            _send_with_commit(
+                raft,
+                Message(
+                    request, to=node_id, term=term, index=last.index, log_term=last.term, context=context
+                ),
             )
 
 
@@ -109,7 +118,7 @@ def handle_vote_request(raft: Raft, message: Message) -> None:
         or (pre_vote and message.term > raft.term)
     )
     if not (may_vote and raft.raft_log.is_up_to_date(message.index, message.log_term)):
-        raft.send(Message(response, to=message.from_, term=raft.term, reject=True))
+        _send_with_commit(raft, Message(response, to=message.from_, term=raft.term, reject=True))
         return
     raft.send(Message(response, to=message.from_, term=message.term))
     if not pre_vote:
@@ -117,3 +126,32 @@ def handle_vote_request(raft: Raft, message: Message) -> None:
             raise InvariantError(f"node {raft.id}: a vote for term {message.term} given in term {raft.term}")
         raft.election_elapsed = 0
         raft.vote = message.from_
+
+
+def _send_with_commit(raft: Raft, message: Message) -> None:
+    if raft.commit_in_votes:
+        log = raft.raft_log
+        with suppress(Damaged):  # the log has noted the damage, and the election must go on
+            message.commit, message.commit_term = log.committed, log.term_or_zero(log.committed)
+    raft.send(message)
+
+
+def learn_commit(raft: Raft, message: Message) -> None:
+    """Learn from a vote request or a refusal that a configuration change in this node's log is committed.
+
+    Otherwise only a leader could tell this node, and there may be none until this node knows who votes.
+    `node.members.barrier` has the argument.
+    """
+    log = raft.raft_log
+    if raft.lead != NONE or message.commit <= log.committed:
+        return
+    try:
+        is_in_log = log.match_term(message.commit, message.commit_term)
+        if not is_in_log or not _has_conf_change(raft, log.committed + 1, message.commit + 1):
+            return
+    except Damaged:
+        return  # the log has noted the damage, and the next election brings the commit index again
+    # A campaign among the old voters ends here. A leader before the sender's term may lack the entry.
+    sender_term = message.term - 1 if message.type is MessageType.PRE_VOTE else message.term
+    raft.become_follower(max(raft.term, sender_term), NONE)
+    log.commit_to(message.commit)

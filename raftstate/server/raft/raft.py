@@ -101,6 +101,7 @@ class Raft:
         self.disable_proposal_forwarding = config.disable_proposal_forwarding
         self.disable_conf_change_validation = config.disable_conf_change_validation
         self.step_down_on_removal = config.step_down_on_removal
+        self.commit_in_votes = config.commit_in_votes
         self._random = config.random
 
         hard_state, conf_state = config.storage.initial_state()
@@ -135,6 +136,8 @@ class Raft:
             ProposalDropped: it is a proposal, and it was not appended or passed on.
             InvariantError: it contradicts what this node knows for certain.
         """
+        if message.commit_term:  # before the term check, because a commit is a fact in every later term
+            election.learn_commit(self, message)
         term = message.term
         if term and term != self.term:
             if term < self.term:

@@ -112,7 +112,8 @@ class Message(msgspec.Struct, array_like=True):
 
     In STORAGE_APPEND, `term`, `vote` and `commit` carry the hard state. The receiver sends the `responses` to
     their targets once the write is durable (STORAGE_APPEND) or the entries are applied (STORAGE_APPLY). In
-    READ_INDEX, `log_term` is the term in which the sender asked.
+    READ_INDEX, `log_term` is the term in which the sender asked. In vote requests and refusals, `commit` and
+    `commit_term` name the sender's last committed entry.
     """
 
     type: MessageType
@@ -129,6 +130,7 @@ class Message(msgspec.Struct, array_like=True):
     reject_hint: int = 0
     context: bytes = b""
     responses: list[Message] = []
+    commit_term: int = 0
 
 
 class ReadState(msgspec.Struct, frozen=True):

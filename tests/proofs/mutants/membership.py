@@ -30,8 +30,8 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         Edit(
             "raftstate/server/node/members/membership.py",
-            "        if raft.pending_conf_index > raft_log.applied or raft.tracker.config.joint:\n",
-            "        if raft.tracker.config.joint:\n",
+            "if raft.pending_conf_index > raft_log.applied or raft.tracker.config.joint",
+            "if raft.tracker.config.joint",
         ),
         caught_by="test_a_second_change_is_refused_until_the_first_is_applied",
     ),
@@ -118,5 +118,81 @@ MUTANTS: tuple[Mutant, ...] = (
             "        restore_configuration(raft, conf_state)\n",
         ),
         caught_by="test_a_member_that_missed_a_change_learns_the_configuration_from_the_snapshot",
+    ),
+    Mutant(
+        137,
+        "a voter is removed in one step, and halts while the others may still need its vote",
+        Edit(
+            "raftstate/server/node/members/change_rules.py",
+            "voters = [id for id in ids if id in view.conf_state.voters]",
+            "voters = []",
+        ),
+        caught_by="test_a_cluster_of_two_shrinks_through_crashes",
+    ),
+    Mutant(
+        138,
+        "a change of the voters is answered while a crash can make all nodes forget its commit",
+        Edit(
+            "raftstate/server/node/members/barrier.py",
+            "self._index is None or self._index > self._driver.applied_index",
+            "self._index is None",
+        ),
+        caught_by="test_a_promotion_is_answered_when_a_majority_has_stored_its_commit",
+    ),
+    Mutant(
+        139,
+        "only a leader can tell a node that a change is committed",
+        Edit("raftstate/server/node/startup.py", "commit_in_votes=True", "commit_in_votes=False"),
+        caught_by="test_a_demoted_node_with_a_longer_log_tells_the_last_voter_of_the_commit",
+    ),
+    Mutant(
+        140,
+        "a node takes the commit index of a vote request without comparing the term",
+        Edit(
+            "raftstate/server/raft/election.py",
+            "log.match_term(message.commit, message.commit_term)",
+            "message.commit <= log.last_index()",
+        ),
+        caught_by="test_a_vote_request_commits_a_change_only_if_the_logs_match",
+    ),
+    Mutant(
+        141,
+        "a voter whose disk hangs counts when a change is checked",
+        Edit(
+            "raftstate/server/node/members/change_rules.py",
+            "if view.match.get(id, 0) >= index}",
+            "if id in view.healthy}",
+        ),
+        caught_by="test_a_voter_whose_disk_has_just_hung_in_an_idle_cluster_does_not_count",
+    ),
+    Mutant(
+        142,
+        "a leader removes itself without a handover",
+        Edit(
+            "raftstate/server/node/members/membership.py",
+            "and view.own_id in planned.ids:",
+            "and not planned.ids:",
+        ),
+        caught_by="test_a_leader_hands_over_before_its_removal_whichever_node_is_asked",
+    ),
+    Mutant(
+        143,
+        "a removal that has demoted its member is refused as if nothing had happened",
+        Edit(
+            "raftstate/server/node/members/membership.py",
+            "waiting.has_demoted = True",
+            "waiting.has_demoted = False",
+        ),
+        caught_by="test_a_removal_that_ends_after_its_first_step_is_unknown_and_not_refused",
+    ),
+    Mutant(
+        144,
+        "the list of members is synced on the event loop",
+        Edit(
+            "raftstate/server/node/members/member_cache.py",
+            "self._thread.run(partial(self._write, self.members, self.birth, called_by), _raise_error)",
+            "self._write(self.members, self.birth, called_by)",
+        ),
+        caught_by="test_a_running_node_writes_the_members_in_order_on_a_thread",
     ),
 )

@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 
 from raftstate.errors import InvariantError
+from raftstate.server.raft.conf_change import encode_conf_change
 from raftstate.server.raft.election import TRANSFER_CONTEXT, handle_vote_request
 from raftstate.server.raft.errors import ProposalDropped
 from raftstate.server.raft.rawnode import RawNode
@@ -12,6 +13,7 @@ from raftstate.server.raft.types import (
     ConfChange,
     ConfChangeType,
     ConfState,
+    Entry,
     HardState,
     Message,
     MessageType,
@@ -42,6 +44,33 @@ def test_a_follower_campaigns_after_its_timeout_and_asks_every_voter() -> None:
         Message(MessageType.VOTE, to=2, from_=1, term=2, index=2, log_term=1),
         Message(MessageType.VOTE, to=3, from_=1, term=2, index=2, log_term=1),
     ]
+
+
+def with_uncommitted_change() -> RawNode:
+    """A node without a leader in term 1. Its entry 2 demotes node 3."""
+    storage, change = stored((1,)), encode_conf_change(ConfChange(ConfChangeType.ADD_LEARNER_NODE, 3))
+    storage.append([Entry(2, 1, change.type, change.data)])
+    return build(storage)
+
+
+@pytest.mark.case(140)
+@pytest.mark.parametrize(("commit", "commit_term", "learns"), [(2, 1, True), (2, 2, False), (3, 1, False)])
+def test_a_vote_request_commits_a_change_only_if_the_logs_match(
+    commit: int, commit_term: int, learns: bool
+) -> None:
+    node = with_uncommitted_change()
+    request = vote_request(MessageType.PRE_VOTE, term=5, index=commit, log_term=commit_term)
+    request.commit, request.commit_term = commit, commit_term
+    node.step(request)
+    assert (node.raft.raft_log.committed, node.raft.term) == ((2, 4) if learns else (0, 1))
+
+
+def test_a_refusal_of_an_older_term_ends_a_campaign_among_the_old_voters() -> None:
+    node = with_uncommitted_change()
+    node.campaign()
+    node.step(Message(MessageType.PRE_VOTE_RESP, to=1, from_=3, term=1, reject=True, commit=2, commit_term=1))
+    raft = node.raft
+    assert (raft.raft_log.committed, raft.state, raft.term, raft.vote) == (2, Role.FOLLOWER, 2, 1)
 
 
 def test_a_follower_that_hears_two_leaders_of_one_term_stops() -> None:

@@ -164,6 +164,7 @@ def test_a_cluster_whose_members_change_stays_safe(seed: int) -> None:
         spares=(4, 5),
         async_storage_writes=seed % 3 != 0,
         step_down_on_removal=seed % 2 == 0,
+        commit_in_votes=seed % 5 != 0,
         max_applying_bytes=(40, 1 << 20)[seed % 2],
     )
     for number in range(STEPS):

@@ -2,7 +2,8 @@
 
     add      a learner joins under a new id; if requested, the leader promotes it once it has caught up
     promote  a learner gets a vote
-    remove   members leave; several leave in one joint change, which the leader completes by itself
+    remove   learners leave; voters are demoted to learners first, and then the request is planned again;
+             several members take a joint change, which the leader completes by itself
     replace  an empty node takes a member's place, with the same id and the next incarnation; it has lost the
              member's promises, so it has no vote until it has caught up
     update   a member gets new addresses
@@ -80,6 +81,8 @@ class Plan:
 
     ids: tuple[int, ...]
     change: ConfChangeV2 | None = None
+    is_first_step: bool = False
+    """Whether the change only demotes members that are to be removed."""
 
 
 def check_request(request: MemberRequest) -> Fault | None:
@@ -118,6 +121,30 @@ def plan(view: View, request: MemberRequest) -> Plan | Fault:
             return _replace(view, request)
         case UpdateMember():
             return _update(view, request)
+
+
+def changes_voters(view: View, change: ConfChangeV2) -> bool:
+    """Return whether a planned change gives or takes a vote."""
+    return next_conf_state(view.conf_state, change).voters != view.conf_state.voters
+
+
+def check_progress(view: View, request: MemberRequest, change: ConfChangeV2, index: int) -> Fault | None:
+    """Refuse a planned change of the voters if it depends on members that have not stored entry `index`.
+
+    A node whose disk hangs still answers heartbeats, so `View.healthy` includes it.
+    """
+    old, new = set(view.conf_state.voters), set(next_conf_state(view.conf_state, change).voters)
+    counted = new if isinstance(request, ReplaceMember) else old | new
+    stored = {id for id in counted if view.match.get(id, 0) >= index}
+    if new - old <= stored and all(2 * len(voters & stored) > len(voters) for voters in (old, new)):
+        return None
+    reasons = [
+        f"{_names(view, [id])} answers, but does not store new entries in time: look at its disk"
+        if id in view.healthy
+        else f"{_names(view, [id])} does not answer the leader: start it"
+        for id in sorted(counted - stored)
+    ]
+    return failed_precondition(f"with this change the cluster could lose its quorum. {'. '.join(reasons)}")
 
 
 def _add(view: View, request: AddMember) -> Plan | Fault:
@@ -223,11 +250,13 @@ def _remove(view: View, request: RemoveMembers) -> Plan | Fault:
             f"without {what} no voter would be left: a cluster needs one at least. To give a cluster up, "
             "stop its nodes and delete their directories",
         )
+    # A removed node halts, and the others may need its vote until they can't forget the change (`barrier`).
+    voters = [id for id in ids if id in view.conf_state.voters]
+    kind = ConfChangeType.ADD_LEARNER_NODE if voters else ConfChangeType.REMOVE_NODE
     change = ConfChangeV2(
-        changes=tuple(ConfChangeSingle(ConfChangeType.REMOVE_NODE, id) for id in ids),
-        context=_encode(MemberChange()),
+        changes=tuple(ConfChangeSingle(kind, id) for id in voters or ids), context=_encode(MemberChange())
     )
-    return _check_quorum(view, change, f"without {what}") or Plan(ids, change)
+    return _check_quorum(view, change, f"without {what}") or Plan(ids, change, is_first_step=bool(voters))
 
 
 def _replace(view: View, request: ReplaceMember) -> Plan | Fault:

@@ -17,7 +17,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from raftstate._util.logs import get_logger
-from raftstate.errors import FailedPreconditionError, StorageError
+from raftstate._util.threads import Workers
+from raftstate.errors import FailedPreconditionError
 from raftstate.server.machine.types import Member
 from raftstate.server.node.environment import GoneError
 from raftstate.server.node.members.founding import hear
@@ -64,14 +65,14 @@ class Founders:
 
     Args:
         founding: its knowledge so far.
-        store: stores it durably.
+        store: stores it durably. It is called on a thread.
         names: the members' names by id, for messages.
     """
 
     def __init__(
         self, founding: Founding, store: Callable[[Founding], None], names: Mapping[int, str]
     ) -> None:
-        self.founding = founding
+        self.founding = self._stored = founding
         self._store = store
         self._names = names
         self._mismatches_logged: set[int] = set()
@@ -89,9 +90,16 @@ class Founders:
         known = hear(self.founding, report)
         if known == self.founding:
             return False
-        self._store(known)
         self.founding = known
         return True
+
+    async def store(self, thread: Workers) -> Founding:
+        """Store the present knowledge, and return it. It is a promise, so peers must not hear it before."""
+        known = self.founding
+        if known != self._stored:
+            await thread.call(self._store, known)
+            self._stored = known
+        return known
 
     def log_waiting(self) -> None:
         """Log what this node is waiting for."""
@@ -160,10 +168,12 @@ async def ask_for_place(
     asker = _Asker(local, dict(addresses), peer_address, seed, founders, learn)
     links = PeerLinks(local, addresses, asker.events(), seed)
     await links.start(*listen)
+    thread = Workers("raftstate-founding")
     try:
-        return await asker.ask(links)
+        return await asker.ask(links, thread)
     finally:
         await links.close()
+        await thread.end()
 
 
 @dataclass(eq=False, repr=False)
@@ -195,14 +205,16 @@ class _Asker:
         # A lost peer may be using an old address of this node, so it is asked again like the others.
         return LinkEvents(body=self._receive, met=self._link_made, refused=self._refused, admit=self._admit)
 
-    async def ask(self, links: PeerLinks) -> int:
+    async def ask(self, links: PeerLinks, thread: Workers) -> int:
         """Ask repeatedly, and at once when there is news."""
         loop = asyncio.get_running_loop()
         report_due_s = loop.time() + REPORT_FIRST_S
         while not self._answer.done():
             self._has_news.clear()
             links.set_peers(self.addresses)
-            founding = None if self.founders is None else self.founders.founding
+            founding = None if self.founders is None else await self.founders.store(thread)
+            if self._answer.done():
+                break
             for peer in sorted(self._connected):
                 request = ReplaceRequest(
                     self.local.incarnation, self.peer_address, self.id, peer in self._answered_by, founding
@@ -288,11 +300,8 @@ class _Asker:
     def _hear_founding(self, report: Founding | None) -> None:
         if report is None or self.founders is None or self._answer.done():
             return
-        try:
-            if self.founders.hear(report):
-                self._has_news.set()
-        except StorageError as error:
-            self._answer.set_exception(error)
+        if self.founders.hear(report):
+            self._has_news.set()
 
     def _link_made(self, peer: int, _version: int) -> None:
         self._connected.add(peer)

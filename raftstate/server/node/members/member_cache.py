@@ -8,12 +8,14 @@ for addresses to ask, so an old one is better than none.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import msgspec
 import xxhash
 
 from raftstate._util.logs import get_logger
+from raftstate._util.threads import Workers
 from raftstate.errors import StorageError
 from raftstate.server.machine.types import Birth, Member
 from raftstate.server.raft.types import NONE
@@ -33,6 +35,30 @@ class _Known(msgspec.Struct, array_like=True):
 
 
 _decode = msgspec.msgpack.Decoder(_Known).decode
+
+
+class MemberCache:
+    """The file of a running node. It is read once, and written on a thread, so the loop never waits."""
+
+    def __init__(self, data_directory: Path, cluster_id: int) -> None:
+        self._write = partial(note_members, data_directory, cluster_id)
+        self._thread = Workers("raftstate-members")
+        known = _read(data_directory, cluster_id) or _Known(cluster_id, [])
+        self.members, self.birth, self.called_by = known.members, known.birth, known.called_by
+
+    def note(self, members: Sequence[Member], birth: Birth | None = None, called_by: int = NONE) -> None:
+        """Like `note_members`, but return at once. The writes keep their order."""
+        self.members, self.birth, self.called_by = list(members), birth or self.birth, called_by
+        self._thread.run(partial(self._write, self.members, self.birth, called_by), _raise_error)
+
+    async def close(self) -> None:
+        """Wait for the writes, and end the thread."""
+        await self._thread.end()
+
+
+def _raise_error(error: BaseException | None) -> None:
+    if error is not None:
+        raise error
 
 
 def note_members(
@@ -64,12 +90,6 @@ def noted_birth(data_directory: Path, cluster_id: int) -> Birth | None:
     """Return the stored birth of a cluster; None: it is unknown."""
     known = _read(data_directory, cluster_id)
     return None if known is None else known.birth
-
-
-def noted_caller(data_directory: Path, cluster_id: int) -> int:
-    """Return the node of another cluster because of which this one refused clients when it last ran."""
-    known = _read(data_directory, cluster_id)
-    return NONE if known is None else known.called_by
 
 
 def _read(data_directory: Path, cluster_id: int) -> _Known | None:

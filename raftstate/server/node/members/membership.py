@@ -1,8 +1,8 @@
 """Handles membership changes on a node: requests for them, and their effects on this node.
 
 A request goes to the leader, which plans it according to its current view (`members.change_rules`) and
-proposes it. It is answered when its entry is applied. As with writes (`consensus.requests`), no request is
-ever sent twice: a refused one has never happened, and the outcome of one without an answer is unknown.
+proposes it. It is answered when its entry is applied, and no crash can undo it (`members.barrier`). A refused
+request has never happened. The outcome of one without an answer is unknown, so it is never sent again.
 
     submitted ──> held ─┬─ this node leads ──> planned ─┬─> refused, or nothing to do
                         │                               └─> proposed ┬─ its entry is applied ──────> answered
@@ -12,13 +12,17 @@ ever sent twice: a refused one has never happened, and the outcome of one withou
                         │                                  └─ the link is lost, or deadline ───────> unknown
                         └─ no leader, or another change under way, for too long ───────────────────> refused
 
+A change of the voters stays held until enough members have stored a new, empty entry, the *probe*. That shows
+a hung disk, also in an idle cluster. A leader that is to be removed then hands over, and forwards the
+request. The removal of a voter takes this way twice: it is held again when the voter has become a learner.
+
 The leader also promotes learners that have caught up. A node that was removed or replaced halts.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import count
 
 from raftstate._util.logs import get_logger
@@ -29,7 +33,9 @@ from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.consensus.requests import WAIT_NS_MAX
 from raftstate.server.node.environment import GoneError
 from raftstate.server.node.members.addresses import ANNOUNCE_NS, Addresses
-from raftstate.server.node.members.change_rules import View, plan
+from raftstate.server.node.members.barrier import Barrier, append_empty_entry
+from raftstate.server.node.members.change_rules import Plan, View, changes_voters, check_progress, plan
+from raftstate.server.node.members.leader_view import LeaderView
 from raftstate.server.node.members.peer_access import OwnMember, PeerAccess
 from raftstate.server.node.peers.messages import (
     ChangeMembers,
@@ -38,12 +44,12 @@ from raftstate.server.node.peers.messages import (
     MembersChanged,
     PromoteMember,
     Rejected,
+    RemoveMembers,
     UpdateMember,
     refused,
     unknown,
 )
 from raftstate.server.raft.errors import Damaged, ProposalDropped
-from raftstate.server.raft.progress import ProgressState
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE, ConfChange, ConfChangeV2
 
@@ -52,6 +58,10 @@ log = get_logger("raftstate.node.members.membership")
 CHECK_NS = 250_000_000
 """The time between two checks for learners that have caught up. Two checks in a row must agree."""
 CAUGHT_UP_CHECKS = 2
+PROBE_NS_MAX = 5_000_000_000
+"""How long a change waits for members to store its probe. It waits for at most half of its caller's time, so
+that the refusal arrives.
+"""
 LINGER_S = 0.3
 """How long a removed node continues: until the others know that the change is committed, but no longer,
 because clients may be waiting for the node.
@@ -73,8 +83,21 @@ class _Pending:
     """See `TransferLeader`."""
     sent_to: int = NONE
     """The leader to which it was forwarded."""
+    probe_index: int | None = None
+    """The index of its probe, while this node leads."""
+    obstacle: Fault | None = None
+    """Why this leader holds it. That is the refusal when its time is up."""
+    successors: set[int] = field(default_factory=set)
+    """The voters that were offered leadership, because it removes this leader."""
+    has_demoted: bool = False
+    """Whether it is a removal whose first step is done."""
 
     def answer(self, outcome: MembersChanged | Rejected) -> None:
+        if self.has_demoted and isinstance(outcome, Rejected):
+            outcome = unknown(
+                f"the members have lost their votes, but may still be learners: {outcome.fault.message}."
+                " Repeat the removal"
+            )
         reply, self.reply = self.reply, None
         if reply is not None:
             reply(outcome)
@@ -86,8 +109,11 @@ class _Proposed:
 
     index: int
     term: int
-    ids: tuple[int, ...]
-    waiting: _Pending | None
+    plan: Plan
+    waiting: _Pending
+    needs_barrier: bool
+    applied_term: int = 0
+    """The term of the entry that was applied at `index`; 0: unknown."""
 
 
 class Membership(DriverPart):
@@ -111,12 +137,15 @@ class Membership(DriverPart):
         self.peer_access = PeerAccess(
             driver, own, self._leave, lambda id, address: self.addresses.reached_at(id, address)
         )
-        self._heard_ns: dict[int, int] = {}
+        self._barrier = Barrier(driver)
+        self._probe_index = 0
+        """The index of this leader's last probe."""
         self._caught_up_checks: dict[int, int] = {}
         self._check_due_ns = 0
         self._leaving = False
         self.handlers = {ChangeMembers: self._receive_request, ChangeMembersReply: self._receive_reply}
         self.addresses = Addresses(driver, own, on_changed, self._record)
+        self._view = LeaderView(driver, self.addresses)
         driver.add(self)
 
     # -- requests
@@ -163,8 +192,9 @@ class Membership(DriverPart):
             # A joining node receives the current member list, and hears of later changes only once it reaches
             # the leader. So the leader's own new address is recorded first.
             self.addresses.announce()
-            while self._held and self._why_not_now() is None:
-                self._propose(self._held.pop(0))
+            for waiting in list(self._held):
+                if waiting in self._held and self._why_not_now() is None:
+                    self._advance(waiting)
         elif raft.lead != NONE:
             held, self._held = self._held, []
             for waiting in held:
@@ -193,14 +223,44 @@ class Membership(DriverPart):
                 f"node {raft.id} leads term {raft.term}, but has not committed an entry of it yet; try again "
                 "in a moment, and if that does not help, bring more voters back",
             )
-        if raft.pending_conf_index > raft_log.applied or raft.tracker.config.joint:
+        if (
+            raft.pending_conf_index > raft_log.applied
+            or raft.tracker.config.joint
+            or self._barrier.is_pending
+        ):
             return failed_precondition(
                 "another membership change is under way, and only one can run at a time; try again when it"
                 " is done",
             )
         return None
 
-    def _propose(self, waiting: _Pending) -> None:
+    def _advance(self, waiting: _Pending) -> None:
+        """As the leader, answer or propose a held request, unless it has to wait."""
+        view = self._view.now()
+        planned = self._check_users(waiting) or plan(view, waiting.request)
+        if isinstance(planned, Fault):
+            self._held.remove(waiting)
+            waiting.answer(Rejected(planned, applied_never=True))
+            return
+        if planned.change is None:
+            self._held.remove(waiting)
+            waiting.answer(self._changed(self._driver.applied_index, planned.ids, already=True))
+            return
+        alters_quorum = changes_voters(view, planned.change)
+        if alters_quorum:
+            waiting.obstacle = self._probe(waiting, view, planned.change)
+            if waiting.obstacle is None and view.own_id in planned.ids:
+                waiting.obstacle = self._hand_over(waiting, view, planned.ids)
+            if waiting.obstacle is not None:
+                return
+        self._held.remove(waiting)
+        index = self._propose(waiting.request, planned.change)
+        if isinstance(index, Fault):
+            waiting.answer(Rejected(index, applied_never=True))
+        else:
+            self._proposed.append(_Proposed(index, self._raw.raft.term, planned, waiting, alters_quorum))
+
+    def _check_users(self, waiting: _Pending) -> Fault | None:
         # Updates are accepted from any node, because nodes send them by themselves.
         if (
             self._driver.knows_users
@@ -210,24 +270,42 @@ class Membership(DriverPart):
             message = (
                 "the node that was asked was behind, and did not know the cluster's users yet; ask again"
             )
-            waiting.answer(refused(Code.NO_LEADER, message))
-            return
-        outcome = self._begin(waiting.request, waiting)
-        if isinstance(outcome, Fault):
-            waiting.answer(Rejected(outcome, applied_never=True))
+            return Fault(Code.NO_LEADER, message)
+        return None
 
-    def _begin(self, request: MemberRequest, waiting: _Pending | None) -> Fault | None:
-        """Plan and propose a change. None: it is in progress, or there was nothing to do."""
-        planned = plan(self._view(), request)
-        if isinstance(planned, Fault):
-            return planned
-        if planned.change is None:
-            if waiting is not None:
-                waiting.answer(self._changed(self._driver.applied_index, planned.ids, already=True))
-            return None
+    def _probe(self, waiting: _Pending, view: View, change: ConfChangeV2) -> Fault | None:
+        """Append a request's probe, once. Return None when enough members have stored it."""
+        if waiting.probe_index is None:
+            waiting.probe_index = append_empty_entry(self._driver)
+            if waiting.probe_index is None:
+                return exhausted("the leader has no room for the change now; try again later")
+            self._probe_index = waiting.probe_index
+            now_ns = self._clock.monotonic_ns()
+            limit_ns = int(PROBE_NS_MAX * self._driver.timing.stretch)
+            waiting.hold_until_ns = now_ns + min(limit_ns, (waiting.deadline_ns - now_ns) // 2)
+        return check_progress(view, waiting.request, change, waiting.probe_index)
+
+    def _hand_over(self, waiting: _Pending, view: View, leaving: tuple[int, ...]) -> Fault:
+        """Offer leadership to the next voter that stays. Return the refusal in case that none takes it."""
+        untried = view.healthy.intersection(view.conf_state.voters) - {*leaving} - waiting.successors
+        if untried:
+            successor = max(sorted(untried), key=lambda id: view.match[id])
+            waiting.successors.add(successor)
+            waiting.hold_until_ns = waiting.deadline_ns
+            self._driver.transfer_leader(successor)
+        else:  # a slow disk may still delay the last one's election
+            soon_ns = self._clock.monotonic_ns() + self._driver.requests.hold_ns_max
+            waiting.hold_until_ns = min(waiting.hold_until_ns, soon_ns)
+        return failed_precondition(
+            f"{self._own.name} leads, and none of the voters that would stay has taken leadership over; see"
+            " their alarms in `raftstate status`"
+        )
+
+    def _propose(self, request: MemberRequest, change: ConfChangeV2) -> int | Fault:
+        """Propose a change. Return its index, or why it is not in the log."""
         raft = self._raw.raft
         try:
-            self._raw.propose_conf_change(planned.change)
+            self._raw.propose_conf_change(change)
         except ProposalDropped as error:
             return exhausted(f"the leader has no room for it now: {error}; try again later")
         index = raft.raft_log.last_index()
@@ -235,9 +313,8 @@ class Membership(DriverPart):
             # The core has replaced it by an empty entry, because it never allows two changes at once.
             return failed_precondition("another membership change is under way; try again")
         log.info("membership change proposed", index=index, request=repr(request))
-        self._proposed.append(_Proposed(index, raft.term, planned.ids, waiting))
         self._driver.schedule_turn()
-        return None
+        return index
 
     def _forward(self, leader: int, waiting: _Pending) -> None:
         raft = self._raw.raft
@@ -274,7 +351,19 @@ class Membership(DriverPart):
         if waiting is None or waiting.sent_to != sender:
             return
         del self._forwarded[body.id]
-        waiting.answer(body.changed or body.rejected or unknown("the leader sent an empty answer"))
+        outcome = body.changed or body.rejected or unknown("the leader sent an empty answer")
+        if body.changed and isinstance(waiting.request, RemoveMembers) and self._own.node_id in body.changed.ids:
+            self.peer_access.note_removal(f"node {sender}, the leader, has confirmed that")
+        is_refused = isinstance(outcome, Rejected) and outcome.applied_never
+        if is_refused and sender != self._raw.raft.lead:
+            self._hold_again(waiting)  # the sender may have handed over for the sake of this request
+        else:
+            waiting.answer(outcome)
+
+    def _hold_again(self, waiting: _Pending) -> None:
+        waiting.hold_until_ns = waiting.deadline_ns
+        waiting.probe_index = waiting.obstacle = None
+        self._held.insert(0, waiting)
 
     def _changed(self, index: int, ids: tuple[int, ...], *, already: bool = False) -> MembersChanged:
         return MembersChanged(index, list(self._driver.applied.members), list(ids), already)
@@ -282,20 +371,18 @@ class Membership(DriverPart):
     def _resolve(self) -> None:
         """Answer the requests whose proposals are decided now."""
         raft_log = self._raw.raft.raft_log
-        applied = self._driver.applied
         for proposed in list(self._proposed):
             if proposed.index > self._driver.applied_index:
                 continue
-            term = raft_log.term_or_zero(proposed.index)
+            # The entry may leave the log while the barrier is on its way.
+            term = proposed.applied_term = proposed.applied_term or raft_log.term_or_zero(proposed.index)
             waiting = proposed.waiting
-            leaves_joint = bool(applied.conf_state.voters_outgoing) and term == proposed.term
-            if leaves_joint and waiting is not None and self._clock.monotonic_ns() < waiting.deadline_ns:
-                continue  # the caller wants to see the result, but not for ever
-            self._proposed.remove(proposed)
-            if waiting is None:
+            is_joint = bool(self._driver.applied.conf_state.voters_outgoing)
+            if term == proposed.term and (is_joint or self._barrier.is_pending):
                 continue
+            self._proposed.remove(proposed)
             if term == proposed.term:
-                waiting.answer(self._changed(proposed.index, proposed.ids))
+                self._finish(proposed)
             elif term:
                 message = (
                     f"the leader changed before the change was committed (term {proposed.term}, now {term})"
@@ -306,10 +393,24 @@ class Membership(DriverPart):
                     unknown("the change left the log before this node could see whether it was committed")
                 )
 
+    def _finish(self, proposed: _Proposed) -> None:
+        """Answer a change that was applied, or go on with its second step."""
+        raft, waiting = self._raw.raft, proposed.waiting
+        still_leads = raft.state is Role.LEADER and raft.term == proposed.term
+        if proposed.plan.is_first_step:
+            waiting.has_demoted = True
+            self._hold_again(waiting)
+        elif proposed.needs_barrier and not still_leads:
+            waiting.answer(
+                unknown("the leader changed before the change was safe from crashes; see the members")
+            )
+        else:
+            waiting.answer(self._changed(proposed.index, proposed.plan.ids))
+
     def _expire(self) -> None:
         now_ns = self._clock.monotonic_ns()
         for waiting in [each for each in self._held if each.hold_until_ns <= now_ns]:
-            fault = self._why_not_now() if self._raw.raft.state is Role.LEADER else None
+            fault = (self._why_not_now() or waiting.obstacle) if self._raw.raft.state is Role.LEADER else None
             self._held.remove(waiting)
             if fault is None:
                 message = f"no leader took the change in time; {self._driver.leadership.describe_leader()}"
@@ -318,7 +419,7 @@ class Membership(DriverPart):
         for id in [id for id, each in self._forwarded.items() if each.deadline_ns <= now_ns]:
             self._forwarded.pop(id).answer(unknown("the leader was asked, and did not answer in time"))
         for proposed in self._proposed:
-            if proposed.waiting is not None and proposed.waiting.deadline_ns <= now_ns:
+            if proposed.waiting.deadline_ns <= now_ns:
                 proposed.waiting.answer(
                     unknown("the change was appended to the log, but not committed in time")
                 )
@@ -328,11 +429,21 @@ class Membership(DriverPart):
     def applied(self, results: Sequence[EntryResult]) -> None:
         """See `DriverPart.applied`."""
         self.peer_access.identity.applied()
+        if self._proposed:
+            self._driver.guard(self._resolve)
+        if self._held and any(each.probe_index or each.has_demoted for each in self._held):
+            self._driver.guard(self._flush)
+
+    def leader_changed(self, leader: int) -> None:
+        """See `DriverPart.leader_changed`."""
+        self._probe_index = 0
+        for waiting in self._held:
+            waiting.probe_index = waiting.obstacle = None
 
     def ticked(self) -> None:
         """See `DriverPart.ticked`."""
         self.peer_access.identity.ticked()
-        self._note_heard()
+        self._barrier.append_if_due()
         if self._proposed:
             self._resolve()
         if self._held or self._forwarded or self._proposed:
@@ -349,6 +460,8 @@ class Membership(DriverPart):
     def link_lost(self, peer: int) -> None:
         """See `DriverPart.link_lost`."""
         for id in [id for id, waiting in self._forwarded.items() if waiting.sent_to == peer]:
+            if self._own.name in _removed_names(self._forwarded[id].request):
+                continue  # success ends the link, too: see `_answer_own_removal`
             self._forwarded.pop(id).answer(
                 unknown("the connection to the leader was lost after the change was sent")
             )
@@ -360,7 +473,7 @@ class Membership(DriverPart):
             waiting.answer(refused(Code.NO_LEADER, reason))
         proposed, self._proposed = self._proposed, []
         forwarded, self._forwarded = self._forwarded, {}
-        callers = [change.waiting for change in proposed if change.waiting is not None]
+        callers = [change.waiting for change in proposed]
         for waiting in (*callers, *forwarded.values()):
             waiting.answer(unknown(reason))
 
@@ -374,17 +487,19 @@ class Membership(DriverPart):
             progress = self._raw.raft.tracker.progress.get(id)
             if progress is not None and progress.is_learner:
                 self._raw.restart_progress(id)
-            self._heard_ns.pop(id, None)
+            self._view.forget(id)
 
     def members_changed(self, before: AppliedState) -> None:
         """See `DriverPart.members_changed`."""
         applied = self._driver.applied
         self.peer_access.applied(applied)
+        if _voters(before) != _voters(applied):
+            self._barrier.voters_changed()
+        self._driver.guard(self._resolve)  # first, because the answer may go to a node whose link now ends
         self._on_changed()
-        self._resolve()
         lead = self._raw.raft.lead
-        if before.member(lead) is not None and applied.member(lead) is None:
-            # The leader has removed itself and stepped down.
+        if lead in _voters(before) - _voters(applied):
+            # The leader has stepped down. It inherited the change, or it runs an earlier release.
             self._driver.leadership.leader_gone()
         reason = self.peer_access.why_gone()
         if reason:
@@ -399,71 +514,63 @@ class Membership(DriverPart):
             log.warning("no member any more", node=self._own.node_id, reason=reason)
             self._driver.health.limit("membership", reason, may_lead=False)
             self._driver.retire(reason)
+            if self.peer_access.is_removed:
+                self._answer_own_removal()
             linger_s = LINGER_S * self._driver.timing.stretch
             self._clock.call_later(linger_s, lambda: self._driver.halt(GoneError(reason)))
 
-    # -- the leader's own changes
-
-    def _view(self) -> View:
-        self._note_heard()
-        raft = self._raw.raft
+    def _answer_own_removal(self) -> None:
+        """Answer the forwarded requests that have removed this node. The leader's reply may never arrive."""
         applied = self._driver.applied
-        heard_after_ns = self._clock.monotonic_ns() - self._driver.timing.election_timeout_ms * 1_000_000
-        progress = dict(raft.tracker.visit())
-        return View(
-            own_id=raft.id,
-            conf_state=applied.conf_state,
-            members=applied.members,
-            last_member_id=applied.last_member_id,
-            commit_index=raft.raft_log.committed,
-            match={id: each.match for id, each in progress.items()},
-            healthy=frozenset(
-                id
-                for id in progress
-                if id == raft.id or self._heard_ns.get(id, heard_after_ns) > heard_after_ns
-            ),
-            replicating=frozenset(
-                id for id, each in progress.items() if each.state is ProgressState.REPLICATE
-            ),
-            moved=self.addresses.present(),
-        )
+        # A joint change always ends, so members that are only outgoing voters are as good as removed.
+        state = applied.conf_state
+        staying = {*state.voters, *state.learners, *state.learners_next} - {self._own.node_id}
+        members = [member for member in applied.members if member.id in staying]
+        for id, waiting in list(self._forwarded.items()):
+            names = _removed_names(waiting.request)
+            if self._own.name in names and not any(member.name in names for member in members):
+                changed = MembersChanged(self._driver.applied_index, members, [self._own.node_id])
+                self._forwarded.pop(id).answer(changed)
 
-    def _note_heard(self) -> None:
-        """Record which members were heard from. The core resets this after each election timeout, and right
-        after that nobody seems to be there.
-        """
-        raft = self._raw.raft
-        if raft.state is not Role.LEADER:
-            self._heard_ns.clear()
-            return
-        now_ns = self._clock.monotonic_ns()
-        for id, progress in raft.tracker.progress.items():
-            # The core assumes that a newly added member answers.
-            if progress.recent_active and (progress.match or not progress.is_learner):
-                self._heard_ns[id] = now_ns
+    # -- the leader's own changes
 
     def _check_promotions(self) -> None:
         if self._why_not_now() is not None:
             return
-        view = self._view()
+        view = self._view.now()
         ready = {
             member.id: member
             for member in view.members
             if member.learner
             and member.promote
+            and view.match.get(member.id, 0) >= self._probe_index  # one probe is enough for a hung disk
             and not isinstance(plan(view, PromoteMember(member.name)), Fault)
         }
         self._caught_up_checks = {id: self._caught_up_checks.get(id, 0) + 1 for id in ready}
         for id, member in ready.items():
-            if self._caught_up_checks[id] >= CAUGHT_UP_CHECKS:
-                self._begin(PromoteMember(member.name), None)
-                return  # one change at a time
+            request = PromoteMember(member.name)
+            is_held = any(waiting.request == request for waiting in self._held)
+            if self._caught_up_checks[id] >= CAUGHT_UP_CHECKS and not is_held:
+                # It counts as forwarded, because the next leader decides for itself.
+                due_ns = self._clock.monotonic_ns() + 2 * PROBE_NS_MAX
+                self._held.append(_Pending(request, due_ns, due_ns, None, forwarded=True, knows_users=True))
+        self._flush()
 
     def _record(self, update: UpdateMember) -> None:
         """Record a member's addresses, or ask the leader to. They are announced again."""
         if self._raw.raft.state is not Role.LEADER:
             self.submit(update, ANNOUNCE_NS, lambda _outcome: None)
         elif self._why_not_now() is None:
-            fault = self._begin(update, None)
-            if fault is not None:
-                log.warning("addresses not taken over", node=update.id, reason=fault.message)
+            outcome: Plan | Fault | int = plan(self._view.now(), update)
+            if isinstance(outcome, Plan) and outcome.change is not None:
+                outcome = self._propose(update, outcome.change)
+            if isinstance(outcome, Fault):
+                log.warning("addresses not taken over", node=update.id, reason=outcome.message)
+
+
+def _voters(applied: AppliedState) -> set[int]:
+    return {*applied.conf_state.voters, *applied.conf_state.voters_outgoing}
+
+
+def _removed_names(request: MemberRequest) -> Sequence[str]:
+    return request.names if isinstance(request, RemoveMembers) else ()

@@ -78,6 +78,7 @@ class PeerAccess:
         )
         self._incarnations = {member.id: member.incarnation for member in self.driver.applied.members}
         """According to all committed entries, applied or not."""
+        self._is_removal_reported = False
         reason = self.why_gone()
         if reason:
             raise GoneError(reason)
@@ -190,9 +191,14 @@ class PeerAccess:
             return
         source = f"node {peer}, which has applied that, turned it away"
         if welcome.reason == Reason.REMOVED:
-            self.leave(f"{_removed_message(self.own)} ({source})")
+            self.note_removal(source)
         else:
             self.leave(f"{_replaced_message(self.own, welcome.incarnation)} ({source})")
+
+    def note_removal(self, source: str) -> None:
+        """Leave, because a peer has shown that this node was removed. `source`: how, as readable text."""
+        self._is_removal_reported = True
+        self.leave(f"{_removed_message(self.own)} ({source})")
 
     def _was_removed(self, id: int) -> bool:
         applied = self.driver.applied
@@ -205,6 +211,11 @@ class PeerAccess:
         """Whether this node has applied its own membership, in its current incarnation."""
         record = self.driver.applied.member(self.own.node_id)
         return record is not None and record.incarnation == self.own.incarnation
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether this node knows that it was removed, from its state or from its peers."""
+        return self._is_removal_reported or self._was_removed(self.own.node_id)
 
     def _note_whether_joined(self) -> None:
         health = self.driver.health

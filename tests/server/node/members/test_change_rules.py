@@ -154,7 +154,7 @@ def test_a_learner_is_promoted_only_when_it_answers_and_has_caught_up(
 def test_a_removal_must_leave_a_quorum_that_answers() -> None:
     five = tuple(member(id) for id in range(1, 6))
     assert change_of(plan(view(*five, silent=(4, 5)), RemoveMembers(["n4", "n5"]))) == (
-        (ConfChangeSingle(REMOVE, 4), ConfChangeSingle(REMOVE, 5)),
+        (ConfChangeSingle(LEARN, 4), ConfChangeSingle(LEARN, 5)),
         [],
     )
     code, _, text = refused(view(*five, silent=(4, 5)), RemoveMembers(["n2", "n3"]))
@@ -163,7 +163,8 @@ def test_a_removal_must_leave_a_quorum_that_answers() -> None:
     assert isinstance(plan(view(*five, silent=(4,)), RemoveMembers(["n2"])), Plan)
     # A learner has no vote, so its removal does not change the quorum.
     learner = member(6, learner=True)
-    assert isinstance(plan(view(*five, learner, silent=(4, 5)), RemoveMembers(["n6"])), Plan)
+    planned = plan(view(*five, learner, silent=(4, 5)), RemoveMembers(["n6"]))
+    assert change_of(planned) == ((ConfChangeSingle(REMOVE, 6),), [])
 
 
 @pytest.mark.case(19)

@@ -469,7 +469,7 @@ def test_a_leader_hands_over_while_a_removal_waits_to_be_applied() -> None:
     leaving = next(id for id in cluster.ids if id != leader.id)
     leader.state_is_full = True  # entries are committed but not applied
     cluster.change(leader.id, RemoveMembers([f"n{leaving}"]))
-    cluster.run_until(lambda: leaving not in leader.driver.raw.raft.tracker.progress)
+    cluster.run_until(lambda: leaving not in leader.driver.raw.raft.tracker.voter_nodes())
     assert leaving in leader.driver.applied.conf_state.voters
     leader.driver.health.limit("disk", "full", may_lead=False)
     other = next(id for id in cluster.ids if id not in (leader.id, leaving))
