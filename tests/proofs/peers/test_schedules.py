@@ -162,8 +162,12 @@ def test_an_isolated_leader_appends_no_second_removal_before_the_first_is_commit
     isolated = peers.elect(1, 2, 3)
     others = [node for node in peers.ids if node != isolated]
     for other in others:
-        peers.sever(isolated, other)
-    for other in others:
         peers.remove(isolated, other)
+    for other in others:  # both store the probes, so each removal alone would be allowed
+        peers.deliver(isolated, other)
+        peers.turn(other)
+    for other in others:
+        peers.deliver(other, isolated)
+        peers.sever(isolated, other)
     peers.beat(isolated)
     assert peers.changes_in_log(isolated) == 1
