@@ -26,11 +26,12 @@
     session_reads          a client never reads older data than it has read or written before
     watches                a watch delivers each change once and in order
     leases                 no lease ends while its holder may rely on it
+    progress               a working majority serves clients in time, and holds few elections
 
 Each invariant receives events as plain numbers, and raises `Violation` at the first illegal one. It does not
 know where the events come from. In the simulator, `Simulation` reports what clients see and compares nodes,
-`Inside` reports the promises and disks of single nodes, `CoreProbe` the effects of single messages, and
-`LeaseHolder` the leases.
+`Inside` reports the promises and disks of single nodes, `CoreProbe` the effects of single messages,
+`LeaseHolder` the leases, and `Probe` how long clients wait.
 
 A new invariant needs a module, a line above, a reporter in chaos/sim, and a story in
 tests/tools/chaos/test_invariants.py that violates it.

@@ -1,8 +1,8 @@
 """The plan of faults for a run, drawn from the seed before anything runs.
 
 A plan is data, so a failing one can be shortened: any part of it is a plan, too. The handlers are in
-`operators`, `member_faults`, `state_faults` and `client_faults`. A fault that does not fit the moment (the
-node is already down, or no other node has the record) is skipped, and counted as skipped.
+`operators`, `resizing` and the modules `*_faults`. A fault that does not fit the moment (the node is already
+down, or no other node has the record) is skipped, and counted as skipped.
 
 A new kind of fault needs a weight here (which changes the plans of all seeds), a handler there, an end in
 `Operators.heal`, a row in chaos/README.md, and, if something has to recover afterwards, a condition in
@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 FAULTS_PER_S = 0.75
 """Per simulated second. Some are skipped, but at least 0.3 must happen."""
-KINDS: dict[str, float] = {
+BRIEF: dict[str, float] = {
     "crash": 14,
     "crash-all": 2,
     "crash-busy": 5,
@@ -35,6 +35,7 @@ KINDS: dict[str, float] = {
     "slow-link": 4,
     "slow-disk": 5,
     "hung-disk": 3,
+    "throttle": 4,
     "disk-error": 4,
     "disk-full": 4,
     "rot": 7,
@@ -54,6 +55,8 @@ KINDS: dict[str, float] = {
     "begin-alone": 2,
     "change-at-election": 4,
     "crash-after-change": 3,
+    "crash-at-change": 3,
+    "shrink": 3,
     "flooded-join": 0.8,
     "lost-row": 3,
     "odd-digest": 3,
@@ -62,7 +65,21 @@ KINDS: dict[str, float] = {
     "lost-session": 3,
     "cut-watch": 3,
 }
-"""The relative frequency of each kind."""
+"""The relative frequency of each kind. These last for seconds, and overlap."""
+LASTING: dict[str, float] = {
+    "hung-minority": 4,
+    "remove-beside-hung": 1,
+    "slow-some": 2,
+    "slow-all": 2,
+    "slow-survivors": 2,
+}
+"""These run alone, after the brief ones have healed, whatever their `at_s` says."""
+KINDS = BRIEF | LASTING
+LASTING_SHARE = 0.4
+"""Share of the whole runs that have a lasting fault."""
+LASTING_S = (30.0, 30.0, 60.0, 180.0)
+WHOLE_S = 50.0
+"""A shorter run may consist of a single brief fault, and has no lasting one."""
 SHAPES = ("isolate", "halves", "bridge", "ring", "one-way", "leader-deaf", "leader-mute")
 
 
@@ -89,7 +106,7 @@ class Fault(NamedTuple):
 def plan(seed: int, seconds: float) -> list[Fault]:
     """Return the faults of a run in the order of their times. The same seed gives the same plan."""
     drawn = random.Random(f"{seed}/faults")
-    kinds, weights = list(KINDS), list(KINDS.values())
+    kinds, weights = list(BRIEF), list(BRIEF.values())
     at_s = 1.0  # usually there is a leader by then
     faults = []
     while (at_s := at_s + drawn.expovariate(FAULTS_PER_S)) < seconds:
@@ -97,6 +114,10 @@ def plan(seed: int, seconds: float) -> list[Fault]:
         for_s = min(drawn.expovariate(1 / 1.5), 8.0)
         pick, size = round(drawn.random(), 3), round(drawn.random(), 3)
         faults.append(Fault(round(at_s, 3), kind, round(for_s, 3), pick, size))
+    if seconds >= WHOLE_S and drawn.random() < LASTING_SHARE:
+        [kind] = drawn.choices(list(LASTING), list(LASTING.values()))
+        pick, size = round(drawn.random(), 3), round(drawn.random(), 3)
+        faults.append(Fault(seconds, kind, drawn.choice(LASTING_S), pick, size))
     return faults
 
 

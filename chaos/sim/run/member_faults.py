@@ -4,7 +4,7 @@ inconvenient moments.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from chaos.sim.run.clients import write_burst
@@ -29,7 +29,9 @@ if TYPE_CHECKING:
 
 VOTERS_MIN, VOTERS_MAX = 3, 5
 ADDED_MAX = 4
-"""Maximum number of nodes that join during a run."""
+"""Maximum number of nodes that join during a run. A cluster that has shrunk grows again in any case."""
+LEFT_RUNNING = 0.5
+"""Share of removed nodes that nobody switches off, unless the cluster shrinks to one voter."""
 FLOOD = LAG_MAX + 300
 FLOODED_DISK_MS = 1_500.0
 EMPTY_SIZE = 0.75
@@ -101,10 +103,16 @@ class MemberFaults:
 
     # -- joins and removals
 
-    def _add(self, fault: Fault) -> str | None:
-        if not self._may_add(1):
-            return None
+    def add(self) -> str:
+        """Begin to add a node, and return its name."""
         return self._begin(*self._joining())
+
+    def remove(self, nodes: Sequence[ObservedNode]) -> str:
+        """Ask for the removal of members, and return their names. There must be a leader."""
+        return self._begin(*self._leaving(*nodes))
+
+    def _add(self, fault: Fault) -> str | None:
+        return self.add() if self._may_add(1) else None
 
     def _add_two(self, fault: Fault) -> str | None:
         """Two operators add a node at the same time, through different nodes."""
@@ -153,11 +161,23 @@ class MemberFaults:
         if not self.idle or len(voters) <= VOTERS_MIN or self._operators.lost is not None:
             return None
         node = self._operators.pick(fault, [self._sim.cluster.nodes[id] for id in voters])
-        return None if node is None else self._begin(*self._leaving(node))
+        return None if node is None else self.remove([node])
 
-    def _leaving(self, node: ObservedNode) -> tuple[MemberRequest, _Done, str]:
-        name = self._name(node)
-        return RemoveMembers([name]), lambda changed: None, name
+    def _leaving(self, *nodes: ObservedNode) -> tuple[MemberRequest, _Done, str]:
+        names = [self._name(node) for node in nodes]
+
+        def switch_off() -> None:
+            for node in nodes:
+                self._sim.tell(f"n{node.id} is switched off, because its removal was acknowledged")
+                node.is_gone = True
+                if node.alive:
+                    self._sim.cluster.crash(node.id)
+
+        def removed(_changed: MembersChanged) -> None:
+            if self._operators.resizing.is_under_way or self._random.random() >= LEFT_RUNNING:
+                self._sim.later(0, switch_off)  # after the turn of the node that answers
+
+        return RemoveMembers(names), removed, ", ".join(names)
 
     def _name(self, node: ObservedNode) -> str:
         leader = self._sim.cluster.leader()
@@ -346,6 +366,7 @@ class MemberFaults:
             if isinstance(outcome, MembersChanged):
                 self._under_way -= 1
                 done(outcome)
+                self._operators.resizing.reached(node, "acknowledged")
             elif isinstance(request, RemoveMembers) and outcome.applied_never:
                 self._under_way -= 1
             else:

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING
 
 from chaos.sim.run.client_faults import ClientFaults
 from chaos.sim.run.clients import read_burst, write_burst
+from chaos.sim.run.disk_faults import DiskFaults
 from chaos.sim.run.faults import SHAPES, Fault, cuts
 from chaos.sim.run.member_faults import VOTERS_MIN, MemberFaults
 from chaos.sim.run.observed import ObservedNode
+from chaos.sim.run.resizing import Resizing
 from chaos.sim.run.state_faults import StateFaults
 from raftstate.errors import FailedPreconditionError
 from raftstate.server.machine.types import MACHINE_VERSION
@@ -84,7 +86,10 @@ class Operators:
         self.members = MemberFaults(self)
         self.states = StateFaults(self)
         self.client_faults = ClientFaults(self)
-        self.handlers |= self.members.handlers | self.states.handlers | self.client_faults.handlers
+        self.resizing = Resizing(self)
+        self.disks = DiskFaults(self)
+        for part in (self.members, self.states, self.client_faults, self.resizing, self.disks):
+            self.handlers |= part.handlers
 
     def describe(self) -> str:
         """Return the state of each node as text."""
@@ -147,7 +152,7 @@ class Operators:
         self.sim.later(after_s, lambda: self._restart(node) if node.epoch in (epoch, epoch + 1) else None)
 
     def _restart(self, node: ObservedNode) -> None:
-        if node.running or self.sim.cluster.nodes.get(node.id) is not node:
+        if node.running or node.is_gone or self.sim.cluster.nodes.get(node.id) is not node:
             return
         if node.alive:
             self.sim.cluster.crash(node.id)
@@ -398,8 +403,12 @@ class Operators:
         """Whether a node may lose acknowledged data now: the others have all of it, and can do without the
         node.
         """
+        return len(self.voters()) >= VOTERS_MIN and not self.resizing.is_under_way and self.has_all_copies()
+
+    def has_all_copies(self) -> bool:
+        """Whether there is a leader, and every node has recovered the data that it has lost."""
         leader = self.sim.cluster.leader()
-        if leader is None or len(self.voters()) < VOTERS_MIN or not self.states.are_sound():
+        if leader is None or not self.states.are_sound():
             return False
         if self.lost is not None:
             before = self.sim.cluster.nodes[self.lost]
@@ -516,6 +525,7 @@ class Operators:
         cluster = self.sim.cluster
         cluster.cut.clear()
         self.members.heal()
+        self.disks.heal()
         self._loss = self._duplicates = self._delays = 0.0
         self._slow_links.clear()
         self._without_heirs.clear()

@@ -106,11 +106,14 @@ class LibraryClient:
         """Start working."""
         endpoints = tuple(node.addresses[1] for node in self._sim.cluster.nodes.values())
         self._client = AsyncClient(endpoints, timeout=DEADLINE_S, transport=lambda: self._wire)
-        loop = self._sim.cluster.loop
         works = [self._watch(), *(self._work(self._number * 10 + slot) for slot in range(self._slots))]
-        self._tasks = [loop.create_task(work) for work in (*works, self._plain.work())]
-        for task in self._tasks:
-            task.add_done_callback(self._ended)
+        self._tasks = [self.spawn(work) for work in (*works, self._plain.work())]
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a task. Its failure ends the run."""
+        task = self._sim.cluster.loop.create_task(work)
+        task.add_done_callback(self._ended)
+        return task
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
@@ -134,12 +137,11 @@ class LibraryClient:
         session = self._client._connected().pipeline._session
         if session is None:
             return None
-        loop = self._sim.cluster.loop
         for _ in range(count):
             value = self._sim.new_value()
             key = b"burst/" + value
             write = self._done(BURST_PROCESS, "write", {key: value}, self._put(key, value))
-            loop.create_task(self._counted(write)).add_done_callback(self._ended)
+            self.spawn(self._counted(write))
         self._sim.later(ANSWERED_S, self._wire.reset)
         return SessionId(session.index, session.nonce)
 

@@ -3,7 +3,8 @@
     1. Clients work while faults happen, for the given simulated time.
     2. Heal: all faults end, all nodes run, and clients finish their operations. All nodes must reach the same
        state in time.
-    3. Each key is read once more at each node. Then the whole history is judged.
+    3. In some runs, disks then stay slow or hang for minutes. Clients must be served. Another heal follows.
+    4. Each key is read once more at each node. Then the whole history is judged.
 
 The same seed and plan give exactly the same run. `digest` is a checksum of all reported events.
 """
@@ -38,7 +39,7 @@ from chaos.invariants.watches import Change, check_watch
 from chaos.sim.run.clients import Client, LeaseHolder
 from chaos.sim.run.distances import SIDE_BY_SIDE, Distances, draw_distances
 from chaos.sim.run.events import KEYS, Event, operations, short
-from chaos.sim.run.faults import Fault, Injector, plan
+from chaos.sim.run.faults import LASTING, WHOLE_S, Fault, Injector, plan
 from chaos.sim.run.inside import Inside
 from chaos.sim.run.observed import ObservedCluster, ObservedNode
 from chaos.sim.run.operators import DRIFT_MAX, Operators
@@ -99,8 +100,6 @@ writes.
 """
 OPERATIONS_PER_S_MIN = 3.5
 """At least this many must end, whatever the faults: a cluster that does nothing violates nothing."""
-WHOLE_S = 50.0
-"""A shorter run may consist of a single long fault."""
 
 
 @dataclass
@@ -158,6 +157,8 @@ class Simulation:
         self.run = Run(seed, seconds, list(plan(seed, seconds) if faults is None else faults))
         self._random = random.Random(f"{seed}/world")
         self._values = 0
+        self._probed = 0
+        """Operations during lasting faults. They don't make up for too few before."""
         self._checksum = xxhash.xxh3_64()
         self._began_ns = 0
         """When the trace's clock showed 0."""
@@ -213,7 +214,7 @@ class Simulation:
         leader = self.cluster.known_leader
         if leader is not None and random.random() < 0.5:
             return self.cluster.nodes[leader]
-        return self.cluster.nodes[random.choice(self.cluster.ids)]
+        return random.choice([node for node in self.cluster.nodes.values() if not node.is_gone])
 
     def new_value(self) -> bytes:
         """Return a value that no other write has. It identifies the write in the history of all changes,
@@ -250,6 +251,8 @@ class Simulation:
             content = bytes([entry.type]) + entry.data
             self._logs.stored(node.id, entry.index, entry.term, previous_term, content)
             previous_term = entry.term
+            if entry.type is not EntryType.NORMAL:
+                self.operators.resizing.reached(node, "stored")
 
     def leads(self, node: ObservedNode) -> None:
         """A node has become leader."""
@@ -295,6 +298,7 @@ class Simulation:
             self.tell(f"n{node.id} goes by {voters} from entry {index} on")
             self._configurations.applied(node.id, index, voters)
             self.operators.members.applied()
+            self.operators.resizing.reached(node, "applied")
         self._commits.saw(node.id, node.epoch, node.driver.committed_index)
         for holder in self._holders:
             if holder.lease and node.lease_has_ended(holder.lease):
@@ -387,6 +391,7 @@ class Simulation:
                 self._prepare()
                 self._fault_phase()
                 self._heal()
+                self._lasting_phase()
                 self._judge()
                 if self.distances != SIDE_BY_SIDE:
                     self._check_expiries()
@@ -403,7 +408,7 @@ class Simulation:
             self.tell(f"VIOLATION {run.violation}\n{traceback.format_exc()}")
         run.operations = len(run.events)
         run.ended_s = (self.now_ns - self._began_ns) / 1e9
-        least = OPERATIONS_PER_S_MIN * run.seconds
+        least = OPERATIONS_PER_S_MIN * run.seconds + self._probed
         if not run.violation and run.seconds >= WHOLE_S and run.operations < least:
             run.violation = f"availability: {run.operations} operations ended, at least {least:.0f} must"
         run.installed, run.skipped = self._injector.installed, self._injector.skipped
@@ -426,7 +431,7 @@ class Simulation:
     def _fault_phase(self) -> None:
         self._began_ns = self.now_ns
         self.tell("from here on, there are faults")
-        for fault in self.run.faults:
+        for fault in [fault for fault in self.run.faults if fault.kind not in LASTING]:
             self.later(fault.at_s, lambda fault=fault: None if self.healing else self._injector.inject(fault))
         for client in self._clients:
             client.start()
@@ -434,6 +439,14 @@ class Simulation:
             holder.start()
         self.programs.start()
         self.cluster.run_for(self.run.seconds)
+
+    def _lasting_phase(self) -> None:
+        before = len(self.run.events)
+        for fault in self.run.faults:
+            if fault.kind in LASTING:
+                self.operators.disks.run_lasting(fault, self._injector.inject)
+                self._heal()
+        self._probed = len(self.run.events) - before
 
     def _heal(self) -> None:
         began_ns = self.now_ns

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from chaos.sim.world.cluster import SimNode
+    from chaos.sim.world.throttle import Throttle
 
 MS = 1_000_000
 
@@ -81,6 +82,10 @@ class EpochClock:
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         self._time.call_soon(self._living(callback))
+
+    def call_after_disk(self, delay_s: float, throttle: Throttle, callback: Callable[[], None]) -> None:
+        """Call back after a delay, and after an access to a disk."""
+        self.call_later(delay_s, partial(throttle.run, self._living(callback)))
 
     def _living(self, callback: Callable[[], None]) -> Callable[[], None]:
         return partial(self._node.call, self._epoch, callback)

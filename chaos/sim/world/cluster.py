@@ -22,6 +22,7 @@ from chaos.sim.world.scrubbing import Scrubbing
 from chaos.sim.world.sender import Sender
 from chaos.sim.world.snapshot_disk import SnapshotDisk
 from chaos.sim.world.state import SimMachine, SimState, SimThread, StateRepair
+from chaos.sim.world.throttle import Throttle
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.rows.hot_rows import META_KEY, meta_row, read_meta
@@ -83,6 +84,11 @@ class SimNode:
         self.failures: list[BaseException] = []
         self.write_since_ns: int | None = None
         self.disk_delay_ms = 1.0
+        self.log_throttle = Throttle(cluster.time, cluster.random)
+        self.state_throttle = Throttle(cluster.time, cluster.random)
+        """Delays checkpoints and snapshots."""
+        self.page_throttle = Throttle(cluster.time, cluster.random)
+        """Delays applying, as when the state's pages are not in memory."""
         self.disk_fails = False
         """Whether the next log write fails. It may still reach the disk."""
         self.log_disk: LogDisk | None = None
@@ -183,8 +189,12 @@ class SimNode:
 
     def _make_applier(self, clock: EpochClock) -> StateApplier:
         random = self.cluster.random
-        applying = SimThread(clock, lambda: random.uniform(0, self.state.delay_s or 0.002))
-        disk = SimThread(clock, lambda: random.uniform(0.2, 1.8) * self.disk_delay_ms / 1e3)
+        applying = SimThread(
+            clock, lambda: random.uniform(0, self.state.delay_s or 0.002), self.page_throttle
+        )
+        disk = SimThread(
+            clock, lambda: random.uniform(0.2, 1.8) * self.disk_delay_ms / 1e3, self.state_throttle
+        )
         self.events = ApplierEvents(
             damaged=lambda error: self.integrity.damaged(error),
             log_needed_from=lambda: 0 if self.log_is_held else self.driver.snapshots.log_needed_from(),
@@ -320,7 +330,7 @@ class SimCluster:
         self.apply_delay_s = 0.0
         """How long a step of applying may wait on a node's slow disk soon after its start."""
         self.crashes_keep_writes = False
-        """Whether a crash may keep some of the open log writes, instead of losing all."""
+        """Whether a crash may keep the log's open transaction."""
         self.seed = seed
         self.machine_version = machine_version
         self.retention_s = retention_s

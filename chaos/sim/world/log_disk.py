@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import random
+from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
 
 from chaos.sim.world.memory_storage import MemoryStorage
 from raftstate.errors import StorageError
@@ -59,6 +61,10 @@ class SimLog(MemoryStorage):
         super().append(entries)
         self._keep(range(1, entries[0].index))
 
+    def set_hard_state(self, hard_state: HardState) -> None:
+        commit = max(hard_state.commit, self.first_index() - 1)  # compacted entries are committed
+        super().set_hard_state(HardState(hard_state.term, hard_state.vote, commit))
+
     def apply_snapshot(self, snapshot: Snapshot) -> None:
         super().apply_snapshot(snapshot)
         self._keep(range(0))
@@ -68,6 +74,7 @@ class SimLog(MemoryStorage):
             self.damage_cut_to = index
         if index >= self.first_index():
             super().compact(index)
+            self.set_hard_state(self._hard_state)
         self._keep(range(index + 1, self.last_index() + 1))
 
     def refill(self, entries: Sequence[Entry], anchor: tuple[int, int] | None) -> None:
@@ -99,9 +106,20 @@ class InjectedDiskError(StorageError):
     """A log write failed on purpose."""
 
 
+class _Write(NamedTuple):
+    write: Callable[[], None]
+    done: Done | None
+    needs_sync: bool = True
+    is_append: bool = False
+    is_awaited: bool = False
+    """Whether it ends an append or an install, which count for `outstanding_since_ns`."""
+
+
 class LogDisk:
-    """The writer of the log; readers use the `SimLog`. Writes that wait for the current one share the next
-    commit. A crash loses open writes, or some of the last ones.
+    """Stands for `LogWriter`; readers use the `SimLog`. tests/tools/chaos/test_log_crashes.py compares both.
+
+    Appends that wait share the next transaction. Every other write has its own. A commit index alone gets no
+    transaction, so a crash forgets it.
     """
 
     is_closed = False
@@ -110,81 +128,113 @@ class LogDisk:
         self._node, self._epoch = node, epoch
         self._failed = False
         self._publish: Callable[[], None] | None = None
-        self._waiting: list[tuple[Callable[[], None], Done | None]] = []
-        self._under_way: list[tuple[Callable[[], None], Done | None]] = []
+        self._hard_state, _ = node.storage.initial_state()
+        """The newest one, which may not be durable."""
+        self._unreported = 0
+        self._waiting: deque[_Write] = deque()
+        self._chores: deque[_Write] = deque()
+        """Compactions and refills. They take turns with the other transactions."""
+        self._under_way: list[_Write] = []
 
     def keep_some(self, random: random.Random) -> None:
-        """At a crash, keep some open writes that reached the disk although nobody was told. They are kept in
-        order, and none after a failed write.
-        """
-        kept = 0 if self._failed else random.randint(0, len(self._under_way))
-        for write, _ in self._under_way[:kept]:
-            write()
-        self._under_way, self._waiting = [], []
+        """At a crash, perhaps keep the open transaction: it reached the disk although nobody was told."""
+        written, self._under_way = self._under_way, []
+        if not self._failed and _needs_sync(written) and random.random() < 0.5:
+            for each in written:
+                each.write()
 
     def install(
         self, publish: Callable[[], None], hard_state: HardState, index: int, term: int, done: Done
     ) -> None:
         # A crash may happen between the two.
-        self._publish = publish
+        self._publish, self._hard_state = publish, hard_state
         crash, self._node.crashes_at_install = self._node.crashes_at_install, None
-        if crash is not None:
-            self._write(publish, lambda _error: crash())
-        else:
-            self._write(publish, None)
-        self._write(lambda: self._node.begin_log_anew(hard_state, index, term), done)
+        self._waiting.append(_Write(publish, None if crash is None else lambda _error: crash()))
+        self._submit(
+            _Write(lambda: self._node.begin_log_anew(hard_state, index, term), done, is_awaited=True)
+        )
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry], done: Done) -> None:
-        def write() -> None:
-            if hard_state is not None:
-                self._node.storage.set_hard_state(hard_state)
-            if entries:
-                self._node.storage.append(list(entries))
+        before, storage = self._hard_state, self._node.storage
+        newest = self._hard_state = before if hard_state is None else hard_state
+        needs_sync = bool(entries) or (newest.term, newest.vote) != (before.term, before.vote)
+        if not needs_sync and not self._unreported and not self._failed:
+            done(None)
+            return
 
-        self._node.write_since_ns = self._node.write_since_ns or self._node.local_ns()
-        self._write(write, done)
+        def write() -> None:
+            storage.set_hard_state(newest)
+            if entries:
+                storage.append(list(entries))
+
+        self._submit(_Write(write, done, needs_sync, is_append=True, is_awaited=True))
 
     def refill(self, entries: Sequence[Entry], anchor: tuple[int, int] | None, done: Done) -> None:
-        self._write(lambda: self._node.storage.refill(entries, anchor), done)
+        self._chores.append(_Write(lambda: self._node.storage.refill(entries, anchor), done))
+        self._begin()
 
     def compact(self, to_index: int, done: Done) -> None:
-        self._write(lambda: self._node.storage.compact(to_index), done)
+        self._chores.append(_Write(lambda: self._node.storage.compact(to_index), done))
+        self._begin()
 
-    def _write(self, write: Callable[[], None], done: Done | None) -> None:
-        self._waiting.append((write, done))
-        if not self._under_way:
-            self._begin()
+    def _submit(self, write: _Write) -> None:
+        self._unreported += 1
+        self._node.write_since_ns = self._node.write_since_ns or self._node.local_ns()
+        self._waiting.append(write)
+        self._begin()
 
-    def _begin(self) -> None:
-        self._under_way, self._waiting = self._waiting, []
-        node = self._node
-        delay_ms = node.cluster.random.uniform(0.2, 1.8) * node.disk_delay_ms
-        node.cluster.time.call_later(delay_ms / 1e3, self._end)
+    def _begin(self, *, chore_first: bool = False) -> None:
+        queue = self._chores if self._chores and (chore_first or not self._waiting) else self._waiting
+        if self._under_way or not queue:
+            return
+        node, first = self._node, queue.popleft()
+        self._under_way = [first]
+        while first.is_append and queue and queue[0].is_append:
+            self._under_way.append(queue.popleft())
+        if _needs_sync(self._under_way):
+            delay_ms = node.cluster.random.uniform(0.2, 1.8) * node.disk_delay_ms
+            throttle = node.log_throttle
+            if first.write is self._publish and node.state_throttle.delay_s:
+                throttle = node.state_throttle
+            node.cluster.time.call_later(delay_ms / 1e3, lambda: throttle.run(self._sync))
+        else:
+            node.cluster.time.call_soon(lambda: self._end(may_write=False))
 
-    def _end(self) -> None:
+    def _sync(self) -> None:
         node = self._node
         if node.epoch != self._epoch:
             return
-        installs = any(write is self._publish for write, _ in self._under_way)
+        installs = self._under_way[0].write is self._publish
         if node.disk_is_full or (installs and node.is_switched):  # a repaired state goes first
-            node.cluster.time.call_later(0.02, self._end)
+            node.cluster.time.call_later(0.02, self._sync)
             return
         # A failed write may have reached the disk. Nothing is written after it.
         may_write = not self._failed and (not node.disk_fails or node.cluster.random.random() < 0.5)
         self._failed = self._failed or node.disk_fails
         node.disk_fails = False
+        self._end(may_write=may_write)
+
+    def _end(self, *, may_write: bool) -> None:
+        node = self._node
+        if node.epoch != self._epoch:
+            return
         error = InjectedDiskError("the disk failed a write of the log") if self._failed else None
         written, self._under_way = self._under_way, []
-        for write, done in written:
+        if written[0].is_awaited:
+            node.write_since_ns = node.local_ns() if self._waiting else None
+        # The log's thread goes on before the event loop hears of this transaction.
+        self._begin(chore_first=written[0].is_awaited)
+        for each in written:
             if may_write:
-                write()
+                each.write()
+            node.call(self._epoch, partial(self._report, each, error))
             if node.epoch != self._epoch:
                 return  # it has crashed
-            if done is not None:
-                node.call(self._epoch, lambda done=done: done(error))  # type: ignore[misc]
-        if self._waiting and not self._under_way:
-            self._begin()
-        node.write_since_ns = node.local_ns() if self._under_way else None
+
+    def _report(self, write: _Write, error: BaseException | None) -> None:
+        self._unreported -= write.is_awaited
+        if write.done is not None:
+            write.done(error)
 
     @property
     def outstanding_since_ns(self) -> int | None:
@@ -197,3 +247,7 @@ class LogDisk:
     @property
     def damaged(self) -> Sequence[int]:
         return self._node.storage.damaged
+
+
+def _needs_sync(transaction: Sequence[_Write]) -> bool:
+    return any(each.needs_sync for each in transaction)

@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING
 import msgspec
 import xxhash
 
+from chaos.sim.world.clock import EpochClock
 from chaos.sim.world.memory_tables import MemoryTables
 from raftstate.errors import DataLossError, RaftstateError
 from raftstate.server.machine.rows.hot_rows import read_meta
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.verify import check_state
-from raftstate.server.node.environment import Clock, Done, PreparedState, SnapshotFile
+from raftstate.server.node.environment import Done, PreparedState, SnapshotFile
 from raftstate.server.raft.types import SnapshotMetadata
 
 if TYPE_CHECKING:
@@ -35,12 +36,13 @@ class Prepared:
 class SnapshotDisk:
     """Snapshots of `MemoryTables`, as bytes with a checksum. Each operation takes a moment."""
 
-    def __init__(self, node: SimNode, clock: Clock) -> None:
+    def __init__(self, node: SimNode, clock: EpochClock) -> None:
         self._node, self._clock = node, clock
         self._files: dict[str, bytes] = {}
 
     def _soon(self, callback: Callable[[], None]) -> None:
-        self._clock.call_later(self._node.cluster.random.uniform(0.0001, 0.005), callback)
+        delay_s = self._node.cluster.random.uniform(0.0001, 0.005)
+        self._clock.call_after_disk(delay_s, self._node.state_throttle, callback)
 
     def make(self, done: Callable[[SnapshotFile | BaseException], None]) -> Callable[[], None]:
         cancelled = False

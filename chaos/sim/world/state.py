@@ -11,6 +11,7 @@ from chaos.sim.world.buffered_tables import BufferedTables
 from chaos.sim.world.clock import MS, EpochClock
 from chaos.sim.world.memory_tables import MemoryTables
 from chaos.sim.world.snapshot_disk import Prepared
+from chaos.sim.world.throttle import Throttle
 from raftstate.errors import DataLossError, RaftstateError, StorageError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.rows.hot_rows import read_meta
@@ -54,8 +55,8 @@ class SimState:
 
     @property
     def is_cold(self) -> bool:
-        """Whether it was opened so recently that applying takes long."""
-        return self._node.cluster.time.now_ns < self._cold_until_ns
+        """Whether applying takes long: it was opened recently, or its pages come from a slow disk."""
+        return self._node.cluster.time.now_ns < self._cold_until_ns or bool(self._node.page_throttle.delay_s)
 
     @contextmanager
     def write(self) -> Iterator[BufferedTables]:
@@ -148,8 +149,8 @@ class _Checkpoint:
 class SimThread:
     """Does its work at the end of a delay. Nothing runs in parallel in the simulation."""
 
-    def __init__(self, clock: EpochClock, delay_s: Callable[[], float]) -> None:
-        self._clock, self._delay_s = clock, delay_s
+    def __init__(self, clock: EpochClock, delay_s: Callable[[], float], throttle: Throttle) -> None:
+        self._clock, self._delay_s, self._throttle = clock, delay_s, throttle
 
     def run(self, work: Callable[[], Any], done: Callable[[Any], None]) -> None:
         def run() -> None:
@@ -159,7 +160,7 @@ class SimThread:
                 result = error
             done(result)
 
-        self._clock.call_later(self._delay_s(), run)
+        self._clock.call_after_disk(self._delay_s(), self._throttle, run)
 
     async def end(self) -> None:
         raise NotImplementedError("simulated nodes only crash")

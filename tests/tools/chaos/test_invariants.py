@@ -32,6 +32,7 @@ from chaos.invariants.leadership import (
 from chaos.invariants.leases import SPARED_NS, Leases
 from chaos.invariants.log_matching import LogMatching
 from chaos.invariants.membership_changes import MembershipChanges
+from chaos.invariants.progress import Progress
 from chaos.invariants.read_index import ReadIndex
 from chaos.invariants.serials import Serials
 from chaos.invariants.session_reads import Known, SessionReads
@@ -51,6 +52,24 @@ def test_all_invariants_are_documented_and_used() -> None:
     assert set(listed) == modules
     simulator = "".join(file.read_text("utf-8") for file in (ROOT / "chaos" / "sim").rglob("*.py"))
     assert [module for module in sorted(modules) if f"chaos.invariants.{module} " not in simulator] == []
+
+
+def test_a_working_majority_serves_in_time_and_a_retry_does_not_restart_the_wait() -> None:
+    progress = Progress(term=3, write_s=0.2)
+    progress.asked("a read", 0)
+    progress.asked("a write", 0)
+    progress.served("a read")
+    progress.asked("a write", 9_000 * MS)
+    progress.check(13_000 * MS, 3)
+    with pytest.raises(Violation, match=r"a write has waited for over 13\.0 s"):
+        progress.check(13_001 * MS, 3)
+
+
+def test_a_lasting_fault_causes_few_elections() -> None:
+    progress = Progress(term=3, elections_max=1)
+    progress.check(0, 4)
+    with pytest.raises(Violation, match="has caused 2 elections; the limit is 1"):
+        progress.check(0, 5)
 
 
 def test_a_term_has_one_leader() -> None:

@@ -17,7 +17,7 @@ import pytest
 from chaos.invariants import Violation
 from chaos.sim.run import shrink as shrink_module
 from chaos.sim.run import simulation as simulation_module
-from chaos.sim.run.faults import KINDS, SHAPES, Fault, cuts, plan
+from chaos.sim.run.faults import KINDS, LASTING, SHAPES, Fault, cuts, plan
 from chaos.sim.run.operators import CROWD, CROWD_NS, Operators
 from chaos.sim.run.shrink import shrink
 from chaos.sim.run.simulation import Simulation
@@ -56,7 +56,9 @@ def test_the_seed_determines_the_plan_and_plans_have_enough_faults() -> None:
     assert {fault.kind for faults in plans for fault in faults} == set(KINDS)
     for faults in plans:
         assert [fault.at_s for fault in faults] == sorted(fault.at_s for fault in faults)
-        assert all(1 <= fault.at_s < 57.6 and 0 <= fault.for_s <= 8 for fault in faults)
+        assert all(
+            1 <= fault.at_s < 57.6 and 0 <= fault.for_s <= 8 for fault in faults if fault.kind not in LASTING
+        )
 
 
 @pytest.mark.parametrize("shape", SHAPES)
@@ -111,7 +113,8 @@ def test_every_kind_of_fault_has_a_handler_and_is_documented() -> None:
     told = (ROOT / "chaos" / "README.md").read_text("utf-8")
     table = told[told.index("### Faults") : told.index("### What is real")]
     rows = re.findall(r"^\| ([a-z, -]+) \|", table, re.MULTILINE)
-    assert sorted(kind for row in rows[1:] for kind in row.split(", ")) == sorted(KINDS)
+    kinds = [kind for row in rows if not row.endswith("fault") for kind in row.split(", ")]
+    assert sorted(kinds) == sorted(KINDS)
 
 
 @pytest.mark.gate
