@@ -150,12 +150,14 @@ class Run:
             except GoneError:
                 cluster.crash(id)
         was_acknowledged = self.is_acknowledged
+        written = [b"k%d" % number for number, outcomes in enumerate(self.writes) if was_applied(outcomes)]
         leader = self._serving_leader()
         assert self._is_changed(leader) or not was_acknowledged
         if any(not isinstance(each, MembersChanged) and each.applied_never for each in self.outcomes):
             assert set(leader.driver.applied.conf_state.voters) == self.old
-        for number, outcomes in enumerate(self.writes):
-            assert not was_applied(outcomes) or Reader(leader.tables).get(b"k%d" % number)
+        assert all(Reader(leader.tables).get(key) for key in written)
+        for id in sorted({*crash.stay_down} & self.new - self.old):  # only a running learner is promoted
+            cluster.nodes[id].start()
         if not self._is_changed(leader) and not self._is_automatic:  # the operator asks again
             cluster.run_for(0.1)
             cluster.change(cluster.elect().id, self.request)

@@ -41,7 +41,7 @@ def test_a_cluster_of_two_shrinks_through_crashes(kind: str) -> None:
 def test_a_promotion_is_answered_when_a_majority_has_stored_its_commit() -> None:
     cluster = MemberCluster(2, 1)
     cluster.add(3, promote=False)
-    cluster.run_for(1)
+    cluster.run_until(lambda: cluster.elect().driver.raw.raft.tracker.progress[3].match)
     changed = cluster.changed(cluster.elect().id, PromoteMember("n3"))
     commits = sorted(node.storage.initial_state()[0].commit for node in cluster.nodes.values())
     assert commits[1] >= changed.index

@@ -23,7 +23,7 @@ from raftstate.server.node.peers.messages import (
     ReplaceMember,
     ReplaceRequest,
 )
-from raftstate.server.raft.types import ConfState, Message, MessageType
+from raftstate.server.raft.types import ConfChange, ConfChangeType, ConfState, Message, MessageType
 from tests.server.node.members.rig import agree, follower_of, write
 from tests.support.seeds import seeds
 
@@ -164,7 +164,8 @@ def test_a_leader_that_removed_itself_may_still_get_reports_of_its_log_writes(se
     leader = cluster.elect()
     cluster.run_for(0.2)
     leader.disk_delay_ms = 10
-    cluster.change(leader.id, RemoveMembers([f"n{leader.id}"]))
+    # A leader may inherit such an entry from an earlier release.
+    leader.driver.raw.propose_conf_change(ConfChange(ConfChangeType.REMOVE_NODE, leader.id))
     for number in range(60):
         cluster.put(leader.id, f"k{number}")
         cluster.run_for(0.001)
