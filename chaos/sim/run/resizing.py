@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
 STEP_S = 0.3
 """How often the operator looks whether the next change can begin."""
-CRASHES_MAX = 2
+CRASHES_MAX = 3
 """Limit for the crashes that are aimed at one change."""
-CRASH_CHANCES = {"stored": 0.15, "applied": 0.15, "acknowledged": 0.6}
+CRASH_CHANCES = {"stored": 0.1, "applied": 0.3, "acknowledged": 0.8}
 """The chance of a crash after each step. Every node stores and applies a change, but only one answers."""
-CRASH_AFTER_S = (0.0, 0.0, 0.001, 0.003, 0.03)
+CRASH_AFTER_S = (0.0, 0.0, 0.0, 0.001, 0.003, 0.03)
 DOWN_S_MAX = 0.8
 TOGETHER_SIZE = 0.7
 """From this size of the fault on, one request removes all voters but one."""
@@ -58,7 +58,8 @@ class Resizing:
                 self._operators.later(fault.for_s, self._grow)
                 return
             leaving = self._random.sample(voters, len(voters) - 1 if fault.size >= TOGETHER_SIZE else 1)
-            self._crashes_left = self._random.randint(0, CRASHES_MAX)
+            is_last = len(leaving) == len(voters) - 1
+            self._crashes_left = CRASHES_MAX if is_last else self._random.randint(0, 1)
             self._members.remove([self._sim.cluster.nodes[id] for id in leaving])
         self._operators.later(STEP_S, lambda: self._shrink(fault))
 
@@ -70,7 +71,7 @@ class Resizing:
             if sum(member.promote or not member.learner for member in members) >= VOTERS_MIN:
                 self.is_under_way = False
                 return
-            self._crashes_left = self._random.randint(0, CRASHES_MAX)
+            self._crashes_left = self._random.randrange(CRASHES_MAX)
             self._members.add()
         self._operators.later(STEP_S, self._grow)
 
