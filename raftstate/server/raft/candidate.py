@@ -48,6 +48,21 @@ def handle_vote_response(raft: Raft, message: Message) -> None:
         raft.become_follower(raft.term, NONE)
 
 
+def handle_late_vote(raft: Raft, message: Message) -> None:
+    """As a pre-candidate, count a vote for the election that has timed out. etcd ignores such a vote.
+
+    A vote waits for the voter's disk, so with slow disks every election times out. Counting is safe: asking
+    for pre-votes changes neither term, vote nor log, so this node is like a candidate with a longer timeout.
+    """
+    if raft.late_votes is None:
+        return
+    raft.late_votes.setdefault(message.from_, not message.reject)
+    if raft.tracker.config.voters.vote_result(raft.late_votes) is VoteResult.WON:
+        raft.become_candidate_again()
+        raft.become_leader()
+        replication.broadcast_append(raft)
+
+
 HANDLERS: dict[MessageType, Callable[[Raft, Message], None]] = {
     MessageType.PROP: _handle_proposal,
     MessageType.APP: _handle_leader,

@@ -72,6 +72,8 @@ class Raft:
         """Whether the application allows this node to stand for election. It does not while the node's log or
         disk is in doubt.
         """
+        self.late_votes: dict[int, bool] | None = None
+        """On a pre-candidate: the votes of its undecided election in `term`; None: there is none."""
 
         self.messages: list[Message] = []
         self.messages_after_append: list[Message] = []
@@ -283,6 +285,8 @@ class Raft:
 
     def become_pre_candidate(self) -> None:
         """Ask for promises of votes. The current term, and the vote given in it, stay as they are."""
+        if self.state is Role.CANDIDATE:
+            self.late_votes = self.tracker.votes
         self._change_role(Role.PRE_CANDIDATE)
         self.tracker.reset_votes()
         self.lead = NONE
@@ -292,6 +296,10 @@ class Raft:
         self._change_role(Role.CANDIDATE)
         self._reset(self.term + 1)
         self.vote = self.id
+
+    def become_candidate_again(self) -> None:
+        """Return from asking for promises to the election of the present term."""
+        self._change_role(Role.CANDIDATE)
 
     def become_leader(self) -> None:
         """Lead the present term, and append its first, empty entry."""
@@ -329,6 +337,7 @@ class Raft:
         self.uncommitted_bytes = 0
         self.read_only.drop()
         self.postponed_reads = []
+        self.late_votes = None
         tracker = self.tracker
         tracker.reset_votes()
         last = self.raft_log.last_index()
@@ -353,6 +362,7 @@ _HANDLERS: dict[Role, dict[MessageType, Handler]] = {
     Role.FOLLOWER: _COMMON_HANDLERS | follower.HANDLERS,
     Role.PRE_CANDIDATE: _COMMON_HANDLERS
     | candidate.HANDLERS
+    | {MessageType.VOTE_RESP: candidate.handle_late_vote}
     | {MessageType.PRE_VOTE_RESP: candidate.handle_vote_response},
     Role.CANDIDATE: _COMMON_HANDLERS
     | candidate.HANDLERS

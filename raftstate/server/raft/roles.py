@@ -13,7 +13,7 @@ asks `check_change` first:
        +-------------------------------------------------------------------- LEADER
 
 A follower may become a follower again (new term or other leader), and a candidate may stand again. A leader
-can only become a follower.
+can only become a follower. A candidate that has timed out returns to its election if late votes win it.
 """
 
 from __future__ import annotations

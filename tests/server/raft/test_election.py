@@ -407,6 +407,24 @@ def test_only_the_listed_role_changes_are_allowed(old: Role, new: Role) -> None:
             check_change(1, 1, old, new)
 
 
+@pytest.mark.parametrize(
+    ("has_led", "reject", "role"),
+    [(False, False, Role.LEADER), (False, True, Role.PRE_CANDIDATE), (True, False, Role.PRE_CANDIDATE)],
+)
+def test_a_late_vote_wins_an_election_but_never_twice(has_led: bool, reject: bool, role: Role) -> None:
+    raft = build(stored((1, 1))).raft
+    raft.become_candidate()
+    raft.step(Message(MessageType.VOTE_RESP, to=1, from_=1, term=2))
+    raft.become_pre_candidate()
+    if has_led:
+        raft.step(Message(MessageType.VOTE_RESP, to=1, from_=2, term=2))
+        raft.become_follower(2, 0)
+    raft.become_pre_candidate()
+    raft.step(Message(MessageType.PRE_VOTE_RESP, to=1, from_=2, term=3))  # a promise is no vote
+    raft.step(Message(MessageType.VOTE_RESP, to=1, from_=3, term=2, reject=reject))
+    assert (raft.state, raft.term) == (role, 2)
+
+
 def test_a_follower_cannot_be_made_leader() -> None:
     with pytest.raises(InvariantError, match="a FOLLOWER can't become a LEADER"):
         build().raft.become_leader()
