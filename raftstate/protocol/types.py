@@ -345,6 +345,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     `metrics_address` is host:port of the node's HTTP port, if it has one. `stream_port` is the port for the
     streams of this client. `checkpoint_age_ms`: the age of the oldest applied change that is in no durable
     checkpoint yet. `wall_clock_ms`: the node's time of day when it answered, in ms since 1970.
+    `disk`: "ok", "slow" or "hung"; empty: unknown. `disk_wait_ms`: how long a slow or hung write takes.
 
     `erased_index`: everything erased up to this index is gone from the node's files. Erasing is complete when
     it has reached `last_erase_index`. `state_free_bytes`: the unused part of `state_bytes`. `rebuild`: why
@@ -387,6 +388,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     metrics_address: str = ""
     stream_port: int = 0
     checkpoint_age_ms: int = 0
+    disk: str = ""
+    disk_wait_ms: int = 0
     disk_free_bytes: int = 0
     log_map_bytes: int = 0
     state_map_bytes: int = 0

@@ -343,6 +343,18 @@ def raftstate_disk_wal_write_pending_seconds(p: Parts) -> Found:
     return p.driver.log_write_pending_ns() / 1e9
 
 
+@gauge()
+def raftstate_disk_slow(p: Parts) -> Found:
+    """1: the disk finishes the writes of the log or the state, but slowly."""
+    return int(p.driver.disk.verdict == "slow")
+
+
+@gauge()
+def raftstate_disk_hung(p: Parts) -> Found:
+    """1: a write of the log or the state does not end, so this node is not ready."""
+    return int(p.driver.disk.verdict == "hung")
+
+
 @histogram()
 def raftstate_disk_backend_commit_duration_seconds(p: Parts) -> Found:
     """Duration of state commits. They don't sync, so slow ones mean that the kernel is busy writing back."""

@@ -1,7 +1,8 @@
 """The checks behind the liveness and readiness probes.
 
 *Live*: the event loop turns (the probe is answered) and the driver ticks. If not, restart the node. *Ready*:
-the node can serve every request. If not, send it no traffic; a restart does not help.
+the node can serve every request. If not, send it no traffic; a restart does not help. So a node with a slow
+or hung disk is live.
 """
 
 from __future__ import annotations
@@ -44,6 +45,8 @@ def ready(driver: Driver) -> Iterator[Check]:
     yield Check("leader", "" if raft.lead != NONE else driver.leadership.describe_leader())
     behind = raft.raft_log.committed - driver.applied_index
     too_slow = f"{behind} committed entries are not applied yet; at most {READY_LAG_ENTRIES_MAX} are allowed"
-    yield Check("applied", too_slow if behind > READY_LAG_ENTRIES_MAX else "")
+    yield Check(
+        "applied", driver.health.why_not_ready() or (too_slow if behind > READY_LAG_ENTRIES_MAX else "")
+    )
     blank = "this node is joining the cluster and has no data yet" if driver.applied.is_blank else ""
     yield Check("readable", driver.health.why_not_read() or blank)

@@ -14,6 +14,11 @@ from raftstate.server.metrics.metric_types import Parts, read_all
 from raftstate.server.metrics.metrics import METRICS
 from raftstate.server.metrics.probes import Check, alive, ready
 
+OVERDUE_TICK_TURNS = 4
+"""After a stall, the driver's tick takes some turns of the event loop. The liveness probe lets it go first,
+because a node that was only slow must not be restarted.
+"""
+
 
 class OpsServer:
     """The HTTP port of a node.
@@ -51,6 +56,8 @@ class OpsServer:
         return Response(HTTPStatus.OK, text, CONTENT_TYPE)
 
     async def _livez(self, query: Query) -> Response:
+        for _ in range(OVERDUE_TICK_TURNS):
+            await asyncio.sleep(0)
         return _probe_response("livez", alive(self._parts.driver, self._now_ns()), query)
 
     async def _readyz(self, query: Query) -> Response:

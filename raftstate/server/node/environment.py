@@ -182,6 +182,15 @@ class ApplyTime(NamedTuple):
     waited_ns: int
 
 
+class StateSync(NamedTuple):
+    """The sync of a checkpoint that runs now. `since_ns` is None if none does."""
+
+    since_ns: int | None
+    size_bytes: int
+    ended_count: int
+    """How many syncs have ended before."""
+
+
 class Applier(Protocol):
     """Applies committed entries, in order."""
 
@@ -212,6 +221,10 @@ class Applier(Protocol):
     def log_boundary(self) -> int:
         """The last entry that was removed from the log, or soon will be. The log does not continue older
         snapshots."""
+
+    @property
+    def state_sync(self) -> StateSync:
+        """What the disk is doing for the state."""
 
     def apply_now(self) -> None:
         """Apply postponed entries at once, because somebody is waiting for them now."""

@@ -21,6 +21,8 @@ class Limit(NamedTuple):
     """Whether this node may lead when no healthier one does."""
     may_write: bool = True
     """Whether the node may take writes from clients."""
+    is_ready: bool = True
+    """False: probes send clients to other nodes, although this node's data is intact."""
 
 
 class Health:
@@ -50,9 +52,10 @@ class Health:
         may_read: bool = True,
         as_last_resort: bool = False,
         may_write: bool = True,
+        is_ready: bool = True,
     ) -> None:
         """Report a problem, as `Limit` describes it. It replaces an earlier one of the same name (`what`)."""
-        limit = Limit(reason, may_lead, may_read, as_last_resort, may_write)
+        limit = Limit(reason, may_lead, may_read, as_last_resort, may_write, is_ready)
         if self._limits.get(what) != limit:
             self._limits[what] = limit
             self._notify()
@@ -75,6 +78,10 @@ class Health:
     def why_not_read(self) -> str:
         """Return why the data may not be served; empty: it may."""
         return "; ".join(limit.reason for limit in self._limits.values() if not limit.may_read)
+
+    def why_not_ready(self) -> str:
+        """Return why this node makes too little progress to get traffic; empty: it makes enough."""
+        return "; ".join(limit.reason for limit in self._limits.values() if not limit.is_ready)
 
     def why_not_write(self) -> str:
         """Return why writes of clients are refused; empty: they are not."""

@@ -189,8 +189,9 @@ class LocalService(DriverPart):
 
     @property
     def may_read(self) -> bool:
-        """Whether the node may serve its data."""
-        return self.driver.health.may_read and not self.driver.applied.is_blank
+        """Whether clients should read here."""
+        health = self.driver.health
+        return health.may_read and not health.why_not_ready() and not self.driver.applied.is_blank
 
     def leader(self) -> tuple[int, str]:
         """Return (id, client address) of the leader; (0, ""): unknown."""
@@ -354,7 +355,9 @@ class LocalService(DriverPart):
 
     def health_changed(self) -> None:
         """See `DriverPart.health_changed`."""
-        if self.driver.health.may_read:
+        if self.driver.pace.why_stuck:
+            self.watch_hub.withhold(ClosedError(self.driver.pace.why_stuck))
+        elif self.driver.health.may_read:
             self.watch_hub.show()
         else:
             self.watch_hub.withhold(self._reads_refused_error())

@@ -89,8 +89,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a leader with a hanging fsync never steps down if nobody takes over",
         Edit(
             "raftstate/server/node/consensus/leadership.py",
-            "if stalled_ns > LOG_WRITE_STALLS_UNTIL_STEP_DOWN * LOG_WRITE_STALL_NS:",
-            "if stalled_ns > 1_000 * LOG_WRITE_STALL_NS:",
+            ">= STEP_DOWN_NS *",
+            ">= 1_000 * STEP_DOWN_NS *",
         ),
         caught_by="test_a_leader_whose_log_write_hangs_steps_down_if_it_can_t_hand_over",
     ),

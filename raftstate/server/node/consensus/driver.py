@@ -23,10 +23,12 @@ from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.types import Code, Item
 from raftstate.server.node.applied import AppliedState
 from raftstate.server.node.clock import LeaseClock
+from raftstate.server.node.consensus.disk_meter import DiskMeter
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.consensus.inbox import Inbox
 from raftstate.server.node.consensus.lag import LagMeter
 from raftstate.server.node.consensus.leadership import Leadership
+from raftstate.server.node.consensus.pace import Pace
 from raftstate.server.node.consensus.read_index import ReadDone, Reads
 from raftstate.server.node.consensus.ready import ReadyWork
 from raftstate.server.node.consensus.replication import LogAges
@@ -35,6 +37,7 @@ from raftstate.server.node.consensus.requests import Requests
 from raftstate.server.node.consensus.round_trips import RoundTrips
 from raftstate.server.node.consensus.ticker import Ticker
 from raftstate.server.node.consensus.upkeep import Upkeep
+from raftstate.server.node.consensus.votes import PendingVote
 from raftstate.server.node.environment import Timing, World
 from raftstate.server.node.health import Health
 from raftstate.server.node.peers.frames import FrameError
@@ -88,6 +91,9 @@ class Driver:
         self.parts: list[DriverPart] = [self.lag]
         self.health = Health(self._health_changed)
         """The problems that keep this node from leading or from serving its data."""
+        self.disk = DiskMeter(self)
+        self.pace = Pace(self)
+        self.pending_vote = PendingVote(raw.raft)
         self.leadership = Leadership(self)
         self.requests = Requests(self)
         self.upkeep = Upkeep(self)
@@ -235,7 +241,7 @@ class Driver:
     ) -> Request | None:
         """Apply an item, and call `reply` once with the outcome. See `Requests.submit`."""
         if not self.running or self._retire_reason:
-            reply(self._not_running())
+            reply(self._refusal())
             return None
         request = self.requests.submit(
             item, commands, timeout_ns, reply, client, txn_operations=txn_operations
@@ -245,8 +251,8 @@ class Driver:
 
     def read(self, timeout_ns: int, done: ReadDone) -> None:
         """Confirm a linearizable read, and call `done` once. A sole voter may do so before this returns."""
-        if not self.running or self._retire_reason:
-            done(self._not_running())
+        if not self.running or self._retire_reason or self.pace.why_stuck:
+            done(self._refusal())
             return
         index = self.raw.read_index_if_alone()
         is_alone = len(self.applied.members) == len(self.raw.raft.tracker.progress) == 1
@@ -262,8 +268,8 @@ class Driver:
 
     def wait_for(self, index: int, timeout_ns: int, done: ReadDone) -> None:
         """Wait until the entry at `index` is applied here, and call `done` once."""
-        if not self.running or self._retire_reason:
-            done(self._not_running())
+        if not self.running or self._retire_reason or self.pace.why_stuck:
+            done(self._refusal())
             return
         self._apply_now()
         self.reads.wait_for(index, timeout_ns, self.applied_index, done)
@@ -279,8 +285,8 @@ class Driver:
         if self.running and self.raw.raft.state is not Role.LEADER and self.reads.ask():
             self.schedule_turn()
 
-    def _not_running(self) -> Rejected:
-        reason = self._retire_reason or "this node is not running"
+    def _refusal(self) -> Rejected:
+        reason = self._retire_reason or (self.pace.why_stuck if self.running else "this node is not running")
         return refused(Code.NO_LEADER, reason)
 
     def receive(self, sender: int, body: PeerBody) -> None:

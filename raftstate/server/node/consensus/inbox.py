@@ -65,12 +65,15 @@ class Inbox:
             return
         if self._driver.applied.is_blank and self._must_ignore_while_blank(message):
             return
+        if self._driver.pending_vote.ignores(message):
+            return
         if message.type is MessageType.READ_INDEX:
             self._appends.asked(sender)
             self._driver.requests.admission.has_readers = True
         self._driver.guard(self._step_peer, message)
         self._driver.round_trips.received(message)
         self._driver.lag.received(message)
+        self._driver.pace.received(message)
         if sender == self._raw.raft.lead:
             self._driver.leadership.heard_leader()
             if message.type is MessageType.APP and message.term == self._raw.raft.term:

@@ -16,7 +16,7 @@ and older releases ignore it:
     `commit`        its applied index; 0: no report
     `reject_hint`   its longest time for applying since the previous answer (us)
 
-Nothing but status and metrics depends on these figures.
+Nothing but status and metrics depends on the lag.
 """
 
 from __future__ import annotations

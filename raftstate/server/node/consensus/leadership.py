@@ -11,6 +11,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from raftstate._util.logs import get_logger
+from raftstate.server.node.consensus.disk_meter import WRITE_NS_PER_BYTE
 from raftstate.server.node.consensus.round_trips import NEAR_NS
 from raftstate.server.node.peers.messages import TransferLeader
 from raftstate.server.raft.progress import ProgressState
@@ -24,16 +25,12 @@ if TYPE_CHECKING:
 log = get_logger("raftstate.node.consensus.leadership")
 
 LOG_WRITE_STALL_NS = 400_000_000
-"""A leader hands leadership over when its log write has taken this long, because it can't acknowledge
-anything meanwhile.
+"""A leader looks for a faster node when its log write has taken this long, because it can't acknowledge
+anything meanwhile. If there is none, it stays: an election would only wait for the same disks.
 """
-LOG_WRITE_NS_PER_BYTE = 120
-"""The additional time that a write may take for each byte. A disk that writes 8 MB a second is slow, but it
-does not hang.
-"""
-LOG_WRITE_STALLS_UNTIL_STEP_DOWN = 4
-"""The leader steps down after this many times `LOG_WRITE_STALL_NS` if nobody has taken over. The others elect
-no new leader while they hear from it. Afterwards, clients wait for an election instead of the disk.
+STEP_DOWN_NS = 1_200_000_000
+"""A stalled leader steps down if a faster node has not taken over within this time. The others elect no new
+leader while they hear from it. Afterwards, clients wait for an election instead of the disk.
 """
 LAST_RESORT_ELECTION_TIMEOUTS = 10
 """After this many election timeouts without a leader, nodes with a minor problem (see `Health`) stand for
@@ -85,6 +82,8 @@ class Leadership:
         self._declined: set[int] = set()
         """Nodes that had the whole log but did not take over. They have reasons, which may last."""
         self._next_round_ns = 0
+        self._outrun_since_ns: int | None = None
+        """Since when this leader has been stalled beside a faster voter."""
 
     def began_to_lead(self) -> None:
         """Reset, because this node has become leader."""
@@ -92,6 +91,7 @@ class Leadership:
         self._asked.clear()
         self._offered = NONE
         self._declined.clear()
+        self._outrun_since_ns = None
         self._next_round_ns = 0
         self._pause_ns = self._pause_ns_min
 
@@ -110,6 +110,8 @@ class Leadership:
         raft = self._raw.raft
         if raft.state is Role.LEADER:
             why = "hears from no majority"
+            if self._log_stalled_ns():
+                why = "waits for its disk"
             if raft.raft_log.is_stuck:
                 why = (
                     f"can't commit entry {raft.raft_log.readable_to + 1}, which is damaged, nor what follows"
@@ -132,7 +134,7 @@ class Leadership:
         """
         if self._log_stalled_ns():
             return False
-        if self._driver.health.may_lead:
+        if self._driver.health.may_lead and not self._driver.pace.is_apply_stalled:
             return True
         # If all disks are full, a leader at least makes reads possible. Healthier nodes had their chance.
         return (
@@ -147,9 +149,13 @@ class Leadership:
         """
         if len(self._driver.applied.conf_state.voters) <= 1:
             return True
-        stalled_ns = self._log_stalled_ns()
-        if stalled_ns > LOG_WRITE_STALLS_UNTIL_STEP_DOWN * LOG_WRITE_STALL_NS:
-            log.warning("log write stalled; stepping down", stalled_ms=stalled_ns // 1_000_000)
+        faster, now_ns = self._faster_voters(), self._clock.monotonic_ns()
+        if not faster:
+            self._outrun_since_ns = None
+        elif self._outrun_since_ns is None:
+            self._outrun_since_ns = now_ns
+        elif now_ns - self._outrun_since_ns >= STEP_DOWN_NS * self._driver.timing.stretch:
+            self._log_stall("stepping down")
             self._driver.guard(self._raw.step_down)
             return False
         if self._raw.raft.lead_transferee != NONE:
@@ -157,16 +163,16 @@ class Leadership:
         offered, self._offered = self._offered, NONE
         if offered != NONE and self._has_whole_log(offered):  # the log has not grown since the offer
             self._declined.add(offered)
-        if not stalled_ns and self._driver.health.may_lead:
+        if not faster and self._driver.health.may_lead:
             return True
-        if not stalled_ns and self._raw.raft.election_elapsed < self._raw.raft.heartbeat_ticks:
+        if not faster and self._raw.raft.election_elapsed < self._raw.raft.heartbeat_ticks:
             return True  # activity is counted again at each election timeout; nobody was heard yet
         self._declined &= self._active_voters()
         # Nodes that were asked before and still don't lead may be no healthier than this one.
-        successor = self._best_successor(avoid=self._asked)
+        successor = self._best_successor(among=faster, avoid=self._asked)
         if successor not in self._asked:
-            if stalled_ns:
-                log.warning("log write stalled; handing leadership over", stalled_ms=stalled_ns // 1_000_000)
+            if faster:
+                self._log_stall("handing leadership over")
             self._asked.add(successor)
             self._offered = successor
             self._next_round_ns = self._clock.monotonic_ns() + self._pause_ns
@@ -174,11 +180,11 @@ class Leadership:
             return True
         up_to_date = {peer for peer in self._active_voters() if self._has_whole_log(peer)}
         is_pausing = self._clock.monotonic_ns() < self._next_round_ns and up_to_date <= self._declined
-        if stalled_ns or not is_pausing:
+        if faster or not is_pausing:
             self._asked.clear()
             self._pause_ns = min(2 * self._pause_ns, self._pause_ns_max)
             return True
-        if self._driver.health.may_lead_as_last_resort or not self._can_be_spared():
+        if self._driver.health.may_lead_as_last_resort or not self._can_be_spared(self._active_peers()):
             return True
         # Step down even without a successor. The problem of this node may also keep the others from catching
         # up, for example if only this node has an entry and that is damaged.
@@ -205,13 +211,30 @@ class Leadership:
         elif raft.lead != NONE:
             self._driver.world.network.send(raft.lead, TransferLeader(target, knows_users))
 
-    def _best_successor(self, *, avoid: Collection[int] = ()) -> int:
-        """Return the voter that should take leadership; NONE: there is no other. `avoid`: voters to avoid if
-        possible.
+    def _faster_voters(self) -> set[int]:
+        """Return the voters that would lead better than this node, if it is stalled."""
+        pace, stalled_ns = self._driver.pace, self._log_stalled_ns()
+        if not stalled_ns and not pace.is_apply_stalled:
+            return set()
+        answering = pace.answering()
+        if stalled_ns and not self._can_be_spared(answering):
+            return set()  # the election and every later write would wait for this disk, too
+        voters = answering.intersection(self._raw.raft.tracker.conf_state().voters)
+        return {peer for peer in voters if pace.is_faster(peer, stalled_ns)}
+
+    def _log_stall(self, action: str) -> None:
+        if self._driver.pace.is_apply_stalled:
+            log.warning(f"applying stalled; {action}")
+        else:
+            log.warning(f"log write stalled; {action}", stalled_ms=self._log_stalled_ns() // 1_000_000)
+
+    def _best_successor(self, *, among: Collection[int] = (), avoid: Collection[int] = ()) -> int:
+        """Return the voter that should take leadership; NONE: there is no other. `among`: the voters to
+        choose from; empty: all. `avoid`: voters to avoid if possible.
         """
         tracker = self._raw.raft.tracker
         # The core's configuration may be ahead of the applied one, and only its voters can take over.
-        voters = set(tracker.conf_state().voters) - {self._raw.raft.id}
+        voters = set(among or tracker.conf_state().voters) - {self._raw.raft.id}
 
         # A node that does not answer can't take over, however much of the log it had when it was last heard.
         # A near one keeps the leader where the clients and the majority are likely to be.
@@ -228,31 +251,28 @@ class Leadership:
 
     def _active_voters(self) -> set[int]:
         """Return the other voters that answer."""
-        tracker = self._raw.raft.tracker
-        voters = {*tracker.conf_state().voters} - {self._raw.raft.id}
-        return {peer for peer in voters if tracker.progress[peer].recent_active}
+        return self._active_peers().intersection(self._raw.raft.tracker.conf_state().voters)
 
     def _has_whole_log(self, peer: int) -> bool:
         """Whether a voter has the whole log."""
         progress = self._raw.raft.tracker.progress.get(peer)
         return progress is not None and progress.match >= self._raw.raft.raft_log.last_index()
 
-    def _can_be_spared(self) -> bool:
-        """Whether the other voters that answer could elect a leader without this node's vote."""
+    def _active_peers(self) -> set[int]:
+        """Return the other members that have answered since the last check of the quorum."""
         raft = self._raw.raft
-        answers = {
-            peer: progress.recent_active
-            for peer, progress in raft.tracker.progress.items()
-            if peer != raft.id
-        }
-        return raft.tracker.config.voters.vote_result(answers) is VoteResult.WON
+        return {peer for peer in raft.peers if raft.tracker.progress[peer].recent_active}
+
+    def _can_be_spared(self, peers: Collection[int]) -> bool:
+        """Whether these peers could elect a leader without this node's vote."""
+        return self._raw.raft.tracker.config.voters.vote_result(dict.fromkeys(peers, True)) is VoteResult.WON
 
     def _log_stalled_ns(self) -> int:
         """Return how long a log write has stalled, beyond the time for its size; 0: none has."""
         log_disk = self._driver.world.log_disk
         since_ns = log_disk.outstanding_since_ns
         waited_ns = 0 if since_ns is None else self._clock.monotonic_ns() - since_ns
-        waited_ns -= log_disk.writing_bytes * LOG_WRITE_NS_PER_BYTE
+        waited_ns -= log_disk.writing_bytes * WRITE_NS_PER_BYTE
         return waited_ns if waited_ns > LOG_WRITE_STALL_NS else 0
 
     # -- early elections

@@ -82,6 +82,7 @@ class ReadyWork:
         else:
             self._driver.round_trips.sending(message)
             self._driver.lag.sending(message)
+            self._driver.pace.sending(message)
             self._world.network.send(message.to, message)
 
     # -- the log
@@ -98,6 +99,8 @@ class ReadyWork:
                     driver.halt(error)
                 return
             driver.check_log_damage()
+            if hard_state is not None:
+                driver.pending_vote.stored(hard_state)
             if self._held_back is not None:
                 self._held_back += message.responses
                 return

@@ -30,6 +30,8 @@ def consensus_status(driver: Driver) -> cluster_pb2.StatusResponse:
         members=map(member_message, applied.members),
         progress=peer_progress(driver),
         alarms=alarms,
+        disk=driver.disk.verdict,
+        disk_wait_ms=driver.disk.wait_ns // 1_000_000,
         incarnation=member.incarnation if member is not None else 0,
         last_erase_index=applied.last_erase_index,
     )

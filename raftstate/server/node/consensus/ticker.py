@@ -65,6 +65,9 @@ class Ticker:
         driver.check_log_damage()
         if not driver.world.applier.is_busy:
             driver.upkeep.note_revision(driver.ticked_ns)
+        driver.disk.tick()
+        driver.pace.tick()
+        driver.pending_vote.hold_timer()
         self._raw.raft.may_campaign = driver.leadership.may_campaign
         driver.guard(self._raw.tick)
         if self._raw.raft.election_elapsed >= self._raw.raft.randomized_election_ticks:

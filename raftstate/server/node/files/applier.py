@@ -22,7 +22,7 @@ from raftstate._util.threads import Workers
 from raftstate.errors import DataLossError, RaftstateError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.types import BatchResult, EntryResult, LongApply
-from raftstate.server.node.environment import LAZY_S, ApplyTime, Clock, Done, Thread, Timer
+from raftstate.server.node.environment import LAZY_S, ApplyTime, Clock, Done, StateSync, Thread, Timer
 from raftstate.server.node.files.checkpoints import FULL_RETRY_S, Checkpoints
 from raftstate.server.node.files.log_compaction import LogCompaction
 from raftstate.server.node.files.state_queue import StateQueue
@@ -175,6 +175,11 @@ class StateApplier:
     def log_boundary(self) -> int:
         """See `environment.Applier.log_boundary`."""
         return self.log.boundary
+
+    @property
+    def state_sync(self) -> StateSync:
+        """See `environment.Applier.state_sync`."""
+        return self.checkpoints.state_sync
 
     # -- applying entries
 

@@ -14,7 +14,7 @@ from raftstate._util.logs import get_logger
 from raftstate._util.shortages import is_shortage
 from raftstate.errors import DataLossError, ResourceExhaustedError
 from raftstate.server.machine.machine import Machine
-from raftstate.server.node.environment import Clock, Thread
+from raftstate.server.node.environment import Clock, StateSync, Thread
 from raftstate.server.node.files.state_queue import Job, StateQueue
 from raftstate.server.storage.state.checkpoint import Checkpoint
 from raftstate.server.storage.state.state import StateStore
@@ -62,6 +62,7 @@ class Checkpoints:
         self._check_scheduled = False
         self._commands = 0
         self._began_ns = self._durable_as_of_ns = self.clock.monotonic_ns()
+        self.state_sync = StateSync(None, 0, 0)
         self.seconds = Histogram()
         """Durations of checkpoints, from the start until they are durable."""
 
@@ -135,9 +136,14 @@ class Checkpoints:
             self.on_halt(error)
 
     def _sync(self, checkpoint: Checkpoint) -> None:
-        self.thread.run(
-            checkpoint.sync, lambda error: self.queue.put_end(lambda: self._synced(checkpoint, error))
-        )
+        ended_count = self.state_sync.ended_count
+
+        def ended(error: BaseException | None) -> None:
+            self.state_sync = StateSync(None, 0, ended_count + 1)
+            self.queue.put_end(lambda: self._synced(checkpoint, error))
+
+        self.state_sync = StateSync(self.clock.monotonic_ns(), self.state.dirtied_bytes, ended_count)
+        self.thread.run(checkpoint.sync, ended)
 
     def _synced(self, checkpoint: Checkpoint, error: BaseException | None) -> None:
         if error is not None:

@@ -96,6 +96,11 @@ class SnapshotReceiver:
         """The number of snapshots that were begun but not installed."""
 
     @property
+    def is_receiving(self) -> bool:
+        """Whether a snapshot is being downloaded or installed."""
+        return self._incoming is not None
+
+    @property
     def is_installing(self) -> bool:
         """Whether the core has asked for an install that is not done yet."""
         return self._incoming is not None and self._incoming.download.has_ended

@@ -68,7 +68,7 @@ class WatchHub:
         self._on_thread = on_thread
         self.confirm = confirm
         self.limits = limits or WatchLimits()
-        self._withheld: DataLossError | None = None
+        self._withheld: RaftstateError | None = None
         self._on_first = on_first
         self.watch_count = 0
         """Watches, including those that have ended while their client has yet to hear of it."""
@@ -123,9 +123,9 @@ class WatchHub:
         for stream in list(self._streams):
             self.end(stream)
 
-    def withhold(self, error: DataLossError) -> None:
+    def withhold(self, error: RaftstateError) -> None:
         """Close all streams, drop their events, and open no stream until `show`, because the state can't be
-        trusted. Clients go on at other nodes."""
+        trusted or is far behind. Clients go on at other nodes."""
         self._withheld = error
         self._close_streams()
 

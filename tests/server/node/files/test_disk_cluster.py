@@ -9,7 +9,7 @@ from chaos.sim.world.cluster import SimCluster, SimNode, was_applied
 from raftstate.pb.v1.pipeline_pb2 import CommandBatch
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import Answer, BatchResult, Code
-from raftstate.server.node.consensus.leadership import LOG_WRITE_STALL_NS, LOG_WRITE_STALLS_UNTIL_STEP_DOWN
+from raftstate.server.node.consensus.leadership import LOG_WRITE_STALL_NS, STEP_DOWN_NS
 from raftstate.server.node.consensus.write_gate import Writes
 from raftstate.server.node.peers.messages import Executed, Outcome, PeerBody, Rejected
 from raftstate.server.raft.roles import Role
@@ -53,7 +53,7 @@ def test_a_leader_whose_log_write_hangs_steps_down_if_it_can_t_hand_over() -> No
     began_ns = cluster.time.now_ns
     cluster.run_until(lambda: leader.driver.raw.raft.state is not Role.LEADER, seconds=5)
     took_ns = cluster.time.now_ns - began_ns
-    assert took_ns <= (LOG_WRITE_STALLS_UNTIL_STEP_DOWN * LOG_WRITE_STALL_NS) + 100 * MS
+    assert took_ns <= LOG_WRITE_STALL_NS + STEP_DOWN_NS + 100 * MS
     cluster.run_until(lambda: other_leader(cluster, leader), seconds=3)
 
 

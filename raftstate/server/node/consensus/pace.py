@@ -1,0 +1,167 @@
+"""Compares a node's progress with that of the others.
+
+A node with a hung disk still answers heartbeats, and no fixed time tells a slow node from a slow cluster. So
+nodes tell each other how far they are, in fields that the core doesn't use and that older releases ignore:
+
+    heartbeat   `reject_hint`: the leader's applied index; 0: no report
+    its answer  `commit`: the follower's applied index (see `lag`)
+                `vote`: the longest of its last log writes (us), at least 1; 0: no report
+
+A follower that stays far behind its leader is *stuck*, and sends its clients away. A leader hands over to a
+voter that is clearly faster (`leadership`). Safety never depends on these figures.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftstate._util.logs import get_logger
+from raftstate.server.raft.roles import Role
+from raftstate.server.raft.types import NONE, Message, MessageType
+
+if TYPE_CHECKING:
+    from raftstate.server.node.consensus.driver import Driver
+
+log = get_logger("raftstate.node.consensus.pace")
+
+STUCK = "stuck"
+"""The kind of the alarm."""
+STUCK_NS = 5_000_000_000
+"""A follower is stuck if it has not applied what its leader had applied this long ago. It recovers at half of
+that time, so that its clients don't come and go.
+"""
+APPLY_STALL_NS = 2_500_000_000
+"""A node should not lead if another one has applied an entry this long ago that waits in its own log."""
+FASTER_FACTOR = 2
+"""A disk must be this many times as fast as the leader's to be worth an election."""
+
+
+class _Report(NamedTuple):
+    applied_index: int
+    log_write_ns: int
+    ticked_ns: int
+
+
+class _Delay:
+    """How long ago a target first passed the applied index. Exact up to `limit_ns`."""
+
+    def __init__(self, limit_ns: int) -> None:
+        self.limit_ns = limit_ns
+        self._targets: deque[tuple[int, int]] = deque()
+        """(index, when it became the target), ascending."""
+
+    def measure_ns(self, now_ns: int, target: int, applied: int) -> int:
+        targets = self._targets
+        if target <= applied:
+            targets.clear()
+            return 0
+        if not targets or target > targets[-1][0]:
+            targets.append((target, now_ns))
+        while targets[0][0] <= applied or (len(targets) > 1 and now_ns - targets[1][1] > self.limit_ns):
+            targets.popleft()
+        return now_ns - targets[0][1]
+
+
+class Pace:
+    """One node's comparison with the others."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._raft = driver.raw.raft
+        self._reports: dict[int, _Report] = {}
+        self._applied_elsewhere = 0
+        """The highest index that another node is known to have applied."""
+        heartbeat_ns = driver.timing.heartbeat_ms * 1_000_000
+        self._behind = _Delay(max(STUCK_NS, 4 * heartbeat_ns))
+        self._unapplied = _Delay(max(APPLY_STALL_NS, 2 * heartbeat_ns))
+        self.is_apply_stalled = False
+        """See `APPLY_STALL_NS`."""
+        self.why_stuck = ""
+        """A sentence for operators and clients; empty: this node is not stuck."""
+
+    def sending(self, message: Message) -> None:
+        """Add this node's report to a heartbeat, or to the answer to one."""
+        if message.type is MessageType.HEARTBEAT:
+            message.reject_hint = self._driver.applied_index
+        elif message.type is MessageType.HEARTBEAT_RESP:
+            message.vote = max(1, self._driver.disk.log.longest_ns // 1_000)
+
+    def received(self, message: Message) -> None:
+        """Learn from a heartbeat or the answer to one, after the core has handled it."""
+        if message.type is MessageType.HEARTBEAT:
+            applied = message.reject_hint or self._driver.committed_index
+        elif message.type is MessageType.HEARTBEAT_RESP:
+            applied = message.commit
+            if not message.vote and self._driver.disk.verdict != "ok":
+                applied = self._driver.committed_index  # an older release gets the benefit of the doubt
+            self._reports[message.from_] = _Report(applied, message.vote * 1_000, self._driver.ticked_ns)
+        else:
+            return
+        self._applied_elsewhere = max(self._applied_elsewhere, applied)
+
+    def answering(self) -> set[int]:
+        """On a leader: return the peers that have reported within the last election timeout."""
+        driver = self._driver
+        since_ns = driver.ticked_ns - driver.timing.election_timeout_ms * 1_000_000
+        return {peer for peer, report in self._reports.items() if report.ticked_ns >= since_ns}
+
+    def is_faster(self, peer: int, log_stalled_ns: int) -> bool:
+        """On a leader: return whether an answering peer has long done what this node is stalled on."""
+        report = self._reports[peer]
+        if self.is_apply_stalled:
+            return report.applied_index > self._driver.applied_index
+        has_more = self._raft.tracker.progress[peer].match >= self._raft.raft_log.unstable.offset
+        return has_more and FASTER_FACTOR * report.log_write_ns < log_stalled_ns
+
+    def tick(self) -> None:
+        """Judge this node."""
+        driver, raft_log = self._driver, self._raft.raft_log
+        now_ns, applied = driver.ticked_ns, driver.applied_index
+        applicable = min(self._applied_elsewhere, raft_log.committed, raft_log.unstable.offset - 1)
+        unapplied_ns = self._unapplied.measure_ns(now_ns, applicable, applied)
+        self.is_apply_stalled = unapplied_ns > self._unapplied.limit_ns
+        target = self._applied_elsewhere if self._can_be_stuck() else 0
+        limit_ns = self._behind.limit_ns // 2 if self.why_stuck else self._behind.limit_ns
+        if (
+            self._behind.measure_ns(now_ns, target, applied) > limit_ns
+            and self._raft.state is not Role.LEADER
+        ):
+            self._send_clients_away()
+        elif self.why_stuck:
+            log.info("caught up with the other nodes")
+            self.why_stuck = ""
+            driver.health.lift(STUCK)
+
+    def _can_be_stuck(self) -> bool:
+        """Whether this node should keep up. Joining, damage and a lost leader have rules of their own."""
+        driver = self._driver
+        if driver.applied.is_blank or not driver.health.may_read:
+            return False
+        # An election must not restart the time of a node that waits for its own disk.
+        return self._raft.lead != NONE or self.is_apply_stalled or driver.disk.log.waiting_ns > 0
+
+    def _send_clients_away(self) -> None:
+        driver = self._driver
+        reason = f"this node is seconds behind the others, and sends its clients to them: {self._cause()}"
+        if not self.why_stuck:
+            log.warning("stuck behind the other nodes", cause=self._cause())
+        self.why_stuck = reason
+        driver.health.limit(STUCK, reason, is_ready=False)
+        driver.guard(driver.reads.stop, reason)
+        # A former leader would learn the outcome of its last writes only by applying them.
+        driver.guard(driver.requests.skipped_to, self._raft.raft_log.last_index(), reason)
+
+    def _cause(self) -> str:
+        driver = self._driver
+        if driver.disk.verdict == "hung":
+            return "its disk hangs"
+        if driver.snapshots.receiver.is_receiving:
+            return "it catches up from a snapshot; wait for that"
+        if driver.disk.verdict == "slow":
+            return "its disk is slow"
+        if not driver.health.may_lead:
+            return "see its other alarms"
+        if self.is_apply_stalled:
+            return "applying takes long; check its processor and memory"
+        return "it still waits for entries; if that lasts, check its connection to the leader"

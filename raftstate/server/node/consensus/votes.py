@@ -1,0 +1,39 @@
+"""Keeps a node from spoiling an election while its vote waits for the disk.
+
+A vote leaves only when it is durable, which may take many election timeouts. The candidate still counts it
+then (`raft.candidate`), unless a later term has begun. So a voter helps to begin none meanwhile: its election
+timer stands still, and it ignores requests for pre-votes. It could answer them only after the write anyway,
+just when its candidate wins.
+
+No timeout grows, so elections on fast disks take no longer, and a majority without this node is not delayed.
+"""
+
+from __future__ import annotations
+
+from raftstate.server.raft.raft import Raft
+from raftstate.server.raft.types import NONE, HardState, Message, MessageType
+
+
+class PendingVote:
+    """Knows whether a node's vote is still on its way to the disk."""
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self._durable = raft.term, raft.vote
+
+    def stored(self, hard_state: HardState) -> None:
+        """Take note that a hard state is durable."""
+        self._durable = hard_state.term, hard_state.vote
+
+    def hold_timer(self) -> None:
+        """Call this before each tick of the core."""
+        if self._is_awaited():
+            self._raft.election_elapsed = 0
+
+    def ignores(self, message: Message) -> bool:
+        """Return whether the core must not get a peer's message."""
+        return message.type is MessageType.PRE_VOTE and message.term > self._raft.term and self._is_awaited()
+
+    def _is_awaited(self) -> bool:
+        raft = self._raft
+        return raft.lead == NONE and raft.vote != NONE and (raft.term, raft.vote) != self._durable
