@@ -12,6 +12,6 @@ RUN python3 -m venv /opt/raftstate \
 USER 10001
 # The address for probes and metrics. It does not depend on the address for clients.
 ENV RAFTSTATE_LISTEN_METRICS=0.0.0.0:7200
-HEALTHCHECK --interval=10s --timeout=30s CMD ["/opt/raftstate/bin/python", "-c", "import http.client, os, ssl; tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT); tls.check_hostname = False; tls.verify_mode = ssl.CERT_NONE; address = os.environ['RAFTSTATE_LISTEN_METRICS']; node = http.client.HTTPSConnection(address, timeout=20, context=tls) if os.environ.get('RAFTSTATE_TLS') else http.client.HTTPConnection(address, timeout=20); node.request('GET', '/livez'); exit(node.getresponse().status != 200)"]
+HEALTHCHECK --interval=10s --timeout=40s --retries=12 CMD ["/opt/raftstate/bin/python", "-c", "import http.client, os, ssl; tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT); tls.check_hostname = False; tls.verify_mode = ssl.CERT_NONE; address = os.environ['RAFTSTATE_LISTEN_METRICS']; node = http.client.HTTPSConnection(address, timeout=30, context=tls) if os.environ.get('RAFTSTATE_TLS') else http.client.HTTPConnection(address, timeout=30); node.request('GET', '/livez'); exit(node.getresponse().status != 200)"]
 ENTRYPOINT ["raftstate"]
 CMD ["serve", "--data", "/data/state"]

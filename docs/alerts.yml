@@ -32,7 +32,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} knows no leader, so its clients wait and then fail."
-          action: "If only one node is affected, check its network. If all are, check that a majority runs and that the nodes reach each other's peer ports."
+          action: "If only one node is affected, check its network. If all are, check that a majority runs and that the nodes reach each other's peer ports. A vote also needs a disk (RaftstateDiskHung)."
       - alert: RaftstateSeveralLeaders
         expr: sum by (job) (raftstate_server_is_leader) > 1
         for: 1m
@@ -84,7 +84,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} refuses {{ $value | humanize }} reads per second, because it can't confirm them in time."
-          action: "Check whether it reaches the leader, and its lag (RaftstateHighLag)."
+          action: "Check its alarms (RaftstateAlarm), whether it reaches the leader, and its lag (RaftstateHighLag)."
       - alert: RaftstateSlowCommits
         expr: histogram_quantile(0.99, rate(raftstate_server_commit_duration_seconds_bucket[5m])) > 0.5
         for: 10m
@@ -138,13 +138,27 @@ groups:
 
   - name: raftstate-disk
     rules:
+      - alert: RaftstateDiskHung
+        expr: raftstate_disk_hung == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} hangs: a write of the log or the state does not end."
+          action: "Check the kernel log, or replace the node on another disk (raftstate member replace). A restart does not help."
+      - alert: RaftstateDiskSlow
+        expr: avg_over_time(raftstate_disk_slow[2m]) > 0.5
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is slow. Writes wait for it whenever the majority needs this node."
+          action: "Run raftstate status to see how slow. Look for throttling and for other programs on the disk, or use a faster one."
       - alert: RaftstateSlowLogWrites
         expr: histogram_quantile(0.99, rate(raftstate_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "1 % of the log writes on {{ $labels.instance }} take longer than {{ $value | humanizeDuration }}."
-          action: "Run raftstate doctor on its data directory. Look for other programs that use the disk, or use a faster one. A leader hands over when a write takes 400 ms."
+          action: "Run raftstate doctor on its data directory. Look for other programs that use the disk, or use a faster one. A leader hands over to a faster node when a write takes 400 ms."
       - alert: RaftstateLogWriteStuck
         expr: raftstate_disk_wal_write_pending_seconds > 2
         for: 30s

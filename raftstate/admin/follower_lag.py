@@ -6,6 +6,9 @@ from collections.abc import Sequence
 
 from raftstate.client import NodeStatus
 
+LAG_MS_MAX = 50
+"""A higher lag needs a look. A distant follower gets the time of its way on top."""
+
 
 def follower_lags_ms(nodes: Sequence[NodeStatus]) -> dict[int, float | None]:
     """Return the lag of each member but the leader, by its id; None: unknown.
@@ -26,10 +29,8 @@ def follower_lags_ms(nodes: Sequence[NodeStatus]) -> dict[int, float | None]:
 
 
 def highest_lag_ms(nodes: Sequence[NodeStatus]) -> float | None:
-    """Return the lag of the slowest follower; None: there is no follower, or the lag of one is unknown."""
-    lags_ms = follower_lags_ms(nodes).values()
-    known_ms = [lag_ms for lag_ms in lags_ms if lag_ms is not None]
-    return None if None in lags_ms else max(known_ms, default=None)
+    """Return the highest lag that is known; None: none is. So a dead follower doesn't hide the others."""
+    return max((lag_ms for lag_ms in follower_lags_ms(nodes).values() if lag_ms is not None), default=None)
 
 
 def lag_text(lag_ms: float | None) -> str:

@@ -27,7 +27,7 @@ class Sample(msgspec.Struct, frozen=True):
 
     `writes_per_s`: revisions a second since the sample before; a transaction is one. `lag`: the committed
     entries that the slowest node has not applied; null: this user may not know. `visibility_lag_ms`: the lag
-    of the slowest follower; null: there is no follower, or the lag of one is unknown.
+    of the slowest follower among those with a known lag; null: there is none.
     """
 
     at: datetime

@@ -165,6 +165,15 @@ TITLES: dict[int, str] = {
     133: "a follower's question confirms no other read",
     134: "the short way for a batch of puts runs no serial twice",
     135: "a checkpoint contains the changes that waited in memory",
+    # Slow disks
+    145: "an election succeeds although its votes take many timeouts",
+    146: "a voter with a slow disk doesn't help to depose the leader that it elects",
+    147: "a leader stays if all disks are slow",
+    148: "a leader stays if the majority needs its hung disk",
+    149: "a leader that can't apply hands over",
+    150: "watches leave a node whose disk hangs",
+    151: "a long apply on all nodes sends no client away",
+    152: "a paused process doesn't blame its disk",
     # Lag
     136: "a real node that is cut off serves no bounded read that is older than it says",
 }

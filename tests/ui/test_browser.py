@@ -481,7 +481,7 @@ def test_open_pages_go_on_when_the_leader_is_killed(browser, tmp_path):
             browser.sees(f"3 of 3 nodes answer, and {leader} leads")
             browser.sees(" ms", "#lag .figure")
             cluster.kill(leader)
-            browser.sees("unknown", "#lag .figure")
+            browser.sees(f"now without {leader}", "#lag")
             browser.sees(f"{leader}\tunreachable", "#nodes")
             browser.sees("raftstate member replace", ".verdict")
             browser.sees("leader", "#nodes")

@@ -60,10 +60,11 @@ spec:
         periodSeconds: 2
         timeoutSeconds: 5
         failureThreshold: 1800
+      # A restart doesn't mend a slow disk, and an answer may have to wait for that disk.
       livenessProbe:
         httpGet: {path: /livez, port: metrics, scheme: {{ $scheme }}}
         periodSeconds: 10
-        timeoutSeconds: 10
+        timeoutSeconds: 30
         failureThreshold: 12
       readinessProbe:
         httpGet: {path: /readyz, port: metrics, scheme: {{ $scheme }}}

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstate._connect import connect
-from raftstate.admin.doctor import access, jobs, postgres, sqlite
+from raftstate.admin.doctor import access, jobs, postgres, progress, sqlite
 from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note, ok, warning
 from raftstate.admin.looking import allow_making, missing_store
 from raftstate.client import AsyncClient, Client, KeyValue, NodeStatus
@@ -28,7 +28,6 @@ from raftstate.protocol.backup_note import (
     decode,
 )
 
-LAG_ENTRIES_MAX = 5_000
 CLOCK_MS_MAX = 500
 """The wall clock only matters for times shown to people, and for restoring as of a time."""
 CHECKPOINT_AGE_MS_MAX = 60_000
@@ -104,7 +103,12 @@ async def check_reads(client: AsyncClient, nodes: Sequence[NodeStatus], timeout_
         except (PermissionDeniedError, UnauthenticatedError) as error:
             return note("reads", f"{node.name}: {error.message}", "ask as a user who may read that key")
         except RaftstateError as error:
-            advice = "check the connections between the nodes, and their round trips (raftstate status)"
+            # A read waits for this node and its leader. Without a leader, it waits for an election.
+            needed = [each for each in nodes if each is node or node.leader_id in (0, each.node_id)]
+            advice = (
+                progress.known_cause(needed)
+                or "check the connections between the nodes, and their round trips (raftstate status)"
+            )
             make_finding = warning if node.role == "learner" else failed  # it may still be joining
             return make_finding("reads", f"{node.name}: {error.message}", advice)
         return ok("reads", f"{node.name} in {(loop.time() - began_s) * 1_000:,.0f} ms")
@@ -175,7 +179,8 @@ def judge(answers: Look) -> Iterator[Finding]:
     if any(node.restricted for node in nodes_up):
         yield note("health", "withheld: this user lacks the right status", "ask as a user who has it")
         return
-    yield _judge_lag(nodes_up)
+    yield from progress.judge_syncs(nodes_up)
+    yield progress.judge_lag(nodes_up)
     yield _judge_alarms(nodes_up)
     yield _judge_digests(nodes_up)
     yield from _judge_disks(nodes_up)
@@ -227,22 +232,10 @@ def _judge_leader(nodes_up: Sequence[NodeStatus]) -> Finding:
             verb = "does" if len(not_following) == 1 else "do"
             return warning("leader", f"{found}; {_names(not_following)} {verb} not follow it", advice)
         return ok("leader", found)
-    return failed(
-        "leader", f"no node leads term {newest_term}", "a majority of voters must run and reach each other"
-    )
-
-
-def _judge_lag(nodes_up: Sequence[NodeStatus]) -> Finding:
-    commit = max(node.commit_index for node in nodes_up)
-    behind = [node for node in nodes_up if commit - node.applied_index > LAG_ENTRIES_MAX]
-    if behind:
-        details = ", ".join(f"{node.name} by {commit - node.applied_index:,}" for node in behind)
-        return warning("lag", f"behind index {commit:,}: {details}", "its disk or network may be slow")
-    most = max(commit - node.applied_index for node in nodes_up)
-    return ok(
-        "lag",
-        f"the nodes that answer are at most {most:,} entries behind; `status` shows the lag in ms",
-    )
+    advice = "a majority of voters must run and reach each other"
+    if cause := progress.known_cause(node for node in nodes_up if progress.disk_text(node)):
+        advice = f"a majority of voters must run and write their votes: {cause}"
+    return failed("leader", f"no node leads term {newest_term}", advice)
 
 
 def _judge_alarms(nodes_up: Sequence[NodeStatus]) -> Finding:

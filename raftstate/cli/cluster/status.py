@@ -16,6 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raftstate.admin.doctor.cluster import without_guesses
+from raftstate.admin.doctor.progress import disk_text
 from raftstate.admin.follower_lag import follower_lags_ms, lag_text
 from raftstate.cli._shared.common import (
     console,
@@ -272,4 +273,5 @@ def _rewrites_note(nodes: list[NodeStatus]) -> Text:
 
 def _alarms(nodes: list[NodeStatus]) -> Text:
     lines = [f"{node.name}: {alarm}\n" for node in nodes for alarm in node.alarms]
-    return Text("".join(lines), style="bold red")
+    slow = [f"{disk_text(node)}\n" for node in nodes if node.disk == "slow"]
+    return Text.assemble(("".join(lines), "bold red"), ("".join(slow), "yellow"))

@@ -36,7 +36,8 @@ class Node(msgspec.Struct, frozen=True):
     """A member. `role` is "unreachable" if it does not answer. Numbers are null if they are not known.
 
     `visibility_lag_ms`: a follower's lag, the time from a write's acknowledgement until it shows the write;
-    the highest of the last 5 s. `lag`: the committed entries that it has not applied yet.
+    the highest of the last 5 s. `lag`: the committed entries that it has not applied yet. `disk`: "ok",
+    "slow" or "hung".
     """
 
     name: str
@@ -47,6 +48,7 @@ class Node(msgspec.Struct, frozen=True):
     used_bytes: int | None = None
     free_bytes: int | None = None
     visibility_lag_ms: float | None = None
+    disk: str | None = None
 
 
 class Check(msgspec.Struct, frozen=True):
@@ -178,7 +180,13 @@ def _nodes(known: list[NodeStatus], current: list[NodeStatus]) -> list[Node]:
             continue
         free_bytes = None if engine_of([node.endpoint]) is POSTGRES else node.disk_free_bytes
         used_bytes = node.log_bytes + node.state_bytes
-        numbers = commit - node.applied_index, used_bytes, free_bytes, lags_ms.get(member.id)
+        numbers = (
+            commit - node.applied_index,
+            used_bytes,
+            free_bytes,
+            lags_ms.get(member.id),
+            node.disk or None,
+        )
         role = "learner" if member.learner else node.role
         nodes.append(
             Node(member.name, node.endpoint, role, node.version, *(() if node.restricted else numbers))

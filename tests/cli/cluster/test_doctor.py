@@ -19,7 +19,7 @@ from raftstate.admin.doctor.finding import Finding, Verdict
 from raftstate.client import NodeStatus
 from raftstate.config.folder import write_node_file
 from raftstate.errors import UnauthenticatedError
-from raftstate.protocol.types import MemberStatus
+from raftstate.protocol.types import MemberStatus, PeerProgress
 from raftstate.supervisor import LocalCluster
 from tests.server.app.test_first_start import settings_in
 from tests.support.commands import Run
@@ -231,6 +231,36 @@ def test_each_problem_of_a_cluster_is_found(
     finding = change()[check]
     assert (finding.verdict, found in finding.found) == (verdict, True), finding
     assert finding.advice
+
+
+def leader_with(**fields: Any) -> NodeStatus:
+    """Return a leader that knows this of node 2."""
+    return node(1, progress=(PeerProgress(2, 99, 100, "replicate", recently_active=True, **fields),))
+
+
+@pytest.mark.parametrize(
+    ("fields", "verdict", "found"),
+    [
+        ({"visibility_lag_ms": 900}, WARNING, "n2 shows writes up to 900.0 ms late"),
+        ({"visibility_lag_ms": 90, "round_trip_ms": 160}, OK, "at most 90.0 ms"),
+        ({"lag_ms": 9_000}, WARNING, "n2's log is 9 s behind"),
+    ],
+)
+def test_a_follower_is_judged_by_time_also_beside_a_dead_one(
+    fields: dict[str, float], verdict: Verdict, found: str
+) -> None:
+    finding = judged(leader_with(**fields), node(2, disk="ok"))["lag"]
+    assert (finding.verdict, finding.found) == (verdict, found)
+    assert "disk" not in finding.advice
+
+
+@pytest.mark.parametrize(("disk", "verdict"), [("slow", WARNING), ("hung", FAILED)])
+def test_an_ill_disk_is_named_as_the_cause(disk: str, verdict: Verdict) -> None:
+    ill = node(2, disk=disk, disk_wait_ms=6_000)
+    findings = judged(leader_with(visibility_lag_ms=6_000), ill, node(3))
+    assert (findings["disks"].verdict, findings["disks"].found[:9]) == (verdict, "n2's disk")
+    assert findings["lag"].advice == "check n2's disk"
+    assert judged(ill, node(3))["leader"].advice.endswith("check n2's disk")
 
 
 def test_checks_without_the_right_to_see_the_data_are_not_reported_as_ok() -> None:

@@ -17,6 +17,7 @@ from tests.proofs.mutants import (
     models,
     overload,
     short_ways,
+    slow_disks,
     steps,
     typed_jobs,
 )
@@ -34,6 +35,7 @@ MUTANTS: tuple[Mutant, ...] = tuple(
             *first_start.MUTANTS,
             *models.MUTANTS,
             *short_ways.MUTANTS,
+            *slow_disks.MUTANTS,
             *overload.MUTANTS,
             *steps.MUTANTS,
             *typed_jobs.MUTANTS,

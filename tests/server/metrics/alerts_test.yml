@@ -46,6 +46,8 @@ tests:
       - {series: 'raftstate_disk_backend_commit_duration_seconds_bucket{instance="n1:7201", job="raftstate-RaftstateSlowBackendCommits", le="1.6384"}', values: '0+1000x60'}
       - {series: 'raftstate_disk_backend_commit_duration_seconds_bucket{instance="n1:7201", job="raftstate-RaftstateSlowBackendCommits", le="+Inf"}', values: '0+1000x60'}
       - {series: 'raftstate_disk_wal_write_pending_seconds{instance="n1:7201", job="raftstate-RaftstateLogWriteStuck"}', values: '3+60x60'}
+      - {series: 'raftstate_disk_hung{instance="n1:7201", job="raftstate-RaftstateDiskHung"}', values: '1x60'}
+      - {series: 'raftstate_disk_slow{instance="n1:7201", job="raftstate-RaftstateDiskSlow"}', values: '1x60'}
       - {series: 'raftstate_disk_checkpoint_age_seconds{instance="n1:7201", job="raftstate-RaftstateCheckpointOld"}', values: '61+60x60'}
       - {series: 'raftstate_disk_free_bytes{instance="n1:7201", job="raftstate-RaftstateDiskLow"}', values: '2000000000x60'}
       - {series: 'raftstate_disk_free_bytes{instance="n1:7201", job="raftstate-RaftstateDiskFillsUp"}', values: '50000000000-500000000x60'}
@@ -140,6 +142,14 @@ tests:
         eval_time: 30m
         exp_samples:
           - {labels: 'ALERTS{alertname="RaftstateLogWriteStuck", alertstate="firing", instance="n1:7201", job="raftstate-RaftstateLogWriteStuck", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="RaftstateDiskHung", alertstate="firing", job="raftstate-RaftstateDiskHung"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="RaftstateDiskHung", alertstate="firing", instance="n1:7201", job="raftstate-RaftstateDiskHung", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="RaftstateDiskSlow", alertstate="firing", job="raftstate-RaftstateDiskSlow"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="RaftstateDiskSlow", alertstate="firing", instance="n1:7201", job="raftstate-RaftstateDiskSlow", severity="warning"}', value: 1}
       - expr: ALERTS{alertname="RaftstateCheckpointOld", alertstate="firing", job="raftstate-RaftstateCheckpointOld"}
         eval_time: 30m
         exp_samples:
@@ -239,6 +249,8 @@ tests:
       - {series: 'raftstate_disk_backend_commit_duration_seconds_bucket{instance="n1:7201", job="raftstate-RaftstateSlowBackendCommits", le="1.6384"}', values: '0+1000x60'}
       - {series: 'raftstate_disk_backend_commit_duration_seconds_bucket{instance="n1:7201", job="raftstate-RaftstateSlowBackendCommits", le="+Inf"}', values: '0+1000x60'}
       - {series: 'raftstate_disk_wal_write_pending_seconds{instance="n1:7201", job="raftstate-RaftstateLogWriteStuck"}', values: '0.01x60'}
+      - {series: 'raftstate_disk_hung{instance="n1:7201", job="raftstate-RaftstateDiskHung"}', values: '0x60'}
+      - {series: 'raftstate_disk_slow{instance="n1:7201", job="raftstate-RaftstateDiskSlow"}', values: '0x60'}
       - {series: 'raftstate_disk_checkpoint_age_seconds{instance="n1:7201", job="raftstate-RaftstateCheckpointOld"}', values: '1x60'}
       - {series: 'raftstate_disk_free_bytes{instance="n1:7201", job="raftstate-RaftstateDiskLow"}', values: '50000000000x60'}
       - {series: 'raftstate_disk_free_bytes{instance="n1:7201", job="raftstate-RaftstateDiskFillsUp"}', values: '50000000000-1000000x60'}
@@ -312,6 +324,12 @@ tests:
         eval_time: 30m
         exp_samples: []
       - expr: ALERTS{alertname="RaftstateLogWriteStuck", alertstate="firing", job="raftstate-RaftstateLogWriteStuck"}
+        eval_time: 30m
+        exp_samples: []
+      - expr: ALERTS{alertname="RaftstateDiskHung", alertstate="firing", job="raftstate-RaftstateDiskHung"}
+        eval_time: 30m
+        exp_samples: []
+      - expr: ALERTS{alertname="RaftstateDiskSlow", alertstate="firing", job="raftstate-RaftstateDiskSlow"}
         eval_time: 30m
         exp_samples: []
       - expr: ALERTS{alertname="RaftstateCheckpointOld", alertstate="firing", job="raftstate-RaftstateCheckpointOld"}

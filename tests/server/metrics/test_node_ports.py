@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -16,7 +17,9 @@ from raftstate.errors import ConfigError
 from raftstate.pb.v1 import kv_pb2
 from raftstate.server.app import Node, Stores
 from raftstate.server.app.stores import is_waiting, make_data, open_directory
+from raftstate.server.metrics.http import Query, Response
 from raftstate.server.metrics.metrics import METRICS
+from raftstate.server.metrics.server import OpsServer
 from raftstate.server.rpc.methods import call, methods_of
 from raftstate.server.storage import replacement
 from raftstate.supervisor import free_ports
@@ -166,6 +169,21 @@ async def test_a_node_whose_driver_has_stopped_ticking_is_not_live(tmp_path: Pat
         node.driver.ticked_ns -= 6_000_000_000
         status, told = await get(node.service.metrics_address, "/livez")
         assert (status, "[-]ticks failed: the driver last ticked 6." in told) == (503, True)
+
+
+async def test_a_node_is_live_right_after_a_long_stall(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    livez = OpsServer._livez
+
+    async def after_stall(server: OpsServer, query: Query) -> Response:
+        node.driver.ticked_ns -= 6_000_000_000
+        time.sleep(0.2)  # noqa: ASYNC251 - this is the stall, and it makes the next tick overdue
+        return await livez(server, query)
+
+    monkeypatch.setattr(OpsServer, "_livez", after_stall)
+    async with running(settings_in(tmp_path, "127.0.0.1:0")) as node:
+        assert await get(node.service.metrics_address, "/livez") == (200, "ok\n")
 
 
 async def test_the_default_port_for_metrics_is_the_client_port_plus_200(tmp_path: Path) -> None:

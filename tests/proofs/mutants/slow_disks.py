@@ -1,0 +1,76 @@
+"""Mutants of the cases 145 to 152: elections, leaders and followers with slow or hung disks."""
+
+from __future__ import annotations
+
+from tests.proofs.mutants.mutant import Edit, Mutant
+
+MUTANTS = (
+    Mutant(
+        145,
+        "a candidate ignores the votes that come after its timeout",
+        Edit("raftstate/server/raft/candidate.py", "if raft.late_votes is None:", "if True:"),
+        caught_by="test_one_election_is_enough_with_slow_disks_in_the_majority",
+    ),
+    Mutant(
+        146,
+        "a voter promises its next vote while the present one waits for its disk",
+        Edit(
+            "raftstate/server/node/consensus/inbox.py",
+            "if self._driver.pending_vote.ignores(message):",
+            "if False:",
+        ),
+        caught_by="test_one_election_is_enough_with_slow_disks_in_the_majority",
+    ),
+    Mutant(
+        147,
+        "a slow leader hands over to a node that is no faster",
+        Edit(
+            "raftstate/server/node/consensus/pace.py",
+            "has_more and FASTER_FACTOR * report.log_write_ns < log_stalled_ns",
+            "has_more",
+        ),
+        caught_by="test_a_leader_stays_if_all_disks_are_slow",
+    ),
+    Mutant(
+        148,
+        "a leader gives up although no election can do without its hung disk",
+        Edit(
+            "raftstate/server/node/consensus/leadership.py",
+            "if stalled_ns and not self._can_be_spared(answering):",
+            "if False:",
+        ),
+        caught_by="test_a_leader_whose_disk_the_majority_needs_stays_and_confirms_reads",
+    ),
+    Mutant(
+        149,
+        "a leader that applies nothing keeps its lead",
+        Edit(
+            "raftstate/server/node/consensus/leadership.py",
+            "if not stalled_ns and not pace.is_apply_stalled:",
+            "if not stalled_ns:",
+        ),
+        caught_by="test_a_leader_that_can_t_apply_hands_over",
+    ),
+    Mutant(
+        150,
+        "a follower with a hung disk keeps its watches",
+        Edit("raftstate/server/node/local_service.py", "if self.driver.pace.why_stuck:", "if False:"),
+        caught_by="test_a_client_goes_on_while_its_node_s_disk_hangs",
+    ),
+    Mutant(
+        151,
+        "followers send their clients away although the leader is no further",
+        Edit(
+            "raftstate/server/node/consensus/pace.py",
+            "message.reject_hint or self._driver.committed_index",
+            "self._driver.committed_index",
+        ),
+        caught_by="test_a_long_apply_on_all_nodes_is_no_alarm",
+    ),
+    Mutant(
+        152,
+        "a pause of the process counts as a hung disk",
+        Edit("raftstate/server/node/consensus/disk_meter.py", "self._watched_ns + step_ns", "now_ns"),
+        caught_by="test_a_pause_is_not_blamed_on_the_disk",
+    ),
+)

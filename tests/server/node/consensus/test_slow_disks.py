@@ -1,0 +1,182 @@
+"""Elections, leaders and followers with slow or hung disks, in simulated time."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from chaos.sim.world.throttle import HUNG
+
+from chaos.sim.run.simulation import Simulation
+from chaos.sim.world.cluster import SimCluster, SimNode, was_applied
+from raftstate.admin.doctor.cluster import check_reads
+from raftstate.client import AsyncClient
+from raftstate.server.metrics import probes
+from raftstate.server.node.peers.messages import PeerBody, Rejected
+from raftstate.server.raft.types import Message, MessageType
+from tests.server.node.consensus.test_distance import play
+
+
+def started(size: int = 3, log_margin: int | None = None) -> tuple[SimCluster, SimNode, list[SimNode]]:
+    cluster = SimCluster(size, 1, log_margin=log_margin)
+    leader = cluster.elect()
+    cluster.run_for(0.3)
+    return cluster, leader, [node for node in cluster.nodes.values() if node is not leader]
+
+
+def write_for(cluster: SimCluster, node: SimNode, seconds: int) -> None:
+    for _ in range(2 * seconds):
+        cluster.put(node.id, "k", timeout_s=30)
+        cluster.run_for(0.5)
+
+
+def why_not_ready(node: SimNode) -> str:
+    return "; ".join(check.reason for check in probes.ready(node.driver) if check.reason)
+
+
+@pytest.mark.case(145, 146)
+@pytest.mark.parametrize("delays_s", [(0, 1.2), (1.2, 0), (0, 8), (8, 8), (0, 0, 4, 4), (4, 0, 0, HUNG)])
+def test_one_election_is_enough_with_slow_disks_in_the_majority(delays_s: tuple[float, ...]) -> None:
+    cluster, leader, others = started(len(delays_s) + 1)
+    for node, delay_s in zip(others, delays_s, strict=True):
+        node.log_throttle.set(delay_s)
+    cluster.crash(leader.id)
+    elected = cluster.elect()
+    cluster.run_for(0.2)
+    assert {node.driver.raw.raft.term for node in others} == {leader.driver.raw.raft.term + 1}
+    written = cluster.put(elected.id, "k", timeout_s=30)
+    cluster.run_until(lambda: written, 30)
+    assert was_applied(written)
+
+
+@pytest.mark.case(147)
+@pytest.mark.parametrize("delay_s", [0.7, pytest.param(7, marks=pytest.mark.gate)])
+def test_a_leader_stays_if_all_disks_are_slow(delay_s: float) -> None:
+    cluster, leader, _ = started()
+    term = leader.driver.raw.raft.term
+    for node in cluster.nodes.values():
+        node.log_throttle.set(delay_s)
+    write_for(cluster, leader, int(10 * delay_s))
+    assert (cluster.leader(), leader.driver.raw.raft.term) == (leader, term)
+    assert {node.driver.disk.verdict for node in cluster.nodes.values()} == {"slow"}
+    assert why_not_ready(leader) == ""
+
+
+@pytest.mark.parametrize("fast", [0, 1])
+def test_a_slow_leader_hands_over_to_the_fast_follower(fast: int) -> None:
+    cluster, leader, others = started()
+    term = leader.driver.raw.raft.term
+    for node in (leader, others[1 - fast]):
+        node.log_throttle.set(1.2)
+    write_for(cluster, leader, 6)
+    assert (cluster.leader(), leader.driver.raw.raft.term) == (others[fast], term + 1)
+
+
+@pytest.mark.case(148)
+def test_a_leader_whose_disk_the_majority_needs_stays_and_confirms_reads() -> None:
+    cluster, leader, (dead, _) = started()
+    cluster.crash(dead.id)
+    leader.log_throttle.set(HUNG)
+    write_for(cluster, leader, 6)
+    read = cluster.read(leader.id)
+    cluster.run_until(lambda: read)
+    assert isinstance(read[0], int)
+    assert "the disk hangs" in why_not_ready(leader)
+
+
+@pytest.mark.case(149)
+def test_a_leader_that_can_t_apply_hands_over() -> None:
+    cluster, leader, others = started()
+    leader.page_throttle.set(HUNG)
+    written = cluster.put(leader.id, "k", timeout_s=60)
+    cluster.run_for(6)
+    assert cluster.leader() in others
+    assert isinstance(written[0], Rejected)
+    assert not written[0].applied_never
+    assert "applying takes long" in why_not_ready(leader)
+    assert "disk" not in why_not_ready(leader)
+
+
+@pytest.mark.case(151)
+def test_a_long_apply_on_all_nodes_is_no_alarm() -> None:
+    cluster, leader, _ = started()
+    for node in cluster.nodes.values():
+        node.page_throttle.set(20)
+    write_for(cluster, leader, 7)
+    assert cluster.leader() is leader
+    assert {node.driver.health.alarms for node in cluster.nodes.values()} == {()}
+
+
+@pytest.mark.parametrize("file", ["log", "state"])
+def test_a_node_with_a_hung_disk_is_live_but_not_ready_until_it_recovers(file: str) -> None:
+    cluster, leader, (ill, well) = started(log_margin=100)
+    throttle = ill.log_throttle if file == "log" else ill.state_throttle
+    throttle.set(HUNG)
+    write_for(cluster, leader, 13)
+    assert f"the disk hangs: a write of the {file}" in why_not_ready(ill)
+    assert not any(check.reason for check in probes.alive(ill.driver, ill.local_ns()))
+    assert why_not_ready(leader) == why_not_ready(well) == ""
+    throttle.set(0)
+    write_for(cluster, leader, 1)
+    assert (why_not_ready(ill), ill.driver.health.alarms, ill.driver.disk.verdict) == ("", (), "ok")
+
+
+def test_lost_entries_are_not_blamed_on_the_disk() -> None:
+    cluster, leader, (starved, _) = started()
+
+    def lose_entries(_sender: int, to: int, body: PeerBody) -> list[float]:
+        return (
+            [] if to == starved.id and isinstance(body, Message) and body.type is MessageType.APP else [0.001]
+        )
+
+    cluster.tamper = lose_entries
+    write_for(cluster, leader, 6)
+    assert why_not_ready(starved).endswith("check its connection to the leader")
+    cluster.isolate(starved.id)
+    cluster.run_for(2)
+    assert (starved.driver.disk.verdict, starved.driver.health.alarms) == ("ok", ())
+
+
+def test_a_long_snapshot_is_not_blamed_on_the_disk() -> None:
+    cluster, leader, (behind, _) = started(log_margin=1)
+    cluster.crash(behind.id)
+    write_for(cluster, leader, 5)
+    behind.state_throttle.set(4)  # building the new state takes long
+    behind.start()
+    cluster.run_until(lambda: behind.driver.health.alarms)
+    assert why_not_ready(behind).endswith("it catches up from a snapshot; wait for that")
+    assert behind.driver.disk.verdict == "ok"
+
+
+@pytest.mark.case(152)
+def test_a_pause_is_not_blamed_on_the_disk() -> None:
+    cluster, node, _ = started(1)
+    node.log_throttle.set(HUNG)  # the log's thread stands still, too
+    cluster.put(node.id, "k")
+    cluster.run_for(0.001)
+    node.pause()
+    cluster.run_for(10)
+    node.resume()
+    cluster.run_for(0.001)
+    assert node.driver.disk.verdict == "ok"
+
+
+@pytest.mark.gate
+@pytest.mark.case(150)
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_client_goes_on_while_its_node_s_disk_hangs(role: str) -> None:
+    async def act(sim: Simulation, client: AsyncClient) -> None:
+        ill = next(node for node in await client.status() if node.role == role)
+        client.read_from(ill.endpoint)
+        async with client.watch("news") as watch:
+            sim.cluster.nodes[ill.node_id].log_throttle.set(HUNG)
+            told = asyncio.create_task(watch.next(timeout=60))
+            await client.put("news", b"")
+            done, _ = await asyncio.wait([told], timeout=7)
+            told.cancel()
+            assert done
+            assert told.result()
+        finding = await check_reads(client, await client.status(), 2)
+        assert finding.advice == f"check {ill.name}'s disk"
+
+    play(1, act)
