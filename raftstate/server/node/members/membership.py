@@ -352,7 +352,11 @@ class Membership(DriverPart):
             return
         del self._forwarded[body.id]
         outcome = body.changed or body.rejected or unknown("the leader sent an empty answer")
-        if body.changed and isinstance(waiting.request, RemoveMembers) and self._own.node_id in body.changed.ids:
+        if (
+            body.changed
+            and isinstance(waiting.request, RemoveMembers)
+            and self._own.node_id in body.changed.ids
+        ):
             self.peer_access.note_removal(f"node {sender}, the leader, has confirmed that")
         is_refused = isinstance(outcome, Rejected) and outcome.applied_never
         if is_refused and sender != self._raw.raft.lead:
