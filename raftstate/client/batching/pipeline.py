@@ -57,6 +57,8 @@ connection.
 
 REGISTER_S = 2.0
 """If a node does not open a session within this time, another node is tried."""
+REGISTER_S_MAX = 32.0
+"""That time doubles up to this while the same leader stays too slow, because its disks may need longer."""
 CLOSE_SESSION_S = 0.5
 """How long `close` waits for the session to be closed. The session would also expire by itself."""
 
@@ -80,6 +82,8 @@ class Pipeline:
         self._loop = asyncio.get_running_loop()
         self._ledger = Ledger()
         self._session: common_pb2.SessionId | None = None
+        self._register_s: dict[tuple[str, int], float] = {}
+        """The time for the next registration, for the address and term in which the last one was too slow."""
         self._work = asyncio.Event()
         self._draining = False
         self._term = 0
@@ -342,9 +346,13 @@ class Pipeline:
         """
         request = session_pb2.RegisterRequest(nonce=secrets.randbits(64), cluster_id=self._tracker.cluster_id)
         seen_index = self._tracker.applied_index
+        leader, began = (address, self._tracker.term), self._loop.time()
+        timeout_s = self._register_s.pop(leader, REGISTER_S)
         try:
-            reply = await self._transport.unary(address, REGISTER, request, REGISTER_S)
+            reply = await self._transport.unary(address, REGISTER, request, timeout_s)
         except RpcFailure as failure:
+            if self._loop.time() - began > timeout_s / 2:  # a node gives up before the caller's deadline
+                self._register_s = {leader: min(2 * timeout_s, REGISTER_S_MAX)}
             error = failure.error
             # If the node belongs to another cluster by now, treat it like one that is gone.
             if error is None or is_retryable(error) or error.code == common_pb2.ERROR_CODE_WRONG_CLUSTER:

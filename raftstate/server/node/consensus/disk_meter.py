@@ -101,9 +101,7 @@ class DiskMeter:
             return "ok", "", 0  # writes wait for room, which has an alarm of its own
         log_times, state = self.log, self._state
         usual_ns = max(log_times.usual_ns, state.usual_ns)
-        # The log's thread also makes a snapshot's state current.
-        log_hung_ns = STATE_HUNG_NS if self._driver.is_installing else LOG_HUNG_NS
-        if log_times.waiting_ns > max(log_hung_ns, HUNG_FACTOR * log_times.usual_ns):
+        if log_times.waiting_ns > max(LOG_HUNG_NS, HUNG_FACTOR * log_times.usual_ns):
             return "hung", "log", log_times.waiting_ns
         if state.waiting_ns > max(STATE_HUNG_NS, HUNG_FACTOR * usual_ns):
             return "hung", "state", state.waiting_ns
@@ -112,6 +110,6 @@ class DiskMeter:
         if state.usual_ns > STATE_SLOW_NS:
             return "slow", "state", state.usual_ns
         for file, times in (("log", log_times), ("state", state)):
-            if times.waiting_ns > STATE_SLOW_NS and not self._driver.is_installing:
+            if times.waiting_ns > STATE_SLOW_NS:
                 return "slow", file, times.waiting_ns  # such a write need not be repeated to count
         return "ok", "", 0

@@ -293,6 +293,6 @@ class Leadership:
 
     def _campaign_if_leaderless(self) -> None:
         raft = self._raw.raft
-        if raft.lead == NONE and raft.state is Role.FOLLOWER:
+        if raft.lead == NONE and raft.state is Role.FOLLOWER and not self._driver.pending_vote.is_awaited:
             self._driver.guard(self._raw.campaign)
             self._driver.turn()

@@ -27,13 +27,19 @@ class PendingVote:
 
     def hold_timer(self) -> None:
         """Call this before each tick of the core."""
-        if self._is_awaited():
+        if self.is_awaited:
             self._raft.election_elapsed = 0
 
     def ignores(self, message: Message) -> bool:
         """Return whether the core must not get a peer's message."""
-        return message.type is MessageType.PRE_VOTE and message.term > self._raft.term and self._is_awaited()
+        is_for_later_term = message.term > self._raft.term
+        if message.type is MessageType.PRE_VOTE_RESP:
+            # The core would count a late promise for the present term towards the next one.
+            return not message.reject and not is_for_later_term
+        return message.type is MessageType.PRE_VOTE and is_for_later_term and self.is_awaited
 
-    def _is_awaited(self) -> bool:
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a candidate waits for this node's disk."""
         raft = self._raft
         return raft.lead == NONE and raft.vote != NONE and (raft.term, raft.vote) != self._durable

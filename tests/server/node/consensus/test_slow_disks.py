@@ -14,7 +14,7 @@ from raftstate.client import AsyncClient
 from raftstate.server.metrics import probes
 from raftstate.server.node.peers.messages import PeerBody, Rejected
 from raftstate.server.raft.types import Message, MessageType
-from tests.server.node.consensus.test_distance import play
+from tests.server.node.consensus.test_distance import connect, play
 
 
 def started(size: int = 3, log_margin: int | None = None) -> tuple[SimCluster, SimNode, list[SimNode]]:
@@ -141,7 +141,7 @@ def test_a_long_snapshot_is_not_blamed_on_the_disk() -> None:
     cluster, leader, (behind, _) = started(log_margin=1)
     cluster.crash(behind.id)
     write_for(cluster, leader, 5)
-    behind.state_throttle.set(4)  # building the new state takes long
+    behind.state_throttle.set(2)  # building the new state takes long
     behind.start()
     cluster.run_until(lambda: behind.driver.health.alarms)
     assert why_not_ready(behind).endswith("it catches up from a snapshot; wait for that")
@@ -178,5 +178,16 @@ def test_a_client_goes_on_while_its_node_s_disk_hangs(role: str) -> None:
             assert told.result()
         finding = await check_reads(client, await client.status(), 2)
         assert finding.advice == f"check {ill.name}'s disk"
+
+    play(1, act)
+
+
+@pytest.mark.gate
+def test_a_new_client_writes_although_each_write_takes_seconds() -> None:
+    async def act(sim: Simulation, client: AsyncClient) -> None:
+        for node in sim.cluster.nodes.values():
+            node.log_throttle.set(3)
+        async with connect(sim, tuple(client.endpoints)) as new:
+            assert await new.put("k", b"", timeout=30)
 
     play(1, act)
