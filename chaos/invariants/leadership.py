@@ -3,7 +3,7 @@
 Ongaro, "Consensus: Bridging Theory and Practice" (2014), section 6.2: a leader steps down if an election
 timeout passes without a round of heartbeats to a majority (CheckQuorum); section 3.10: a transfer that does
 not finish within an election timeout is aborted. And raftstate's own rule: a leader with a hanging log write
-hands over after 400 ms, and steps down after four times that if nobody has taken over.
+hands over or steps down, if the nodes with fast disks are a quorum without it.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class Leadership:
             )
 
     def writes(self, node: int, pending_ns: int) -> None:
-        """A leader's oldest log write has taken this long so far.
+        """A leader's oldest log write has taken this long so far, while the others could do without it.
 
         Raises:
             Violation: it still leads.

@@ -89,6 +89,8 @@ class Inside:
         """(leader, follower) -> the last snapshot that was offered."""
         self._since: dict[int, int] = {}
         """Node -> when it became leader, or when its process resumed."""
+        self._needed_ns: dict[int, int] = {}
+        """Leader -> when it was last writing while the others could not do without it."""
         self._former: dict[int, list[MemoryStorage]] = {}
         """Logs that a node had before it was wiped. What it acknowledged with them still counts."""
 
@@ -322,9 +324,24 @@ class Inside:
             if leads:
                 since_ns, heard_ns = self._since.get(node.id, now_ns), self._heard[node.id]
                 self._leadership.leads(node.id, now_ns, since_ns, heard_ns, used)
-                if len(used[0]) > 1:  # a single voter has nobody to hand over to
-                    self._leadership.writes(node.id, node.driver.log_write_pending_ns())
+                pending_ns = node.driver.log_write_pending_ns()
+                if pending_ns and not self._can_be_spared(node, used):
+                    self._needed_ns[node.id] = now_ns
+                self._leadership.writes(node.id, min(pending_ns, now_ns - self._needed_ns.get(node.id, 0)))
         self._cluster.time.call_later(LOOK_S, self._look)
+
+    def _can_be_spared(self, leader: ObservedNode, voters: Voters) -> bool:
+        """Whether the nodes that a leader hears, and whose logs are fast, are a quorum without it."""
+        heard_after_ns = self._cluster.time.now_ns - self._cluster.timing.election_timeout_ms * 1_000_000
+        fast = {
+            other.id
+            for other in self._cluster.nodes.values()
+            if other is not leader
+            and other.running
+            and self._heard[leader.id].get(other.id, 0) > heard_after_ns
+            and other.driver.log_write_pending_ns() < LOG_WRITE_STALL_NS
+        }
+        return all(len(fast.intersection(half)) > len(half) // 2 for half in voters if half)
 
     def _has_heir(self, leader: ObservedNode) -> bool:
         """Whether a node could take over from a leader now: the leader streams entries to it, and its disk
