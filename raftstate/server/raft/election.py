@@ -153,5 +153,6 @@ def learn_commit(raft: Raft, message: Message) -> None:
         return  # the log has noted the damage, and the next election brings the commit index again
     # A campaign among the old voters ends here. A leader before the sender's term may lack the entry.
     sender_term = message.term - 1 if message.type is MessageType.PRE_VOTE else message.term
-    raft.become_follower(max(raft.term, sender_term), NONE)
+    if raft.state is not Role.FOLLOWER or sender_term > raft.term:
+        raft.become_follower(max(raft.term, sender_term), NONE)
     log.commit_to(message.commit)

@@ -19,6 +19,7 @@ from tests.server.node.members.rig import follower_of, write
 
 
 @pytest.mark.prove
+@pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("busy", [False, True])
 @pytest.mark.parametrize(("kind", "voters"), CHANGES)
 def test_a_change_survives_every_crash(kind: str, voters: int, busy: bool) -> None:
