@@ -127,7 +127,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "voters = [id for id in ids if id in view.conf_state.voters]",
             "voters = []",
         ),
-        caught_by="test_a_cluster_of_two_shrinks_through_crashes",
+        caught_by="test_a_leaving_voter_runs_until_the_last_one_cannot_forget_the_change",
     ),
     Mutant(
         138,

@@ -32,10 +32,26 @@ def test_a_change_survives_a_sample_of_crashes(kind: str, voters: int) -> None:
     survive_crashes(kind, voters, busy=True, sample=20)
 
 
-@pytest.mark.case(137)
 @pytest.mark.parametrize("kind", ["remove-follower", "remove-leader"])
 def test_a_cluster_of_two_shrinks_through_crashes(kind: str) -> None:
-    survive_crashes(kind, 2, busy=False, sample=15)
+    survive_crashes(kind, 2, busy=True, sample=8)
+
+
+@pytest.mark.case(137)
+def test_a_leaving_voter_runs_until_the_last_one_cannot_forget_the_change() -> None:
+    cluster = MemberCluster(2, 1)
+    leader, leaving = cluster.elect(), follower_of(cluster)
+    cluster.run_for(0.2)
+    cluster.change(leader.id, RemoveMembers([f"n{leaving.id}"]))
+    cluster.run_until(lambda: leader.driver.raw.raft.tracker.is_singleton())
+    leader.log_throttle.set(HUNG)
+    cluster.run_for(0.05)
+    cluster.crash(leader.id)
+    leader.log_throttle.set(0)
+    cluster.run_for(1)
+    leader.start()
+    write(cluster, "after", 1)
+    assert leaving.running
 
 
 @pytest.mark.case(138)
