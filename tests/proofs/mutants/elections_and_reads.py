@@ -66,11 +66,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "refusing a vote resets the election timer, so a candidate that can't win delays the others",
         Edit(
             "raftstate/server/raft/election.py",
-            "        raft.send(Message(response, to=message.from_, term=raft.term, reject=True))\n",
-            """\
-        raft.election_elapsed = 0
-        raft.send(Message(response, to=message.from_, term=raft.term, reject=True))
-""",
+            "        _send_with_commit(raft, Message(response,",
+            "        raft.election_elapsed = 0\n        _send_with_commit(raft, Message(response,",
         ),
         caught_by="test_no_other_message_resets_the_election_timer",
     ),

@@ -30,8 +30,8 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         Edit(
             "raftstate/server/node/members/membership.py",
-            "if raft.pending_conf_index > raft_log.applied or raft.tracker.config.joint",
-            "if raft.tracker.config.joint",
+            "raft.pending_conf_index > raft_log.applied",
+            "False",
         ),
         caught_by="test_a_second_change_is_refused_until_the_first_is_applied",
     ),
