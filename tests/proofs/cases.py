@@ -39,6 +39,14 @@ TITLES: dict[int, str] = {
     21: "a learner far behind is not promoted",
     22: "a change that would lose the quorum is refused, with the reason",
     23: "a membership change under partitions and kills ends in one configuration",
+    137: "a removed node halts only when nobody needs its vote any more",
+    138: "a change of the voters is answered only when no quorum can forget its commit",
+    139: "nodes without a leader tell each other which changes are committed",
+    140: "a vote request commits an entry only if the logs match",
+    141: "a voter whose disk hangs does not count when a change is checked",
+    142: "a leader hands over before its own removal",
+    143: "a removal that is half done is never reported as refused",
+    144: "the event loop does not wait while the list of members is written",
     # Elections
     24: "a pre-vote with a lower term is answered with the higher term",
     25: "with pre-vote, a leader of an older term learns the newer one",
@@ -165,6 +173,15 @@ TITLES: dict[int, str] = {
     133: "a follower's question confirms no other read",
     134: "the short way for a batch of puts runs no serial twice",
     135: "a checkpoint contains the changes that waited in memory",
+    # Slow disks
+    145: "an election succeeds although its votes take many timeouts",
+    146: "a voter with a slow disk doesn't help to depose the leader that it elects",
+    147: "a leader stays if all disks are slow",
+    148: "a leader stays if the majority needs its hung disk",
+    149: "a leader that can't apply hands over",
+    150: "watches leave a node whose disk hangs",
+    151: "a long apply on all nodes sends no client away",
+    152: "a paused process doesn't blame its disk",
     # Lag
     136: "a real node that is cut off serves no bounded read that is older than it says",
 }

@@ -72,6 +72,8 @@ class Raft:
         """Whether the application allows this node to stand for election. It does not while the node's log or
         disk is in doubt.
         """
+        self.late_votes: dict[int, bool] | None = None
+        """On a pre-candidate: the votes of its undecided election in `term`; None: there is none."""
 
         self.messages: list[Message] = []
         self.messages_after_append: list[Message] = []
@@ -101,6 +103,7 @@ class Raft:
         self.disable_proposal_forwarding = config.disable_proposal_forwarding
         self.disable_conf_change_validation = config.disable_conf_change_validation
         self.step_down_on_removal = config.step_down_on_removal
+        self.commit_in_votes = config.commit_in_votes
         self._random = config.random
 
         hard_state, conf_state = config.storage.initial_state()
@@ -135,6 +138,8 @@ class Raft:
             ProposalDropped: it is a proposal, and it was not appended or passed on.
             InvariantError: it contradicts what this node knows for certain.
         """
+        if message.commit_term:  # before the term check, because a commit is a fact in every later term
+            election.learn_commit(self, message)
         term = message.term
         if term and term != self.term:
             if term < self.term:
@@ -283,6 +288,8 @@ class Raft:
 
     def become_pre_candidate(self) -> None:
         """Ask for promises of votes. The current term, and the vote given in it, stay as they are."""
+        if self.state is Role.CANDIDATE:
+            self.late_votes = self.tracker.votes
         self._change_role(Role.PRE_CANDIDATE)
         self.tracker.reset_votes()
         self.lead = NONE
@@ -292,6 +299,10 @@ class Raft:
         self._change_role(Role.CANDIDATE)
         self._reset(self.term + 1)
         self.vote = self.id
+
+    def become_candidate_again(self) -> None:
+        """Return from asking for promises to the election of the present term."""
+        self._change_role(Role.CANDIDATE)
 
     def become_leader(self) -> None:
         """Lead the present term, and append its first, empty entry."""
@@ -329,6 +340,7 @@ class Raft:
         self.uncommitted_bytes = 0
         self.read_only.drop()
         self.postponed_reads = []
+        self.late_votes = None
         tracker = self.tracker
         tracker.reset_votes()
         last = self.raft_log.last_index()
@@ -353,6 +365,7 @@ _HANDLERS: dict[Role, dict[MessageType, Handler]] = {
     Role.FOLLOWER: _COMMON_HANDLERS | follower.HANDLERS,
     Role.PRE_CANDIDATE: _COMMON_HANDLERS
     | candidate.HANDLERS
+    | {MessageType.VOTE_RESP: candidate.handle_late_vote}
     | {MessageType.PRE_VOTE_RESP: candidate.handle_vote_response},
     Role.CANDIDATE: _COMMON_HANDLERS
     | candidate.HANDLERS
