@@ -14,10 +14,11 @@ import re
 import sys
 import threading
 from collections.abc import Callable, Mapping
+from concurrent.futures import wait
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partialmethod
-from typing import Any
+from typing import Any, TextIO
 
 from raftstate._util.address import hide_secrets
 from raftstate._util.exit_cleanup import at_end
@@ -103,7 +104,7 @@ def to_stderr(level: str, format: str = "text") -> None:
         format: text for people; or json, one object per line with timestamp (UTC), level, logger, event and
             the event's values.
     """
-    handler = logging.StreamHandler(sys.stderr)
+    handler = _ThreadedHandler(sys.stderr)
     handler.addFilter(Repeats())
     handler.setFormatter(_Formatter(_RENDERERS[format]))
     ours = logging.getLogger("raftstate")
@@ -116,6 +117,58 @@ def to_stderr(level: str, format: str = "text") -> None:
     logging.captureWarnings(capture=True)
     if format == "json":
         _quiet_others()
+
+
+WRITE_WAIT_S = 0.005
+WAITING_LINES_MAX = 10_000
+
+
+class _ThreadedHandler(logging.Handler):
+    """Writes lines on a thread, because the stream may be a full pipe, or a file on a disk that hangs.
+
+    If no other line waits, the caller waits a moment for its own, so that a crash does not lose it. If too
+    many wait, further ones are dropped, and a warning says how many.
+    """
+
+    def __init__(self, stream: TextIO) -> None:
+        super().__init__()
+        self._stream = stream
+        self._thread = Workers("raftstate-stderr")
+        self._submitted = self._written = self._dropped = 0
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Pass a record to the thread. `logging` holds the handler's lock."""
+        waiting = self._submitted - self._written
+        if waiting >= WAITING_LINES_MAX:
+            self._dropped += 1
+            return
+        try:
+            text = f"{self.format(record)}\n"
+        except Exception:  # noqa: BLE001 - reported as by any handler
+            self.handleError(record)
+            return
+        if self._dropped:
+            note = logging.LogRecord("raftstate.logs", logging.WARNING, "", 0, "log lines dropped", (), None)
+            note.values = {"count": self._dropped}
+            text, self._dropped = f"{self.format(note)}\n{text}", 0
+        self._submitted += 1
+        writing = self._thread.submit(self._write, record, text)
+        if not waiting:
+            wait([writing], WRITE_WAIT_S)
+
+    def _write(self, record: logging.LogRecord, text: str) -> None:
+        try:
+            self._stream.write(text)
+            self._stream.flush()
+        except (OSError, ValueError):
+            self.handleError(record)
+        finally:
+            self._written += 1
+
+    def flush(self) -> None:
+        """Wait until all lines are written. `logging` calls this at the end of the process."""
+        if self._submitted > self._written:
+            self._thread.submit(lambda: None).result()
 
 
 def _quiet_others() -> None:

@@ -165,6 +165,13 @@ TITLES: dict[int, str] = {
     133: "a follower's question confirms no other read",
     134: "the short way for a batch of puts runs no serial twice",
     135: "a checkpoint contains the changes that waited in memory",
+    # Cold pages
+    153: "the event loop leaves reads of cold pages to threads",
+    154: "a busy CPU is not taken for a cold disk",
+    155: "leases end although a thread applies entries at every tick",
+    156: "a watch that meets cold pages misses no change",
+    157: "the event loop reads few old entries of a cold log at once",
+    158: "the event loop never reads a large value from the disk",
     # Lag
     136: "a real node that is cut off serves no bounded read that is older than it says",
 }

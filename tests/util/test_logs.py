@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import logging
 import subprocess
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import raftstate
+from raftstate._util import logs
 from raftstate._util.logs import Repeats, _flush, get_logger
 from raftstate._util.threads import OwnThread
 
@@ -38,6 +40,28 @@ def test_an_exception_in_one_of_the_store_s_threads_is_logged_with_its_traceback
     thread.join()
     _flush()
     assert 'raise ValueError("why")' in caplog.text
+
+
+def test_a_stream_that_hangs_holds_nobody_up_and_dropped_lines_are_counted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    resumed = threading.Event()
+
+    class Hanging(io.StringIO):
+        def write(self, text: str) -> int:
+            assert resumed.wait(10)
+            return super().write(text)
+
+    monkeypatch.setattr(logs, "WAITING_LINES_MAX", 2)
+    stream = Hanging()
+    handler = logs._ThreadedHandler(stream)
+    handler.setFormatter(logging.Formatter("%(message)s%(values)s", defaults={"values": ""}))
+    for lines in ("abcde", "f"):
+        for line in lines:
+            handler.handle(logging.makeLogRecord({"msg": line}))
+        resumed.set()
+        handler.flush()
+    assert stream.getvalue().splitlines() == ["a", "b", "log lines dropped{'count': 3}", "f"]
 
 
 @pytest.mark.gate

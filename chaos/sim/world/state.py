@@ -58,7 +58,7 @@ class SimState:
         return self._node.cluster.time.now_ns < self._cold_until_ns
 
     @contextmanager
-    def write(self) -> Iterator[BufferedTables]:
+    def write(self, budget: object = None) -> Iterator[BufferedTables]:
         node = self._node
         with self.tables.write() as tables:
             yield tables
@@ -66,7 +66,7 @@ class SimState:
                 raise _full()
 
     @contextmanager
-    def read(self) -> Iterator[BufferedTables]:
+    def read(self, budget: object = None) -> Iterator[BufferedTables]:
         """The tables at this moment. A read must not see entries that are applied while it runs."""
         yield self.tables.view()
 

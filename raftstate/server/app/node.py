@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from raftstate._util.address import split_address
 from raftstate._util.logs import get_logger, name_nodes
+from raftstate._util.threads import Workers
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import FailedPreconditionError, ListenError, StorageError
 from raftstate.server.app.directory_watch import DirectoryWatch
@@ -32,6 +33,7 @@ from raftstate.server.node.files.defragment import Defragmenter
 from raftstate.server.node.files.disk_space import DiskSettings, DiskWatch
 from raftstate.server.node.files.erase import Eraser
 from raftstate.server.node.files.erase_files import NodeFiles
+from raftstate.server.node.files.old_entries import OldEntries
 from raftstate.server.node.files.state_swap import StateRebuilder
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.members.founding import read_founding
@@ -47,11 +49,13 @@ from raftstate.server.node.repair.scrub import Scrubber
 from raftstate.server.node.snapshots.disk import StateSnapshots
 from raftstate.server.node.startup import StartStorage, core_config
 from raftstate.server.raft.rawnode import RawNode
+from raftstate.server.raft.replication import maybe_send_append
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE
 from raftstate.server.rpc.folder_socket import FolderServer, HandOver
 from raftstate.server.rpc.methods import methods_of
 from raftstate.server.storage.log.writer import LogWriter
+from raftstate.server.storage.waits import WaitBudget
 
 if TYPE_CHECKING:
     from raftstate.server.metrics.server import OpsServer
@@ -190,6 +194,10 @@ class Node(DriverPart):
         self.driver = Driver(raw, machine, world, timing, history_retention_ns=retention_ns)
         self._directory_watch = DirectoryWatch(self.driver, self._stores.directory)
         LeaderLogging(self.driver)
+        self._stores.log.budget = WaitBudget()
+        self._log_reads = Workers("raftstate-log-read")
+        old = OldEntries(self._stores.log, self._log_reads, raw.raft.max_message_bytes, self._send_entries)
+        raw.raft.can_read_from = old.can_read_from
 
     def _make_links(self, *, seed: int) -> PeerLinks:
         """Return the links to the peers. Their messages go to parts that are created later."""
@@ -423,6 +431,7 @@ class Node(DriverPart):
             if self._ops is not None:
                 await self._ops.close()
         finally:
+            self._log_reads.shutdown(cancel_futures=True)
             self.disk_watch.close()
             self._directory_watch.close()
             try:
@@ -448,6 +457,12 @@ class Node(DriverPart):
                 )
 
     # -- what parts ask of the node
+
+    def _send_entries(self, peer: int) -> None:
+        raft = self.driver.raw.raft
+        if raft.state is Role.LEADER and peer in raft.tracker.progress:
+            self.driver.guard(lambda: maybe_send_append(raft, peer, send_if_empty=False))
+            self.driver.schedule_turn()
 
     def _why_not_copied(self) -> str:
         if self.driver.is_installing or self.driver.applied.is_blank:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from raftstate.errors import OutOfRangeError, ResourceExhaustedError
+from raftstate.errors import OutOfRangeError, RaftstateError, ResourceExhaustedError
 from raftstate.server.machine.history import (
     FoundRow,
     change_rows,
@@ -43,9 +43,12 @@ from raftstate.server.machine.types import KeyValue
 SORT_VALUES_BYTES_MAX = 64 << 20
 """The maximum size of the values in a range sorted by value, because all of them are held in memory."""
 
-
+_INDEX = Table.INDEX  # looking up a member of an enum is slow
 _KEYS_PER_CHANGE = 16
 """Reading a change with its value may take as long as skipping this many keys."""
+
+Found = KeyValue | RaftstateError | None
+"""The result or the error of one get."""
 
 
 class RangePage(msgspec.Struct, frozen=True):
@@ -107,15 +110,30 @@ class Reader:
 
         Raises `OutOfRangeError` if the revision is compacted or lies in the future.
         """
-        revision = self._past_revision(revision)
-        if revision:
+        if revision and self._past_revision(revision):
             found = find_at(self._tables, key, revision)
             if found is None:
                 return None
             change_revision, change = found
             return key_value(change, change_revision)
-        row = self._tables.get(Table.INDEX, key)
+        row = self._tables.get(_INDEX, key)
         return None if row is None else _pair(self._tables, key, read_index(key, row))
+
+    def get_many(self, wanted: Iterable[tuple[bytes, int]], bytes_max: int) -> list[Found]:
+        """Get each (key, revision), until the values exceed `bytes_max`. Errors are returned, not raised."""
+        found: list[Found] = []
+        for key, revision in wanted:
+            try:
+                pair = self.get(key, revision=revision)
+            except RaftstateError as error:
+                found.append(error)
+                continue
+            found.append(pair)
+            if pair is not None:
+                bytes_max -= len(pair.value)
+                if bytes_max < 0:
+                    break
+        return found
 
     def range(
         self,
@@ -281,7 +299,8 @@ def page_of(
             if keys_only:
                 pair = KeyValue(key, b"", live[CREATE_REVISION], live[REVISION], live[VERSION], live[LEASE])
             elif change is None:
-                pair = _pair(tables, key, live)
+                (_, _, _, create, version, lease, _, _), value = read_live_value(tables, key, live)
+                pair = KeyValue(key, value, create, live[REVISION], version, lease)  # `_pair`, without a call
             else:
                 pair = key_value(change, live[REVISION])
             used_bytes += len(key) + len(pair.value) + PAIR_OVERHEAD_BYTES_MAX

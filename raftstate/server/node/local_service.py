@@ -1,8 +1,8 @@
 """A node for the gRPC services (raftstate.server.rpc): awaitable calls on top of the driver's callbacks.
 
-Call everything on the node's event loop. Only long reads, and events that watches have missed, are read on
-two threads. Cancelling a call only ends the wait: a write that was already appended stays in the log and may
-still be applied.
+Call everything on the node's event loop. Only long or cold reads, and events that watches have missed, are
+read on threads. Cancelling a call only ends the wait: a write that was already appended stays in the log and
+may still be applied.
 """
 
 from __future__ import annotations
@@ -52,6 +52,7 @@ from raftstate.server.node.watch.hub import WatchHub
 from raftstate.server.node.watch.stream import Watches
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE
+from raftstate.server.storage.waits import WaitBudget
 
 if TYPE_CHECKING:  # so that this module can be imported without lmdb
     from raftstate.server.node.files.applier import StateApplier
@@ -64,6 +65,8 @@ if TYPE_CHECKING:  # so that this module can be imported without lmdb
 
 OPEN_READS_MAX = 384
 """Below LMDB's 512 reader slots, because checkpoints need two and reads must not take them."""
+COLD_THREADS = 8
+"""Reads that may wait for the disk at once. A disk serves several about as fast as one."""
 _ERRORS: dict[Code, type[RaftstateError]] = {
     Code.NO_LEADER: NoLeaderError,
     Code.RESOURCE_EXHAUSTED: ResourceExhaustedError,
@@ -109,6 +112,8 @@ class LocalService(DriverPart):
         self.open_reads = 0
         """The number of open reads, each with a reader slot of the state."""
         self._reads = Workers("raftstate-read")
+        self._cold_reads = Workers("raftstate-cold-read", COLD_THREADS)
+        self._budget = WaitBudget()
         self._short_ranges = ShortRanges(clock)
         self._watch_reads = Workers("raftstate-watch")
         self.watch_hub = WatchHub(
@@ -310,7 +315,7 @@ class LocalService(DriverPart):
         needed = self.driver.applied_index if confirmed is not None else min_applied_index
         self.open_reads += 1
         try:
-            with self.state.read() as tables:
+            with self.state.read(self._budget) as tables:
                 try:
                     reader = Reader(tables)
                 except DataLossError as error:
@@ -325,6 +330,8 @@ class LocalService(DriverPart):
                     lambda: self._bound_us(confirmed, consistency, max_staleness_ms),
                     self.driver.lease_clock_ms,
                     self._reads,
+                    self._cold_reads,
+                    self._budget,
                     self._short_ranges,
                     self._require_may_read,
                     self.on_damage,
@@ -518,4 +525,5 @@ class LocalService(DriverPart):
     def close(self) -> None:
         """End the reading threads after their current read. The driver was stopped."""
         self._reads.shutdown(cancel_futures=True)
+        self._cold_reads.shutdown(cancel_futures=True)
         self._watch_reads.shutdown(cancel_futures=True)

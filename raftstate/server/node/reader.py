@@ -1,4 +1,4 @@
-"""Reads from one state. Short reads run on the event loop, long ones on a thread."""
+"""Reads from one state. Short reads run on the event loop. Long ones and cold ones run on threads."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from functools import partial
 from typing import TypeVar
 
 from raftstate.errors import DataLossError
-from raftstate.server.machine.reader import LeaseStatus, RangePage, Reader, Sort
+from raftstate.server.machine.reader import Found, LeaseStatus, RangePage, Reader, Sort
 from raftstate.server.machine.times import TimeFound
 from raftstate.server.machine.types import KeyValue
 from raftstate.server.node.environment import Clock
+from raftstate.server.storage.waits import ColdError, WaitBudget
 
 T = TypeVar("T")
 
@@ -56,6 +57,8 @@ class LocalReader:
         bound_us: returns the state's maximum age; None: unknown.
         lease_clock_ms: returns the node's lease clock.
         executor: a single thread, for long reads.
+        cold_executor: threads for short reads that wait for the disk.
+        budget: that of the transaction.
         short_ranges: shared by all readers of the node.
         require_may_read: raises if the node may not serve its data (any more).
         on_damage: called with damage found by a read.
@@ -65,6 +68,8 @@ class LocalReader:
     bound_us: Callable[[], int | None]
     lease_clock_ms: Callable[[], int]
     executor: Executor
+    cold_executor: Executor
+    budget: WaitBudget
     short_ranges: ShortRanges
     require_may_read: Callable[[], None]
     on_damage: Callable[[DataLossError], object]
@@ -87,14 +92,22 @@ class LocalReader:
         """
         return self.bound_us()
 
-    def get(self, key: bytes, *, revision: int = 0) -> KeyValue | None:
-        """Return the pair under `key` at a revision (0: the latest), or None. It runs on the loop, because
+    async def get(self, key: bytes, *, revision: int = 0) -> KeyValue | None:
+        """Return the pair under `key` at a revision (0: the latest), or None. It is a short read, because
         even reads of the past only need a few rows.
 
         Raises `OutOfRangeError` if the revision is compacted or in the future, and `DataLossError` if the
         data is damaged.
         """
-        return self._on_loop(lambda: self.reader.get(key, revision=revision))
+        return await self._short(lambda: self.reader.get(key, revision=revision))
+
+    async def get_many(self, wanted: list[tuple[bytes, int]], bytes_max: int) -> list[Found]:
+        """See `Reader.get_many`. If pages are cold, the gets go to a thread together."""
+        found = await self._short(lambda: self.reader.get_many(wanted, bytes_max))
+        for each in found:
+            if isinstance(each, DataLossError):
+                self.on_damage(each)
+        return found
 
     async def revision_at(self, time_ms: int) -> TimeFound:
         """Return what is known about the latest revision at a time, in ms since 1970.
@@ -102,7 +115,7 @@ class LocalReader:
         Raises `OutOfRangeError` if the time is too long ago, and `UnimplementedError` if the cluster does not
         record times yet.
         """
-        return self._on_loop(lambda: self.reader.revision_at(time_ms))
+        return await self._short(lambda: self.reader.revision_at(time_ms))
 
     async def range(
         self,
@@ -136,10 +149,10 @@ class LocalReader:
         is_plain = not revision and sort is None and not count_only
         if is_plain and self.short_ranges.take(limit if skip_count else 0):
             if skip_count and 0 < limit <= SHORT_RANGE_KEYS:
-                return self._on_loop(lambda: read(skip_count=True))
-            count = self._on_loop(lambda: self.reader.count_up_to(start, end, SHORT_RANGE_KEYS + 1))
+                return await self._short(lambda: read(skip_count=True))
+            count = await self._short(lambda: self.reader.count_up_to(start, end, SHORT_RANGE_KEYS + 1))
             if count <= SHORT_RANGE_KEYS:
-                page = self._on_loop(lambda: read(skip_count=True))
+                page = await self._short(lambda: read(skip_count=True))
                 return page if skip_count else RangePage(page.kvs, page.more, count)
         return await self._on_thread(lambda: read(count_only=count_only, skip_count=skip_count))
 
@@ -147,7 +160,7 @@ class LocalReader:
         """Return a lease and its keys in order, up to `keys_bytes_max` bytes of them (0: none). None: no such
         lease.
         """
-        status = self._on_loop(lambda: self.reader.lease(lease_id, self.lease_clock_ms()))
+        status = await self._short(lambda: self.reader.lease(lease_id, self.lease_clock_ms()))
         if status is None:
             return None
         keys: list[bytes] = []
@@ -164,22 +177,27 @@ class LocalReader:
         clock_ms = self.lease_clock_ms()
         return await self._on_thread(lambda: self.reader.leases(above, limit, clock_ms, owner))
 
-    def _on_loop(self, call: Callable[[], T]) -> T:
-        """Run the read at once, on the loop."""
-        try:
-            found = call()
-        except DataLossError as error:
-            self.on_damage(error)
-            raise
-        self.require_may_read()
-        return found
+    async def _short(self, call: Callable[[], T]) -> T:
+        """Run the read at once on the loop, or on a thread if its pages are cold."""
+        if not self.budget.is_cold():
+            try:
+                found = call()
+            except ColdError:
+                pass  # the thread reads it
+            except DataLossError as error:
+                self.on_damage(error)
+                raise
+            else:
+                self.require_may_read()
+                return found
+        return await self._on_thread(call, self.cold_executor)
 
-    async def _on_thread(self, call: Callable[[], T]) -> T:
-        """Run the read on the thread.
+    async def _on_thread(self, call: Callable[[], T], executor: Executor | None = None) -> T:
+        """Run the read on a thread; by default on the one for long reads.
 
         The transaction must outlive the read, so even a cancelled caller waits for it.
         """
-        job = self.executor.submit(call)
+        job = (executor or self.executor).submit(call)
         running = asyncio.wrap_future(job)
         try:
             found = await asyncio.shield(running)

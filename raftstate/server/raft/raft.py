@@ -68,6 +68,10 @@ class Raft:
         self.peers: tuple[int, ...] = ()
         """The ids of all other members, ascending."""
         self.is_learner = False
+        self.can_read_from: Callable[[int, int], bool] = lambda _peer, _index: True
+        """Returns whether the entries for a peer, from an index on, can be read without a long wait. If not,
+        the application calls `send_append` when they can.
+        """
         self.may_campaign = True
         """Whether the application allows this node to stand for election. It does not while the node's log or
         disk is in doubt.

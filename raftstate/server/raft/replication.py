@@ -54,6 +54,8 @@ def maybe_send_append(raft: Raft, to: int, *, send_if_empty: bool) -> bool:
         # If the window is full, only an empty message is sent. If all messages in flight were lost, its
         # answer restarts the flow.
         if progress.state is not ProgressState.REPLICATE or not progress.inflights.full():
+            if not raft.can_read_from(to, progress.next):
+                return False
             entries = log.entries_from(progress.next, raft.max_message_bytes)
     except Compacted:
         return _maybe_send_snapshot(raft, to, progress)

@@ -110,7 +110,7 @@ class KVHandlers:
         """Return the pair under a key."""
         check_get(request)
         async with open_reader(self._service, request, confirm_s(request, timeout_s)) as reader:
-            kv = reader.get(request.key, revision=request.revision)
+            kv = await reader.get(request.key, revision=request.revision)
             head = read_header(self._service, reader, of_past=request.revision > 0)
         return await self._get_response(head, kv)
 
@@ -126,16 +126,17 @@ class KVHandlers:
     async def _get_together(
         self, _key: None, requests: list[kv_pb2.GetRequest], timeout_s: float
     ) -> list[tuple[common_pb2.ResponseHeader, KeyValue | None]]:
-        pairs: dict[bytes, KeyValue | None] = dict.fromkeys(request.key for request in requests)
-        turn_bytes = 0
+        wanted = list(dict.fromkeys((request.key, 0) for request in requests))
+        pairs: dict[bytes, KeyValue | None] = {}
         # Only damage fails such a get, and then the node serves no read at all.
         async with open_reader(self._service, requests[0], timeout_s) as reader:
-            for key in pairs:
-                if turn_bytes > RANGE_BYTES_MAX:
-                    turn_bytes = 0
+            while rest := wanted[len(pairs) :]:
+                if pairs:
                     await asyncio.sleep(0)
-                kv = pairs[key] = reader.get(key)
-                turn_bytes += 0 if kv is None else len(kv.value)
+                for (key, _), found in zip(rest, await reader.get_many(rest, RANGE_BYTES_MAX), strict=False):
+                    if isinstance(found, Exception):
+                        raise found
+                    pairs[key] = found
             head = read_header(self._service, reader)
         return [(head, pairs[request.key]) for request in requests]
 

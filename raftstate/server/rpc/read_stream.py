@@ -11,7 +11,8 @@ from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
 
 from raftstate.errors import InvalidArgumentError, NoLeaderError, ResourceExhaustedError
-from raftstate.pb.v1 import common_pb2, kv_pb2
+from raftstate.pb.v1 import kv_pb2
+from raftstate.protocol.limits import encode_key
 from raftstate.server.machine.commands.checks import has_unknown
 from raftstate.server.machine.types import Fault, KeyValue
 from raftstate.server.machine.users import Rights
@@ -25,7 +26,7 @@ from raftstate.server.rpc.pace import Pace
 from raftstate.server.rpc.refusals import refusal_of_error, refusal_of_fault
 from raftstate.server.rpc.required_rights import METHODS
 from raftstate.server.rpc.stream import Stream
-from raftstate.server.rpc.validation import check_consistency, check_get, check_known, decode
+from raftstate.server.rpc.validation import check_consistency, check_known, decode
 
 STREAMS_MAX = 1_024
 """A client needs one stream, however many threads it has."""
@@ -151,7 +152,7 @@ class ReadHandlers:
                 ) as reader:
                     if not is_bounded:
                         await self._pace.spend(GET_PAIRS * len(waiting))
-                    self._fill(reply, waiting, reader)
+                    await self._fill(reply, waiting, reader)
             except Exception as error:  # noqa: BLE001 - becomes the answer to each, and unexpected errors are logged
                 error_message = refusal_of_error(error, write=False).error
                 reply = kv_pb2.ReadReply(
@@ -163,33 +164,37 @@ class ReadHandlers:
             if not await send(reply):
                 return
 
-    def _fill(self, reply: kv_pb2.ReadReply, waiting: deque[_Get], reader: LocalReader) -> None:
+    async def _fill(self, reply: kv_pb2.ReadReply, waiting: deque[_Get], reader: LocalReader) -> None:
         """Answer as many gets as fit into a reply, within this reply."""
         _, first = waiting[0]
         size_bytes, of_past = 0, first.revision > 0
         answers = reply.answers
         responses: list[kv_pb2.GetResponse] = []
-        while waiting:
-            serial, get = waiting[0]
-            kv: KeyValue | None = None
-            fault: common_pb2.Error | None = None
+        wanted = []
+        for serial, get in list(waiting):
+            key = get.key
             try:
-                check_get(get)
-                kv = reader.get(get.key, revision=get.revision)
-            except Exception as error:  # noqa: BLE001 - becomes the answer, and unexpected errors are logged
-                fault = refusal_of_error(error, write=False).error
-            size_bytes += 0 if kv is None else len(kv.value)
-            if size_bytes > REPLY_BYTES_MAX and answers:
-                break
-            waiting.popleft()
+                encode_key(key)
+            except InvalidArgumentError as error:
+                answers.add(serial=serial, error=refusal_of_error(error, write=False).error)
+                waiting.remove((serial, get))
+            else:
+                wanted.append((key, get.revision if of_past else 0))
+        for found in await reader.get_many(wanted, REPLY_BYTES_MAX):
             answer = answers.add()
-            answer.serial = serial
-            if fault is not None:
-                answer.error.CopyFrom(fault)
-                continue
-            responses.append(answer.get)
-            if kv is not None:
-                fill_kv(responses[-1].kv, kv)
+            if isinstance(found, KeyValue):
+                size_bytes += len(found.value)
+                if size_bytes > REPLY_BYTES_MAX and len(answers) > 1:
+                    del answers[-1]
+                    break
+                response = answer.get
+                responses.append(response)
+                fill_kv(response.kv, found)
+            elif found is None:
+                responses.append(answer.get)
+            else:
+                answer.error.CopyFrom(refusal_of_error(found, write=False).error)
+            answer.serial, _ = waiting.popleft()
         header = read_header(self._service, reader, of_past=of_past)
         for response in responses:
             response.header.CopyFrom(header)

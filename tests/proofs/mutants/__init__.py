@@ -8,6 +8,7 @@ from __future__ import annotations
 from tests.proofs.cases import TITLES
 from tests.proofs.mutants import (
     clients_and_snapshots,
+    cold_pages,
     design,
     elections_and_reads,
     first_start,
@@ -30,6 +31,7 @@ MUTANTS: tuple[Mutant, ...] = tuple(
             *elections_and_reads.MUTANTS,
             *clients_and_snapshots.MUTANTS,
             *lmdb_and_disk.MUTANTS,
+            *cold_pages.MUTANTS,
             *design.MUTANTS,
             *first_start.MUTANTS,
             *models.MUTANTS,

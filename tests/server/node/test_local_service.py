@@ -164,7 +164,7 @@ async def test_a_read_just_after_a_start_sees_all_entries_that_were_committed_be
     try:
         assert rig.driver.applied_index == 0
         async with reader(rig, ReadConsistency.LOCAL) as found:
-            pair = found.get(b"k")
+            pair = await found.get(b"k")
             assert pair is not None
             assert pair.version == 20
     finally:
@@ -212,7 +212,7 @@ async def test_a_read_waits_until_the_index_that_it_names_is_applied(rig: Rig, m
     async def read() -> bytes | None:
         async with reader(rig, mode, index + 1) as state:
             assert state.applied_index > index
-            pair = state.get(b"a")
+            pair = await state.get(b"a")
             return None if pair is None else pair.value
 
     reading = asyncio.ensure_future(read())
@@ -277,7 +277,7 @@ async def test_reads_of_the_past_reach_from_the_compacted_revision_to_the_latest
     await rig.write(batch)
     by_value = Sort(SortTarget.VALUE, descending=True)
     async with reader(rig, ReadConsistency.LINEARIZABLE) as state:
-        past = state.get(b"a", revision=3)
+        past = await state.get(b"a", revision=3)
         assert past is not None
         assert past.value == b"2"
         page = await state.range(
@@ -293,7 +293,7 @@ async def test_reads_of_the_past_reach_from_the_compacted_revision_to_the_latest
         assert page.kvs == [past]
         for revision in (2, 5):
             with pytest.raises(OutOfRangeError, match="valid are 3 to 4"):
-                state.get(b"a", revision=revision)
+                await state.get(b"a", revision=revision)
     assert rig.node.status().compacted_revision == 3
 
 
@@ -480,7 +480,7 @@ async def test_a_read_under_way_returns_nothing_once_the_state_is_known_to_be_wr
     async with reader(rig, mode) as state:
         rig.driver.health.limit("state", "it is odd", may_lead=False, may_read=False)
         with pytest.raises(DataLossError, match="it is odd"):
-            state.get(b"a")
+            await state.get(b"a")
         with pytest.raises(DataLossError, match="it is odd"):
             await state.range(b"a", None, limit=0, keys_only=False, count_only=False, bytes_max=1 << 20)
     with pytest.raises(DataLossError, match="it is odd"):
@@ -488,7 +488,7 @@ async def test_a_read_under_way_returns_nothing_once_the_state_is_known_to_be_wr
             pass
     rig.driver.health.lift("state")
     async with reader(rig, mode) as state:
-        assert state.get(b"a") is not None
+        assert await state.get(b"a") is not None
 
 
 @pytest.mark.case(56)
@@ -501,7 +501,7 @@ async def test_a_read_that_meets_damage_reports_it_to_the_client_and_to_the_node
         tables.put(Table.INDEX, b"a", row[:-1] + bytes([row[-1] ^ 1]))
     async with reader(rig, ReadConsistency.LOCAL) as state:
         with pytest.raises(DataLossError, match="is damaged"):
-            state.get(b"a")
+            await state.get(b"a")
         with pytest.raises(DataLossError, match="is damaged"):
             await state.range(b"a", b"b", limit=0, keys_only=False, count_only=False, bytes_max=1 << 20)
     assert len(found) == 2

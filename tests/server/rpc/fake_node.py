@@ -11,7 +11,7 @@ import msgspec
 from chaos.sim.world.memory_tables import MemoryTables
 from raftstate.pb.v1 import cluster_pb2
 from raftstate.server.machine.machine import Machine
-from raftstate.server.machine.reader import LeaseStatus, RangePage, Reader, Sort
+from raftstate.server.machine.reader import Found, LeaseStatus, RangePage, Reader, Sort
 from raftstate.server.machine.times import TimeFound
 from raftstate.server.machine.types import Envelope, Item, ItemResult, KeyValue, Member
 from raftstate.server.machine.users import Users
@@ -235,7 +235,10 @@ class FakeReader:
         self.applied_index = reader.applied_index
         self.staleness_bound_us = staleness_bound_us
 
-    def get(self, key: bytes, *, revision: int = 0) -> KeyValue | None:
+    async def get_many(self, wanted: list[tuple[bytes, int]], bytes_max: int) -> list[Found]:
+        return self._reader.get_many(wanted, bytes_max)
+
+    async def get(self, key: bytes, *, revision: int = 0) -> KeyValue | None:
         return self._reader.get(key, revision=revision)
 
     async def range(

@@ -102,6 +102,9 @@ class Upkeep:
     def __init__(self, driver: Driver) -> None:
         self._raw = driver.raw
         self._machine = driver.machine
+        self._applier = driver.world.applier
+        self._is_check_missed = False
+        """Whether a thread was applying at the last tick. On a cold disk, that may be so at every tick."""
         self._lease_clock = driver.lease_clock
         self._propose = driver.requests.propose_own
         self._longest_wait_ns = driver.requests.held.longest_wait_ns
@@ -118,6 +121,7 @@ class Upkeep:
 
     def ticked(self, now_ns: int) -> None:
         """Advance the lease clock."""
+        self._is_check_missed = self._applier.is_busy
         clock_ms = self._lease_clock.step(now_ns)
         if self._raw.raft.lead != NONE:
             self._led_ticks_ms.append(clock_ms)
@@ -180,8 +184,12 @@ class Upkeep:
             self._propose_tick(now_ns)
 
     def applied(self, now_ns: int, applied_index: int) -> None:
-        """Continue to end leases, if the last proposals for that are applied."""
-        if 0 < self._leases_index <= applied_index:
+        """Make up for a missed check, or continue to end leases once the last such proposals are applied."""
+        if self._is_check_missed:
+            self._is_check_missed = False
+            self.note_revision(now_ns)
+            self.check(now_ns, applied_index)
+        elif 0 < self._leases_index <= applied_index:
             self._end_leases(now_ns)
 
     def _end_leases(self, now_ns: int) -> None:

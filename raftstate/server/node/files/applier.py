@@ -1,8 +1,9 @@
 """Applies committed entries to the state.
 
-Entries are applied on the event loop. All that wait at a time share one LMDB transaction. These transactions
-don't wait for the disk. A thread would be slower, because it would compete with the loop for the interpreter
-at each call of LMDB. All other users of the state take turns with these transactions: see `state_queue`.
+Entries are applied on the event loop. All that wait at a time share one LMDB transaction. A thread would be
+slower, because it would compete with the loop for the interpreter at each call of LMDB. It takes over only if
+a transaction is long, if pages are cold (`storage.waits`), or if the disk is slow. All other users of the
+state take turns with these transactions: see `state_queue`.
 
 If the disk has no room for a transaction, its entries are kept and applied again later. No answer has left by
 then, and reads go on.
@@ -31,6 +32,7 @@ from raftstate.server.raft.storage import payload_bytes
 from raftstate.server.raft.types import ConfState, Entry
 from raftstate.server.storage.log.writer import LogWriter
 from raftstate.server.storage.state.state import StateStore
+from raftstate.server.storage.waits import ColdError, WaitBudget
 
 log = get_logger("raftstate.node.files.applier")
 
@@ -122,6 +124,7 @@ class StateApplier:
         apply_thread, checkpoint_thread = thread("raftstate-apply"), thread("raftstate-checkpoint")
         self._threads = apply_thread, checkpoint_thread
         self._queue = StateQueue(apply_thread)
+        self._budget = WaitBudget()
         self.checkpoints = Checkpoints(
             machine,
             state,
@@ -130,6 +133,7 @@ class StateApplier:
             checkpoint_thread,
             finished=self._checkpointed,
             damaged=self._stall,
+            is_cold=self._budget.is_cold,
             on_halt=self._fail,
         )
         self._sweep = Sweep(
@@ -138,6 +142,7 @@ class StateApplier:
             clock,
             self._queue,
             may_write=self._may_write,
+            is_disk_slow=self.checkpoints.is_slow,
             needs_before=lambda revision: self._events.needs_before(revision),
             on_slice=self.checkpoints.take_if_due,
             failed=self._sweep_failed,
@@ -210,28 +215,32 @@ class StateApplier:
         transaction = _Transaction(self._waiting)
         self._waiting = []
         began_ns, cpu_ns = self._clock.monotonic_ns(), self._clock.cpu_ns()
+        if self._budget.is_cold() or self.checkpoints.is_slow():
+            self._apply_on_thread(transaction, began_ns, was_tried=False)
+            return
         try:
-            with self._state.write() as tables:
+            with self._state.write(self._budget) as tables:
                 results = self._machine.apply(
                     tables, transaction.entries, transaction.conf_states, keys_at_once_max=KEYS_ON_LOOP_MAX
                 )
-        except LongApply:
+        except (LongApply, ColdError):
             # This could block the event loop for so long that followers miss heartbeats.
-            self._queue.end_on_thread(
-                lambda: self._apply_on_thread(transaction),
-                lambda result: self._finish(transaction, began_ns, result),
-            )
+            self._apply_on_thread(transaction, began_ns, was_tried=True)
         except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node, or is tried again
             self._finish(transaction, began_ns, error)
         else:
             transaction.waited_ns = self._clock.monotonic_ns() - began_ns - (self._clock.cpu_ns() - cpu_ns)
             self._finish(transaction, began_ns, results)
 
-    def _apply_on_thread(self, transaction: _Transaction) -> list[EntryResult]:
-        # This undoes the attempt on the loop. With many leases, that takes long, too.
-        self._reload_machine()
-        with self._state.write() as tables:
-            return self._machine.apply(tables, transaction.entries, transaction.conf_states)
+    def _apply_on_thread(self, transaction: _Transaction, began_ns: int, *, was_tried: bool) -> None:
+        def apply() -> list[EntryResult]:
+            if was_tried:
+                # This undoes the attempt on the loop. With many leases, that takes long, too.
+                self._reload_machine()
+            with self._state.write(self._budget) as tables:
+                return self._machine.apply(tables, transaction.entries, transaction.conf_states)
+
+        self._queue.end_on_thread(apply, lambda result: self._finish(transaction, began_ns, result))
 
     def _reload_machine(self) -> None:
         """Undo the effects of an aborted transaction on the machine's memory."""
@@ -350,7 +359,7 @@ class StateApplier:
         if not self._events.damaged(error):
             self._fail(error)
 
-    def _sweep_failed(self, error: Exception) -> None:
+    def _sweep_failed(self, error: BaseException) -> None:
         if not isinstance(error, DataLossError):
             self._wait_for_room(error)
             return

@@ -1,7 +1,8 @@
 """Takes the checkpoints of a running node's state: see `raftstate.server.storage.state.checkpoint` for their
 steps.
 
-A checkpoint begins and ends within jobs of the state's queue. Its sync runs in parallel, on a thread.
+A checkpoint begins and ends within jobs of the state's queue. Its sync runs in parallel, on a thread. Its
+beginning writes the buffered rows. That happens on the event loop only while the disk is seen to work.
 """
 
 from __future__ import annotations
@@ -29,6 +30,10 @@ began, whichever comes first."""
 WAIT_BYTES = 256 << 20
 """Applying waits while more than this was dirtied since the last durable checkpoint. None of those pages can
 be reused before the next one."""
+SLOW_NS = 2_000_000_000
+"""If a checkpoint takes this long, the system may soon make writers to the page cache wait, too."""
+QUIET_NS = 50_000_000
+"""If nothing was applied for this long, the reason may be that the disk hangs."""
 FULL_RETRY_S = 0.2
 """Delay before the next attempt when the disk had no room."""
 
@@ -42,6 +47,7 @@ class Checkpoints:
         thread: waits for the disk.
         finished: called after each checkpoint, in the same job.
         damaged: called if damage keeps a checkpoint from beginning.
+        is_cold: returns whether applying waits for pages.
         on_halt: called with an error after which the node can't go on.
     """
 
@@ -53,6 +59,7 @@ class Checkpoints:
     _: KW_ONLY
     finished: Callable[[], None]
     damaged: Callable[[DataLossError], None]
+    is_cold: Callable[[], bool]
     on_halt: Callable[[BaseException], None]
 
     def __post_init__(self) -> None:
@@ -61,7 +68,8 @@ class Checkpoints:
         """The switch to another state. It waits for the checkpoint in progress, and no other one begins."""
         self._check_scheduled = False
         self._commands = 0
-        self._began_ns = self._durable_as_of_ns = self.clock.monotonic_ns()
+        self._began_ns = self._durable_as_of_ns = self._applied_ns = self.clock.monotonic_ns()
+        self._was_slow = False
         self.seconds = Histogram()
         """Durations of checkpoints, from the start until they are durable."""
 
@@ -70,6 +78,10 @@ class Checkpoints:
         """The longest time for which an applied entry can have been missing from the durable checkpoint. 0:
         none is missing."""
         return self.clock.monotonic_ns() - self._durable_as_of_ns if self.state.dirtied_bytes else 0
+
+    def is_slow(self) -> bool:
+        """Return whether the present checkpoint or the last one has taken long."""
+        return self._was_slow or (self.is_under_way and self.clock.monotonic_ns() - self._began_ns > SLOW_NS)
 
     def may_write(self) -> bool:
         """Return whether a transaction may begin. If so much has changed since the last checkpoint that more
@@ -82,6 +94,7 @@ class Checkpoints:
     def applied(self, commands: int) -> None:
         """Take note that this many more commands were applied."""
         self._commands += commands
+        self._applied_ns = self.clock.monotonic_ns()
         self.take_if_due()
 
     def take_if_due(self) -> None:
@@ -113,17 +126,30 @@ class Checkpoints:
         """
         if self.is_under_way or self._pending_switch is not None or self.queue.is_closed:
             return
-        try:
-            checkpoint = self.state.begin_checkpoint(self.machine.applied_index)
-        except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node, or is tried again
-            self._handle_begin_error(error)
-            return
         self.is_under_way = True
+        if self._was_slow or self.is_cold() or self.clock.monotonic_ns() - self._applied_ns > QUIET_NS:
+            self.queue.end_on_thread(self._begin, self._begun)
+        else:
+            self._begun(self._begin())
+
+    def _begin(self) -> Checkpoint | Exception:
+        try:
+            return self.state.begin_checkpoint(self.machine.applied_index)
+        except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node, or is tried again
+            return error
+
+    def _begun(self, checkpoint: Checkpoint | BaseException) -> None:
+        if isinstance(checkpoint, BaseException):
+            self.is_under_way = False
+            if self._pending_switch is not None:
+                self.queue.put(self._pending_switch)
+            self._handle_begin_error(checkpoint)
+            return
         self._began_ns = self.clock.monotonic_ns()
         self._commands = 0
         self._sync(checkpoint)
 
-    def _handle_begin_error(self, error: Exception) -> None:
+    def _handle_begin_error(self, error: BaseException) -> None:
         if isinstance(error, ResourceExhaustedError) or (is_shortage(error) and self.state.failure is None):
             # No reader slot is free, or the disk has no room for the buffered rows. The log keeps everything
             # until a later checkpoint.
@@ -150,7 +176,9 @@ class Checkpoints:
             return
         self.is_under_way = False
         self._durable_as_of_ns = self._began_ns
-        self.seconds.observe_ns(self.clock.monotonic_ns() - self._began_ns)
+        took_ns = self.clock.monotonic_ns() - self._began_ns
+        self.seconds.observe_ns(took_ns)
+        self._was_slow = took_ns > SLOW_NS
         if self._pending_switch is not None:
             self.queue.put(self._pending_switch)
         self.finished()

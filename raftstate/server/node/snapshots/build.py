@@ -9,7 +9,7 @@ from pathlib import Path
 
 from raftstate._util.logs import get_logger
 from raftstate._util.threads import GivenUpError
-from raftstate.errors import InvariantError, StorageError
+from raftstate.errors import InvariantError
 from raftstate.server.machine.verify import check_state
 from raftstate.server.node.environment import Done, PreparedState, Thread
 from raftstate.server.raft.types import SnapshotMetadata
@@ -52,19 +52,22 @@ def adopt(state: StateStore, generation: PreparedGeneration, thread: Executor) -
 class PreparedSnapshot:
     """A new generation of the state. Implements `environment.PreparedState` for the driver."""
 
-    def __init__(self, generation: PreparedGeneration) -> None:
+    def __init__(self, generation: PreparedGeneration, thread: Thread) -> None:
         self.generation = generation
+        self._thread = thread
         meta = generation.meta
         self.cluster_id = meta.cluster_id
         self.metadata = SnapshotMetadata(meta.conf_state, meta.index, meta.term)
 
     def discard(self) -> None:
-        """See `environment.PreparedState.discard`. Removing the files takes less than a second per GiB."""
-        if not self.generation.is_offered:
-            try:
-                self.generation.discard()
-            except StorageError as error:
+        """See `environment.PreparedState.discard`. A thread removes the files, in up to a second per GiB."""
+
+        def discarded(error: BaseException | None) -> None:
+            if error is not None:
                 log.warning("a discarded state is left over until the next start", error=str(error))
+
+        if not self.generation.is_offered:
+            self._thread.run(self.generation.discard, discarded)
 
 
 def generation_of(prepared: PreparedState) -> PreparedGeneration:
@@ -113,11 +116,10 @@ class StateBuild:
 
         def finish() -> PreparedState:
             generation = self._get_builder().finish(lambda tables: check_state(tables, self._pause))
-            prepared = PreparedSnapshot(generation)
             if self._is_discarded:
-                prepared.discard()
+                generation.discard()
             self._raise_if_discarded()
-            return prepared
+            return PreparedSnapshot(generation, self._thread)
 
         self._thread.run(finish, done)
 

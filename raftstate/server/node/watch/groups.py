@@ -28,6 +28,7 @@ from raftstate.server.node.watch.match import Intervals
 from raftstate.server.node.watch.pending import Group, PendingMemory, Stream, WatchLimits
 from raftstate.server.node.watch.scan import MatchedChange, Position, Slice, SliceLimits, read_slice
 from raftstate.server.node.watch.waiting import Later, Waiting, finder
+from raftstate.server.storage.waits import ColdError
 
 PROGRESS_NS = 5_000_000_000
 """A watch that asked for progress notes gets one after this long without an event."""
@@ -76,9 +77,9 @@ class Groups:
 
     # -- the tail
 
-    def read_new(self, tables: ReadTables, meta: Meta) -> bool:
+    def read_new(self, tables: ReadTables, meta: Meta, at_most: SliceLimits) -> bool:
         """Give a slice of new changes to the groups that are up to date. Return whether there are more."""
-        limits: SliceLimits | None = self.limits.on_loop
+        limits: SliceLimits | None = at_most
         while limits is not None:
             for group in self._later.take_due(self.tail[0]):
                 self._up_to_date.add(group.kind.start, group.kind.end, group)
@@ -150,14 +151,20 @@ class Groups:
         if start is None:
             return False
         groups = self._waiting.take(start, limits.changes, self.limits.groups)
-        self.give_old(groups, read_slice(tables, meta, start, self.tail, finder(groups), limits))
+        try:
+            self.give_old(groups, read_slice(tables, meta, start, self.tail, finder(groups), limits))
+        except ColdError:
+            for group in groups:
+                self.settle(group, groups)
+            raise
         return self._waiting.first_from(near) is not None
 
-    def take_far(self) -> tuple[Position, list[Group]] | None:
+    def take_far(self, *, also_near: bool) -> tuple[Position, list[Group]] | None:
         """Return where to read a slice of changes far before the tail, and for which groups: those that have
         waited the longest. The caller then calls `give_old`, or `settle` or `end` for each group. None: no
         group is that far behind."""
-        start = self._waiting.longest_before(self.tail[0] - self.limits.on_loop.changes)
+        before = self.tail[0] + 1 if also_near else self.tail[0] - self.limits.on_loop.changes
+        start = self._waiting.longest_before(before)
         if start is None:
             return None
         return start, self._waiting.take(start, self.limits.on_thread.changes, self.limits.groups)

@@ -9,12 +9,16 @@
 Watches that are behind get their changes from the history, one slice at a time. A slice serves all groups
 whose next change is in it, if their streams have room. Slices far before the tail are read on a thread.
 Slices near the tail are read on the event loop, because the tail would move on while a thread reads.
+
+While pages are cold (`storage.waits`), the thread reads the near slices, too. It also reads the new changes
+before each pass, so that the pass finds them and their previous values in memory.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from typing import Any
 
 from raftstate.errors import ClosedError, DataLossError, RaftstateError, ResourceExhaustedError
@@ -27,6 +31,7 @@ from raftstate.server.node.watch.pending import Group, PendingMemory, Stream, Wa
 from raftstate.server.node.watch.scan import Slice, read_slice
 from raftstate.server.node.watch.turns import Turns
 from raftstate.server.node.watch.waiting import finder
+from raftstate.server.storage.waits import ColdError, WaitBudget
 
 PASS_NS = 2_000_000
 """Shortest time between two passes. Under load, all transactions applied within it share a pass. After a
@@ -54,7 +59,7 @@ class WatchHub:
 
     def __init__(
         self,
-        read: Callable[[], AbstractContextManager[ReadTables]],
+        read: Callable[[WaitBudget | None], AbstractContextManager[ReadTables]],
         clock: Clock,
         on_thread: RunOnThread,
         confirm: Callable[[float], Awaitable[object]],
@@ -80,6 +85,7 @@ class WatchHub:
         self._is_pass_scheduled = False
         self._last_pass_ns = 0
         self._scanning = False
+        self._budget = WaitBudget()
         self._closed = False
 
     # -- what the node calls
@@ -100,7 +106,7 @@ class WatchHub:
         if self._closed:
             return
         try:
-            with self._read() as tables:
+            with self._read(None) as tables:
                 compacted = read_meta(tables).compacted_revision
         except RaftstateError as error:
             self.groups.end_all(error)
@@ -148,19 +154,29 @@ class WatchHub:
         else:
             self._pass_timer = self.clock.call_later(wait_ns / 1e9, self._pass)
 
-    def _pass(self) -> None:
+    def _pass(self, warm_changes: int = 0) -> None:
+        """`warm_changes`: how many changes from the tail on the thread has just read."""
         self._is_pass_scheduled, self._pass_timer = False, None
         if self._closed or not self.watch_count or self._withheld is not None:
             return
+        is_cold = warm_changes > 0
+        if not is_cold and self._budget.is_cold():
+            self._warm_tail()
+            return
         gap_ns, more = PASS_NS, False
+        limits = replace(self.limits.on_loop, changes=warm_changes) if is_cold else self.limits.on_loop
         try:
-            with self._read() as tables:
+            with self._read(None if is_cold else self._budget) as tables:
                 meta = read_meta(tables)
                 self.groups.see_compaction(meta.compacted_revision)
-                more = self.groups.read_new(tables, meta)
+                more = self.groups.read_new(tables, meta, limits)
                 if more:  # with pauses, the watches would fall behind a bulk writer
                     gap_ns = 0
-                more = self.groups.read_old(tables, meta) or more
+                if not is_cold:
+                    more = self.groups.read_old(tables, meta) or more
+        except ColdError:
+            is_cold = True
+            self._warm_tail()
         except ResourceExhaustedError:
             gap_ns, more = RETRY_NS, True
         except RaftstateError as error:
@@ -168,11 +184,28 @@ class WatchHub:
         self._last_pass_ns = self.clock.monotonic_ns()
         if more:
             self._schedule(gap_ns)
-        self._begin_scan()
+        self._begin_scan(also_near=is_cold)
 
-    def _begin_scan(self) -> None:
+    def _warm_tail(self) -> None:
+        """Read the next slice of new changes on the thread, and then make a pass."""
+        start = self.groups.tail
+        groups = [group for stream in self._streams for group in stream.up_to_date]
+
+        def job() -> int:
+            with self._read(self._budget) as tables:
+                meta = read_meta(tables)
+                return read_slice(tables, meta, start, None, finder(groups), self.limits.on_loop).changes
+
+        def warmed(changes: int | BaseException) -> None:
+            # After an error, the pass meets it again, and tells the watches.
+            self._pass(1 if isinstance(changes, BaseException) else max(1, changes))
+
+        self._is_pass_scheduled = True
+        self._on_thread(job, warmed)
+
+    def _begin_scan(self, *, also_near: bool) -> None:
         """Start reading a slice far before the tail, for the groups that have waited the longest."""
-        far = None if self._scanning or self._closed else self.groups.take_far()
+        far = None if self._scanning or self._closed else self.groups.take_far(also_near=also_near)
         if far is None:
             return
         start, groups = far
@@ -181,7 +214,7 @@ class WatchHub:
 
         def job() -> tuple[Slice[Group], int] | RaftstateError:
             try:
-                with self._read() as tables:
+                with self._read(None) as tables:
                     meta = read_meta(tables)
                     compacted = meta.compacted_revision
                     first = max(start, (compacted, 0))
@@ -259,7 +292,7 @@ class WatchHub:
     def begin(self, stream: Stream, spec: WatchSpec) -> None:
         """Begin a watch, or end it at once if that is not possible."""
         try:
-            with self._read() as tables:
+            with self._read(None) as tables:
                 meta = read_meta(tables)
         except RaftstateError as error:
             stream.end_watch(WatchEnd(spec.watch_id, error))

@@ -183,7 +183,9 @@ def _match_change(
         wanted_by = [each for each in matching if not each.kind.no_put]
     if not wanted_by:
         return None
-    with_previous = sum(each.kind.prev_kv for each in wanted_by)
+    with_previous = 0
+    for each in wanted_by:  # usually one, for which a generator takes three times as long
+        with_previous += each.kind.prev_kv
     plain = Held(_event(position[0], change, None)) if with_previous < len(wanted_by) else None
     full: Held | DataLossError | None = None
     if with_previous:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from time import monotonic
 
 import lmdb
 
@@ -34,6 +35,7 @@ from raftstate.server.storage.log.transactions import LogTransactions, LogWrite
 from raftstate.server.storage.log.unfinished import finish_commit
 from raftstate.server.storage.log.unverified import UnverifiedPart
 from raftstate.server.storage.log.window import LogWindow
+from raftstate.server.storage.waits import STEP_S, ColdError, WaitBudget
 
 WINDOW_BYTES = 64 << 20
 """The default for how much of the log's end is held in memory."""
@@ -56,6 +58,8 @@ class LogStore(LogTransactions):
         self._published = EMPTY
         self._published_hard_state = HardState()
         self._window = LogWindow(WINDOW_BYTES, next_index=1)
+        self.budget: WaitBudget | None = None
+        """If the event loop exceeds it, `entries` returns fewer entries, but at least one."""
 
     # -- opening and closing
 
@@ -212,7 +216,7 @@ class LogStore(LogTransactions):
             raise Unavailable(
                 f"entry {index} is not in the log; the last index is {self._published.last_index}"
             )
-        return self._read(index, index + 1, 0)[0].term
+        return self._read(index, index + 1, 0, self.budget)[0].term
 
     def entries(self, lo: int, hi: int, max_bytes: int) -> list[Entry]:
         """See `Storage.entries`.
@@ -232,18 +236,23 @@ class LogStore(LogTransactions):
         start = self._window.first_index
         if lo >= start:
             return limit_entries(self._window.slice(lo, hi), max_bytes)
-        found = self._read(lo, min(hi, start), max_bytes)
+        found = self._read(lo, min(hi, start), max_bytes, self.budget)
         if found[-1].index + 1 == start:
             found.extend(self._window.slice(start, hi))
         return limit_entries(found, max_bytes)
 
-    def stored(self, lo: int, hi: int, max_bytes: int) -> list[Entry]:
+    def is_cold(self, index: int) -> bool:
+        """Return whether reading this entry would probably wait for the disk."""
+        is_stored = self._published.boundary_index < index < self._window.first_index
+        return is_stored and self.budget is not None and self.budget.is_cold()
+
+    def stored(self, lo: int, hi: int, max_bytes: int, budget: WaitBudget | None = None) -> list[Entry]:
         """Return committed entries like `entries`, but read from disk. Any thread may call it.
 
         Raises:
             Compacted, Unavailable, Damaged, DataLossError, StorageError: as for `entries`.
         """
-        return self._read(lo, hi, max_bytes, record_damage=False)
+        return self._read(lo, hi, max_bytes, budget, on_loop=False)
 
     def note_damage(self, index: int) -> None:
         """Record that another thread has found this entry damaged, if the log still contains it."""
@@ -275,12 +284,15 @@ class LogStore(LogTransactions):
         self._published = write.meta
         self._published_hard_state = write.hard_state
 
-    def _read(self, lo: int, hi: int, max_bytes: int, *, record_damage: bool = True) -> list[Entry]:
+    def _read(
+        self, lo: int, hi: int, max_bytes: int, budget: WaitBudget | None, *, on_loop: bool = True
+    ) -> list[Entry]:
         """Return entries from disk, from `lo` on, as many as fit into `max_bytes`, but at least one."""
         found: list[Entry] = []
-        size = 0
+        size, began_s = 0, monotonic()
+        in_use = self._in_use if on_loop else self._in_long_use
         try:
-            with self._in_use, self._environment.begin(buffers=True) as txn, txn.cursor() as cursor:
+            with in_use, self._environment.begin(buffers=True) as txn, txn.cursor() as cursor:
                 # The disk may be ahead of the published data, so a gap there need not be damage.
                 meta = format.decode_meta(txn.get(META_KEY))
                 if lo <= meta.boundary_index:
@@ -293,17 +305,22 @@ class LogStore(LogTransactions):
                     try:
                         entry = format.decode_record(index, stored_record(cursor, index))
                     except Damaged:
-                        if record_damage:
+                        if on_loop:
                             self.note_damage(index)
                         raise
                     except DataLossError as error:
-                        if record_damage:
+                        if on_loop:
                             raise self.distrust(error) from error
                         raise
                     found.append(entry)
                     size += entry_bytes(entry)
+                    if budget is not None and monotonic() > began_s + STEP_S:
+                        budget.charge(began_s)
+                        began_s = monotonic()
                     if size > max_bytes:
                         break
+        except ColdError:
+            return found
         except lmdb.Error as error:
             raise read_failure(self._path, error) from error
         return found

@@ -70,6 +70,8 @@ class LogTransactions:
         self._environment = environment
         self._in_use = threading.Lock()
         """Held while another thread reads the environment, so that it is not replaced meanwhile."""
+        self._in_long_use = threading.Lock()
+        """The same for reads that may wait long for the disk. The event loop never takes it."""
         self._main = environment.open_db()
         self._data_file = data_file
         self._page_bytes = page_bytes
@@ -382,7 +384,7 @@ class LogTransactions:
             self._fail(failure)
             raise failure from error
         old, old_file = self._environment, self._data_file
-        with self._in_use:
+        with self._in_long_use, self._in_use:
             self._environment, self._data_file = copy.environment, copy.data_file
             old.close()
         os.close(old_file)

@@ -15,7 +15,7 @@ import mmap
 import os
 import struct
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -43,6 +43,8 @@ class PageTree:
         self._content = content
         self._page_bytes = page_bytes
         self._tree = tree
+        self.load_leaves: Callable[[Iterable[int]], None] = lambda _: None
+        """Called with the numbers of the leaves that a count is about to read."""
 
     @property
     def count(self) -> int:
@@ -112,6 +114,7 @@ class PageTree:
             return sum(
                 self._count_below(child, depth + 1, self._nodes(child, depth + 1)) for child in children
             )
+        self.load_leaves(self._child(page, node) for node in nodes)
         # A million rows have about 20,000 leaves, so each call saved in this loop saves some milliseconds.
         content, page_bytes, offset = self._content, self._page_bytes, page * self._page_bytes
         read_node, read_header, header_bytes = NODE.unpack_from, HEADER.unpack_from, HEADER.size

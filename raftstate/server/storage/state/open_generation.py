@@ -10,9 +10,10 @@ Any thread may begin or end a read. Never fork while one is open.
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from threading import Lock
 from types import TracebackType
 
@@ -34,10 +35,12 @@ from raftstate.server.storage.state.buffer import (
 )
 from raftstate.server.storage.state.checkpoint import Checkpoint, CheckpointRecord, Pin, lost_slot_error
 from raftstate.server.storage.state.generation import Generation
+from raftstate.server.storage.state.large_values import LARGE_BYTES, value_offset
 from raftstate.server.storage.state.read_ahead import read_ahead
 from raftstate.server.storage.state.start import create_environment, open_environment, open_tables
 from raftstate.server.storage.state.transactions import Rows, WritableRows, lmdb_errors, lmdb_failure
 from raftstate.server.storage.state.write_back import PIECE_BYTES
+from raftstate.server.storage.waits import WaitBudget, major_faults
 
 FLUSH_BYTES_MAX = 4 << 20
 """A commit flushes the buffers if that writes more pages than this. In a large index each row has a page of
@@ -55,9 +58,21 @@ class _CommittedRows(Rows):
     __slots__ = ()
 
     def count_between(self, source: OpenGeneration, table: Table, start: bytes, end: bytes | None) -> int:
+        faults = major_faults()
+
+        def load(pages: Iterable[int]) -> None:
+            # A page fault in Python's own map holds the GIL, and so stops the event loop. A read does not.
+            if major_faults() != faults:
+                with disk_errors("counting rows", source.path):
+                    for page in pages:
+                        os.pread(source._data_fd, 1, page * source.page_bytes)
+
         record = self._record(table)
         with mapped(source.generation.data_file) as content:
-            return table_tree(content, source.page_bytes, table, record).count_between(start, end)
+            content.madvise(mmap.MADV_RANDOM)  # otherwise one fault may wait for megabytes
+            tree = table_tree(content, source.page_bytes, table, record)
+            tree.load_leaves = load
+            return tree.count_between(start, end)
 
 
 class ReadTransaction(BufferedReads[_CommittedRows]):
@@ -70,9 +85,14 @@ class ReadTransaction(BufferedReads[_CommittedRows]):
     __slots__ = ("_source", "_transaction")
 
     def __init__(
-        self, source: OpenGeneration, transaction: lmdb.Transaction[bytes], buffers: Buffers
+        self,
+        source: OpenGeneration,
+        transaction: lmdb.Transaction[bytes],
+        buffers: Buffers,
+        budget: WaitBudget | None,
     ) -> None:
-        super().__init__(_CommittedRows(transaction, source.handles, source.path), buffers)
+        stored = _CommittedRows(transaction, source.handles, source.path, budget, source._value_offset)
+        super().__init__(stored, buffers)
         self._transaction = transaction
         self._source: OpenGeneration | None = source
 
@@ -120,9 +140,14 @@ class WriteTransaction(BufferedWrites[WritableRows]):
     __slots__ = ("_target", "_transaction")
 
     def __init__(
-        self, target: OpenGeneration, transaction: lmdb.Transaction[bytes], buffers: Buffers
+        self,
+        target: OpenGeneration,
+        transaction: lmdb.Transaction[bytes],
+        buffers: Buffers,
+        budget: WaitBudget | None,
     ) -> None:
-        super().__init__(WritableRows(transaction, target.handles, target.path), buffers)
+        stored = WritableRows(transaction, target.handles, target.path, budget, target._value_offset)
+        super().__init__(stored, buffers)
         self._transaction = transaction
         self._target = target
 
@@ -194,6 +219,10 @@ class OpenGeneration:
         self.handles = open_tables(environment)
         self._data_fd = os.open(generation.data_file, os.O_RDONLY | os.O_CLOEXEC)
         self.page_bytes = environment.stat()["psize"]
+        self._value_offset = 0
+        """See `Rows`."""
+        self._is_examined = False
+        """Whether a transaction has looked for large values."""
         self._pin: Pin | None = None
         self._checkpoint: Checkpoint | None = None
         self._writing = False
@@ -282,7 +311,7 @@ class OpenGeneration:
         with disk_errors("looking at the state's size", self.path):
             return os.fstat(self._data_fd).st_size
 
-    def read(self) -> ReadTransaction:
+    def read(self, budget: WaitBudget | None = None) -> ReadTransaction:
         """Begin to read the last commit.
 
         Raises:
@@ -296,12 +325,14 @@ class OpenGeneration:
         version = self._version  # before the transaction begins: see `BufferVersion`
         try:
             transaction = self.environment.begin()
+            if not self._is_examined and self._pin is not None:  # a generation without one is being built
+                self._look_for_large_values(transaction)
         except lmdb.Error as error:
             self._reader_left()
             raise lmdb_failure("beginning to read", self.path, error) from error
-        return ReadTransaction(self, transaction, version.at(transaction.id()))
+        return ReadTransaction(self, transaction, version.at(transaction.id()), budget)
 
-    def write(self) -> WriteTransaction:
+    def write(self, budget: WaitBudget | None = None) -> WriteTransaction:
         """See `StateStore.write`."""
         self._require_open()
         if self._writing:
@@ -312,7 +343,7 @@ class OpenGeneration:
         except lmdb.Error as error:
             raise self._write_failure("beginning to write", error, 0) from error
         self._writing = True
-        return WriteTransaction(self, transaction, self._version.buffers)
+        return WriteTransaction(self, transaction, self._version.buffers, budget)
 
     def begin_checkpoint(self, applied_index: int) -> Checkpoint:
         """See `StateStore.begin_checkpoint`."""
@@ -388,6 +419,13 @@ class OpenGeneration:
         os.close(self._data_fd)
         return True
 
+    def _look_for_large_values(self, transaction: lmdb.Transaction[bytes]) -> None:
+        self._is_examined = True
+        if not self._value_offset:
+            pages = transaction.stat(self.handles[Table.CHANGES])["overflow_pages"]
+            if pages * self.page_bytes > LARGE_BYTES:
+                self._value_offset = value_offset(transaction)
+
     def _reader_left(self) -> None:
         with self._lock:
             self._readers -= 1
@@ -432,6 +470,8 @@ class OpenGeneration:
     def _commit(self, transaction: lmdb.Transaction[bytes], written_bytes: int) -> None:
         try:
             self._require_protection()
+            if written_bytes > LARGE_BYTES:
+                self._look_for_large_values(transaction)
             began_ns = time.perf_counter_ns()
             transaction.commit()
             self.commit_seconds.observe_ns(time.perf_counter_ns() - began_ns)

@@ -49,6 +49,7 @@ from raftstate.server.storage.state.start import (
     mark_clean_stop,
     prepare_for_opening,
 )
+from raftstate.server.storage.waits import WaitBudget
 
 T = TypeVar("T")
 
@@ -201,8 +202,8 @@ class StateStore:
         """Return the size of the data file, free pages included."""
         return self._opened.size_bytes()
 
-    def read(self) -> ReadTransaction:
-        """Begin to read the last commit.
+    def read(self, budget: WaitBudget | None = None) -> ReadTransaction:
+        """Begin to read the last commit. With a `budget`, reads on the event loop may raise `ColdError`.
 
         Use it as a context manager, and end it soon: it keeps pages from being reused, and a replaced
         generation from being removed.
@@ -212,7 +213,7 @@ class StateStore:
             StorageError: LMDB failed.
             ClosedError: the store is closed.
         """
-        return self._call_on_open_generation(OpenGeneration.read)
+        return self._call_on_open_generation(lambda opened: opened.read(budget))
 
     def _call_on_open_generation(self, call: Callable[[OpenGeneration], T]) -> T:
         """Call a function with the open generation. Any thread may do so, even while another generation is
@@ -226,9 +227,9 @@ class StateStore:
                 if opened is self._opened:
                     raise
 
-    def write(self) -> WriteTransaction:
+    def write(self, budget: WaitBudget | None = None) -> WriteTransaction:
         """Begin a write transaction. As a context manager, it commits at the end, or aborts if the body
-        raises.
+        raises. With a `budget`, its methods and its end may raise `ColdError` on the event loop.
 
         Raises:
             StorageError: the state has stopped (`failure`), or LMDB failed. The end of the context raises if
@@ -237,7 +238,7 @@ class StateStore:
             InvariantError: another write transaction is open.
             ClosedError: the store is closed.
         """
-        return self._opened.write()
+        return self._opened.write(budget)
 
     def begin_checkpoint(self, applied_index: int) -> Checkpoint:
         """Begin a checkpoint of all commits (steps 1 and 2).

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain
 from pathlib import Path
+from time import monotonic
 
 import lmdb
 
@@ -24,9 +25,12 @@ from raftstate.errors import (
     ResourceExhaustedError,
     StorageError,
 )
+from raftstate.server.machine.rows.hot_rows import META_KEY
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.storage.files import disk_failure
 from raftstate.server.storage.space import pages_bytes
+from raftstate.server.storage.state.large_values import LARGE_BYTES, FoundValue
+from raftstate.server.storage.waits import STEP_S, WaitBudget
 
 Handles = dict[Table, "lmdb._Database"]
 
@@ -35,6 +39,12 @@ COMMIT_PAGES = 6
 pages of the free list.
 """
 
+_CHANGES = Table.CHANGES
+_FIRST_LOOKS, _SKIPPED_ROWS = 3, 15
+"""Reading the clock at each row would cost several percent. So a transaction skips some rows between two
+looks, once its first rows, or those after a page fault, were quick."""
+_PUT_ROWS = 64
+"""Rows that are inserted between two looks at the budget. Most of their pages were read just before."""
 _TABLE_SLOTS = max(Table) + 1
 _FREED_PER_PAGE = 256
 """Page numbers per page of the free list: 512 fit, but a page may be half full."""
@@ -93,15 +103,61 @@ def lmdb_errors(doing: str, path: Path) -> Iterator[None]:
 
 
 class Rows:
-    """The common part of read and write transactions (`ReadTables`). It ends with its transaction."""
+    """The common part of read and write transactions (`ReadTables`). It ends with its transaction.
 
-    __slots__ = ("_get", "_handles", "_path", "_transaction")
+    Args:
+        budget: with one, reading or writing a row on the event loop may raise `ColdError`. Reading the
+            metadata never does.
+        value_offset: see `large_values`; 0: the state has no large values.
+    """
 
-    def __init__(self, transaction: lmdb.Transaction[bytes], handles: Handles, path: Path) -> None:
+    __slots__ = (
+        "_budget",
+        "_changes",
+        "_due_s",
+        "_get",
+        "_handles",
+        "_looks",
+        "_path",
+        "_skip",
+        "_transaction",
+        "_value_offset",
+    )
+
+    def __init__(
+        self,
+        transaction: lmdb.Transaction[bytes],
+        handles: Handles,
+        path: Path,
+        budget: WaitBudget | None = None,
+        value_offset: int = 0,
+    ) -> None:
         self._transaction = transaction
         self._get = transaction.get
         self._handles = handles
         self._path = path
+        self._budget = budget
+        self._due_s = monotonic() + STEP_S
+        self._looks = self._skip = 0
+        self._value_offset = 0 if budget is None else value_offset
+        self._changes: tuple[lmdb.Cursor[bytes], FoundValue] | None = None
+
+    def _look(self) -> int:
+        """Charge the budget if that is due. Return how many rows to skip before the next look."""
+        if self._budget is not None and (now_s := monotonic()) > self._due_s:
+            began_s, self._due_s = self._due_s - STEP_S, now_s + STEP_S
+            if self._budget.charge(began_s):
+                self._looks = 0
+        self._looks += 1
+        return 0 if self._looks < _FIRST_LOOKS else _SKIPPED_ROWS
+
+    def _open_changes(self) -> tuple[lmdb.Cursor[bytes], FoundValue]:
+        cursor = self._transaction.cursor(self._handles[_CHANGES])
+        return cursor, FoundValue.from_address(id(cursor) + self._value_offset)
+
+    def _require_warm(self, value: FoundValue) -> None:
+        if self._budget is not None and value.is_cold():
+            self._budget.exhaust()
 
     def get(self, table: Table, key: bytes) -> bytes | None:
         """Return the value under `key`, or None.
@@ -111,9 +167,22 @@ class Rows:
             StorageError: LMDB can't read it, or the transaction has ended.
         """
         try:
-            return self._get(key, None, self._handles[table])
+            if self._value_offset and table is _CHANGES:
+                cursor, value = self._changes = self._changes or self._open_changes()
+                row = None
+                if cursor.set_key(key):
+                    if value.size_bytes > LARGE_BYTES:
+                        self._require_warm(value)
+                    row = cursor.value()
+            else:
+                row = self._get(key, None, self._handles[table])
         except lmdb.Error as error:
             raise lmdb_failure("reading a row", self._path, error) from error
+        if self._skip:
+            self._skip -= 1
+        elif key != META_KEY:
+            self._skip = self._look()
+        return row
 
     def scan(
         self, table: Table, start: bytes = b"", end: bytes | None = None
@@ -126,10 +195,25 @@ class Rows:
         """
         try:
             cursor = self._transaction.cursor(self._handles[table])
-            if cursor.set_range(start):
+            is_found = cursor.set_range(start)
+            self._skip = self._skip - 1 if self._skip else self._look()
+            if not is_found:
+                return
+            skip = self._skip
+            if self._value_offset and table is _CHANGES:
+                value, read_value = FoundValue.from_address(id(cursor) + self._value_offset), cursor.value
+                for key in cursor.iternext(keys=True, values=False):
+                    if end is not None and key >= end:
+                        return
+                    if value.size_bytes > LARGE_BYTES:
+                        self._require_warm(value)
+                    skip = skip - 1 if skip else self._look()
+                    yield key, read_value()
+            else:
                 for row in cursor.iternext():
                     if end is not None and row[0] >= end:
                         return
+                    skip = skip - 1 if skip else self._look()
                     yield row
         except lmdb.Error as error:
             raise lmdb_failure("scanning a table", self._path, error) from error
@@ -159,8 +243,15 @@ class WritableRows(Rows):
 
     __slots__ = ("_bytes_put", "_rows_touched")
 
-    def __init__(self, transaction: lmdb.Transaction[bytes], handles: Handles, path: Path) -> None:
-        super().__init__(transaction, handles, path)
+    def __init__(
+        self,
+        transaction: lmdb.Transaction[bytes],
+        handles: Handles,
+        path: Path,
+        budget: WaitBudget | None = None,
+        value_offset: int = 0,
+    ) -> None:
+        super().__init__(transaction, handles, path, budget, value_offset)
         self._rows_touched = [0] * _TABLE_SLOTS
         self._bytes_put = [0] * _TABLE_SLOTS
 
@@ -176,6 +267,7 @@ class WritableRows(Rows):
             self._transaction.put(key, value, db=self._handles[table])
         except lmdb.Error as error:
             raise lmdb_failure("writing a row", self._path, error) from error
+        self._skip = self._skip - 1 if self._skip else self._look()
 
     def put_many(self, table: Table, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
         """Insert or replace rows in ascending key order. `append`: every key is greater than all keys in the
@@ -189,7 +281,10 @@ class WritableRows(Rows):
         self._bytes_put[table] += sum(map(len, chain.from_iterable(rows)))
         try:
             with self._transaction.cursor(self._handles[table]) as cursor:
-                _, added = cursor.putmulti(rows, append=append)
+                added, step = 0, len(rows) + 1 if append else _PUT_ROWS
+                for at in range(0, len(rows), step):
+                    added += cursor.putmulti(rows[at : at + step], append=append)[1]
+                    self._look()
         except lmdb.Error as error:
             raise lmdb_failure("writing rows", self._path, error) from error
         if added != len(rows):
@@ -210,6 +305,7 @@ class WritableRows(Rows):
                 for key in keys:
                     if find(key):
                         delete()
+                    self._skip = self._skip - 1 if self._skip else self._look()
         except lmdb.Error as error:
             raise lmdb_failure("deleting rows", self._path, error) from error
 
@@ -223,6 +319,7 @@ class WritableRows(Rows):
             found = self._transaction.delete(key, db=self._handles[table])
         except lmdb.Error as error:
             raise lmdb_failure("deleting a row", self._path, error) from error
+        self._skip = self._skip - 1 if self._skip else self._look()
         if found:
             self._rows_touched[table] += 2  # a page that gets too empty is merged with its neighbour
         return found

@@ -44,7 +44,8 @@ class CheckpointRig:
         self.dirtied_bytes = 0
         self.finished = 0
         self.halts: list[BaseException] = []
-        self.queue = StateQueue(HeldThread())
+        self.apply_thread = HeldThread()
+        self.queue = StateQueue(self.apply_thread)
         self.checkpoints = Checkpoints(
             cast(Any, SimpleNamespace(applied_index=1)),
             cast(Any, self),
@@ -53,6 +54,7 @@ class CheckpointRig:
             self.disk,
             finished=lambda: None,
             damaged=self.halts.append,
+            is_cold=lambda: False,
             on_halt=self.halts.append,
         )
 
@@ -109,6 +111,7 @@ def test_a_checkpoint_follows_although_nothing_more_is_applied() -> None:
     rig.dirtied_bytes = 1
     rig.checkpoints.applied(1)
     rig.time.step()
+    rig.apply_thread.finish()  # the disk may hang, so the event loop writes nothing
     rig.disk.finish()
     assert (rig.finished, rig.time.now_ns) == (1, 2 * CHECKPOINT_NS)
 

@@ -90,7 +90,7 @@ async def test_the_floors_apply_from_the_start_and_end_by_themselves(node: Watch
     with pytest.raises(ResourceExhaustedError, match="only reads go on"):
         await node.delete(b"a")
     async with reader(node, ReadConsistency.LINEARIZABLE) as state:
-        assert state.get(b"a") is None
+        assert await state.get(b"a") is None
     # The only voter stays leader: it must take deletions once there is some room.
     assert node.driver.health.may_lead
     node.free_bytes = 90 * MB
@@ -162,7 +162,7 @@ async def test_without_a_free_reader_slot_reads_fail_but_writes_and_the_node_go_
     await node.put(b"b", b"1")
     readers.clear()
     async with reader(node, ReadConsistency.LOCAL) as state:
-        assert state.get(b"b") is not None
+        assert await state.get(b"b") is not None
 
 
 @pytest.mark.case(55)

@@ -87,12 +87,12 @@ async def test_slices_grow_while_they_are_quick_and_shrink_when_they_are_not(rig
     sweep = rig.applier._sweep
     sizes = []
     for took_ns in [SLICE_NS // 4, SLICE_NS // 4, SLICE_NS * 2, SLICE_NS - 1, *[SLICE_NS * 2] * 12]:
-        sweep._set_pace(sweep._changes, took_ns)
+        sweep._set_pace(sweep._changes, took_ns, SLICE_NS)
         sizes.append(sweep._changes)
     start = CHANGES
     assert sizes[:4] == [2 * start, 4 * start, 2 * start, 2 * start]
     assert sizes[-1] == 1
-    sweep._set_pace(0, 1)
+    sweep._set_pace(0, 1, SLICE_NS)
     assert sweep._changes == 1  # a slice with few changes does not show how long a full one takes
 
 

@@ -94,7 +94,7 @@ class WatchRig:
         return Watches(self.hub)
 
     @contextmanager
-    def _read(self) -> Iterator[ReadTables]:
+    def _read(self, budget: object) -> Iterator[ReadTables]:
         if self.read_failure is not None:
             raise self.read_failure
         self.reads += 1
