@@ -182,6 +182,13 @@ TITLES: dict[int, str] = {
     150: "watches leave a node whose disk hangs",
     151: "a long apply on all nodes sends no client away",
     152: "a paused process doesn't blame its disk",
+    # Cold pages
+    153: "the event loop leaves reads of cold pages to threads",
+    154: "a busy CPU is not taken for a cold disk",
+    155: "leases end although a thread applies entries at every tick",
+    156: "a watch that meets cold pages misses no change",
+    157: "the event loop reads few old entries of a cold log at once",
+    158: "the event loop never reads a large value from the disk",
     # Lag
     136: "a real node that is cut off serves no bounded read that is older than it says",
 }
