@@ -377,6 +377,11 @@ BEHIND = NodeStatus(
 GONE = NodeStatus(endpoint="127.0.0.1:7003", error="connection [to] n3 refused")
 
 
+def test_status_names_a_slow_disk(run: Run, client: FakeClient) -> None:
+    client.nodes = [msgspec.structs.replace(BEHIND, disk="slow", disk_wait_ms=640)]
+    assert run("status").out.decode().splitlines()[-1] == "n2's disk is slow: a write takes 640 ms or more"
+
+
 def test_status_shows_all_nodes_including_unreachable_ones(run: Run, client: FakeClient) -> None:
     client.nodes = [LEADER, BEHIND, GONE]
     code, out, _ = run("status", "--url", "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")

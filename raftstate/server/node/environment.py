@@ -183,7 +183,7 @@ class ApplyTime(NamedTuple):
 
 
 class StateSync(NamedTuple):
-    """The sync of a checkpoint that runs now. `since_ns` is None if none does."""
+    """The flush or sync of a checkpoint that runs on a thread now. `since_ns` is None if none does."""
 
     since_ns: int | None
     size_bytes: int

@@ -75,6 +75,7 @@ class Pace:
         heartbeat_ns = driver.timing.heartbeat_ms * 1_000_000
         self._behind = _Delay(max(STUCK_NS, 4 * heartbeat_ns))
         self._unapplied = _Delay(max(APPLY_STALL_NS, 2 * heartbeat_ns))
+        self._is_far_behind = False
         self.is_apply_stalled = False
         """See `APPLY_STALL_NS`."""
         self.why_stuck = ""
@@ -112,6 +113,8 @@ class Pace:
         if self.is_apply_stalled:
             return report.applied_index > self._driver.applied_index
         has_more = self._raft.tracker.progress[peer].match >= self._raft.raft_log.unstable.offset
+        if self._is_far_behind and self._driver.disk.verdict == "hung":
+            return has_more  # however long the peer's last writes took, they have ended
         return has_more and FASTER_FACTOR * report.log_write_ns < log_stalled_ns
 
     def tick(self) -> None:
@@ -123,10 +126,8 @@ class Pace:
         self.is_apply_stalled = unapplied_ns > self._unapplied.limit_ns
         target = self._applied_elsewhere if self._can_be_stuck() else 0
         limit_ns = self._behind.limit_ns // 2 if self.why_stuck else self._behind.limit_ns
-        if (
-            self._behind.measure_ns(now_ns, target, applied) > limit_ns
-            and self._raft.state is not Role.LEADER
-        ):
+        self._is_far_behind = self._behind.measure_ns(now_ns, target, applied) > limit_ns
+        if self._is_far_behind and self._raft.state is not Role.LEADER:
             self._send_clients_away()
         elif self.why_stuck:
             log.info("caught up with the other nodes")

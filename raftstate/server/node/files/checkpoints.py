@@ -129,6 +129,7 @@ class Checkpoints:
             return
         self.is_under_way = True
         if self._was_slow or self.is_cold() or self.clock.monotonic_ns() - self._applied_ns > QUIET_NS:
+            self.state_sync = self.state_sync._replace(since_ns=self.clock.monotonic_ns())
             self.queue.end_on_thread(self._begin, self._begun)
         else:
             self._begun(self._begin())
@@ -142,6 +143,7 @@ class Checkpoints:
     def _begun(self, checkpoint: Checkpoint | BaseException) -> None:
         if isinstance(checkpoint, BaseException):
             self.is_under_way = False
+            self.state_sync = self.state_sync._replace(since_ns=None)
             if self._pending_switch is not None:
                 self.queue.put(self._pending_switch)
             self._handle_begin_error(checkpoint)

@@ -191,3 +191,16 @@ def test_a_new_client_writes_although_each_write_takes_seconds() -> None:
             assert await new.put("k", b"", timeout=30)
 
     play(1, act)
+
+
+@pytest.mark.gate
+def test_a_leader_hands_over_if_all_disks_hung_and_only_its_own_stays_so() -> None:
+    cluster, leader, others = started()
+    for node in cluster.nodes.values():
+        node.log_throttle.set(HUNG)
+    cluster.put(leader.id, "k")
+    cluster.run_for(15)
+    for node in others:
+        node.log_throttle.set(0)
+    cluster.run_for(7)
+    assert cluster.leader() in others
