@@ -15,7 +15,10 @@ if the disk is very slow, or hangs at that moment:
   rows, up to 16 cold ones of at most 64 KiB each may be read unnoticed, or 64 written.
 - A commit of the state, which reads LMDB's free list and writes to the page cache. Commits move to a thread
   only once pages are cold or a checkpoint is slow.
-- One entry of the log at a time, if the core needs an old term, or applies entries that have left memory.
+- The start of any transaction, if the file system is frozen or its journal hangs. LMDB then waits to write to
+  its mapped lock file, and py-lmdb holds the GIL while it begins a read. The node looks paused to the others.
+- One entry of the log at a time, if the core needs an old term, applies entries that have left memory, or
+  first meets a cold one for a follower.
 - Rows that are read often or were just written: the metadata, the notes of backups for the metrics, and the
   leases and sessions of a state that is adopted.
 - `stat`, `statvfs` and the listing of the data directory. A local file system answers them from memory.

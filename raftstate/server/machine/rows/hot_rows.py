@@ -20,6 +20,7 @@ Checksums and numbers are as in `layout`, which has the other tables.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from itertools import accumulate, pairwise
 from struct import Struct
 from typing import NamedTuple
@@ -212,6 +213,11 @@ def read_meta(tables: ReadTables) -> Meta:
     row = tables.get(Table.HOT, META_KEY)
     if row is None:
         raise DataLossError("the state holds no meta row: it was never bootstrapped, or has lost it")
+    return _decode_meta(row)
+
+
+@lru_cache(maxsize=1)  # all reads between two writes see the same bytes
+def _decode_meta(row: bytes) -> Meta:
     return _meta_decoder.decode(unseal(Table.HOT, META_KEY, row))
 
 
