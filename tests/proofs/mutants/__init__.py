@@ -18,6 +18,7 @@ from tests.proofs.mutants import (
     models,
     overload,
     short_ways,
+    slow_disks,
     steps,
     typed_jobs,
 )
@@ -36,6 +37,7 @@ MUTANTS: tuple[Mutant, ...] = tuple(
             *first_start.MUTANTS,
             *models.MUTANTS,
             *short_ways.MUTANTS,
+            *slow_disks.MUTANTS,
             *overload.MUTANTS,
             *steps.MUTANTS,
             *typed_jobs.MUTANTS,

@@ -23,7 +23,7 @@ from raftstate.server.node.peers.messages import (
     ReplaceMember,
     ReplaceRequest,
 )
-from raftstate.server.raft.types import ConfState, Message, MessageType
+from raftstate.server.raft.types import ConfChange, ConfChangeType, ConfState, Message, MessageType
 from tests.server.node.members.rig import agree, follower_of, write
 from tests.support.seeds import seeds
 
@@ -164,7 +164,8 @@ def test_a_leader_that_removed_itself_may_still_get_reports_of_its_log_writes(se
     leader = cluster.elect()
     cluster.run_for(0.2)
     leader.disk_delay_ms = 10
-    cluster.change(leader.id, RemoveMembers([f"n{leader.id}"]))
+    # A leader may inherit such an entry from an earlier release.
+    leader.driver.raw.propose_conf_change(ConfChange(ConfChangeType.REMOVE_NODE, leader.id))
     for number in range(60):
         cluster.put(leader.id, f"k{number}")
         cluster.run_for(0.001)
@@ -469,7 +470,7 @@ def test_a_leader_hands_over_while_a_removal_waits_to_be_applied() -> None:
     leaving = next(id for id in cluster.ids if id != leader.id)
     leader.state_is_full = True  # entries are committed but not applied
     cluster.change(leader.id, RemoveMembers([f"n{leaving}"]))
-    cluster.run_until(lambda: leaving not in leader.driver.raw.raft.tracker.progress)
+    cluster.run_until(lambda: leaving not in leader.driver.raw.raft.tracker.voter_nodes())
     assert leaving in leader.driver.applied.conf_state.voters
     leader.driver.health.limit("disk", "full", may_lead=False)
     other = next(id for id in cluster.ids if id not in (leader.id, leaving))
