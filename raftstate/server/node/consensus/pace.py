@@ -117,8 +117,8 @@ class Pace:
             return has_more  # however long the peer's last writes took, they have ended
         return has_more and FASTER_FACTOR * report.log_write_ns < log_stalled_ns
 
-    def tick(self) -> None:
-        """Judge this node."""
+    def judge(self) -> None:
+        """Compare this node with the others: at each tick, and after a snapshot."""
         driver, raft_log = self._driver, self._raft.raft_log
         now_ns, applied = driver.ticked_ns, driver.applied_index
         applicable = min(self._applied_elsewhere, raft_log.committed, raft_log.unstable.offset - 1)
@@ -161,8 +161,10 @@ class Pace:
             return "it catches up from a snapshot; wait for that"
         if driver.disk.verdict == "slow":
             return "its disk is slow"
-        if not driver.health.may_lead:
+        if driver.health.limits.keys() - {STUCK}:
             return "see its other alarms"
         if self.is_apply_stalled:
             return "applying takes long; check its processor and memory"
+        if driver.committed_index > driver.applied_index:
+            return "it catches up from the log; wait for that"
         return "it still waits for entries; if that lasts, check its connection to the leader"

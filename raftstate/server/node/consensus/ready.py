@@ -198,6 +198,7 @@ class ReadyWork:
         if (before.conf_state, before.members) != (now.conf_state, now.members):
             self._membership_changed()
         driver.reads.applied(index)
+        driver.pace.judge()
         driver.schedule_turn()
 
     # -- the state

@@ -68,9 +68,9 @@ class Checkpoints:
         """The switch to another state. It waits for the checkpoint in progress, and no other one begins."""
         self._check_scheduled = False
         self._commands = 0
-        self.state_sync = StateSync(None, 0, 0)
         self._began_ns = self._durable_as_of_ns = self._applied_ns = self.clock.monotonic_ns()
         self._was_slow = False
+        self.state_sync = StateSync(None, 0, 0)
         self.seconds = Histogram()
         """Durations of checkpoints, from the start until they are durable."""
 
