@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from chaos.sim.world.throttle import HUNG
 
 from chaos.sim.run.simulation import Simulation
 from chaos.sim.world.cluster import SimCluster, SimNode, was_applied
+from chaos.sim.world.throttle import HUNG
 from raftstate.admin.doctor.cluster import check_reads
 from raftstate.client import AsyncClient
 from raftstate.server.metrics import probes
