@@ -111,6 +111,7 @@ def test_a_checkpoint_follows_although_nothing_more_is_applied() -> None:
     rig.dirtied_bytes = 1
     rig.checkpoints.applied(1)
     rig.time.step()
+    assert rig.checkpoints.state_sync.since_ns == rig.time.now_ns
     rig.apply_thread.finish()  # the disk may hang, so the event loop writes nothing
     rig.disk.finish()
     assert (rig.finished, rig.time.now_ns) == (1, 2 * CHECKPOINT_NS)
