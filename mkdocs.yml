@@ -74,6 +74,7 @@ nav:
       - integrations/pytest.md
   - Operations:
       - operations/cluster.md
+      - operations/disks.md
       - operations/distance.md
       - operations/docker.md
       - operations/kubernetes.md

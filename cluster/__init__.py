@@ -5,6 +5,7 @@
     toxiproxy       finds a Toxiproxy server, or starts ours
     proxy_server    ours: the part of Toxiproxy that is needed here
     power, shifted  a disk whose power can be cut, and a node whose time of day can jump
+    disks           makes the disk of a running node slow, hung or cold
     docker          nodes in containers, by docker compose
     image           makes the image that they run
     exercise        what `make docker` does: faults under load, and a look at what was acknowledged

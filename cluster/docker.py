@@ -163,6 +163,17 @@ class DockerNodes:
             "containers share the machine's clock; only a local node's clock can be shifted"
         )
 
+    def delay_syncs(self, name: str, seconds: float) -> None:
+        """Raise FailedPreconditionError: containers don't support this."""
+        raise FailedPreconditionError("only the syncs of local nodes can be delayed")
+
+    def chill_disk(self, name: str, reads_per_s: int) -> None:
+        """Raise FailedPreconditionError: containers don't support this."""
+        raise FailedPreconditionError("only the disks of local nodes can be made cold")
+
+    def heal_disks(self) -> None:
+        """Do nothing, because the disks of containers get no faults."""
+
     def cut_power(self) -> None:
         """Raise FailedPreconditionError: containers don't support this."""
         raise FailedPreconditionError(

@@ -88,6 +88,18 @@ class Cluster(Protocol):
         """Cut the power of all nodes and their disks at the same moment, and start them again."""
         ...
 
+    def delay_syncs(self, name: str, seconds: float) -> None:
+        """Delay each sync of a running node."""
+        ...
+
+    def chill_disk(self, name: str, reads_per_s: int) -> None:
+        """Drop the state of a running node from the page cache, and limit the reads of its disk."""
+        ...
+
+    def heal_disks(self) -> None:
+        """Undo all delays and limits of disks. Syncs that wait go on at once."""
+        ...
+
     def logs(self, name: str) -> str:
         """Return the output of a node."""
         ...

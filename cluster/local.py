@@ -6,6 +6,7 @@ If the folder already has a cluster, it is resumed, as with `raftstate dev`.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import sys
@@ -13,12 +14,14 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from cluster.disks import cold_reads, delayed_syncs
 from cluster.interface import Link
 from cluster.power import PowerCutDisk
 from cluster.shifted import shift
 from cluster.toxiproxy import Proxies
 from raftstate._connect import connect
 from raftstate._util.permissions import make_folder
+from raftstate.config.folder import keep_settings
 from raftstate.config.sources import load_settings
 from raftstate.errors import FailedPreconditionError, IndefiniteError
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster, free_ports
@@ -41,8 +44,10 @@ class LocalServices:
         port: the first node's port. The others follow it. 0: use free ports; None: keep the existing ports,
             or use 7001 and up.
         command: runs a node until it is upgraded.
-        power: whether its power can be cut. Then all data are on a separate disk, if this user can mount one.
+        power: whether its power can be cut, and its reads limited. Then all data are on a separate disk, if
+            this user can mount one.
         clocks: whether clocks can be shifted.
+        streams: whether `command` knows the setting `listen_streams`. If not, a node gets it at its upgrade.
     """
 
     def __init__(
@@ -54,10 +59,12 @@ class LocalServices:
         command: Sequence[str] = SERVE_COMMAND,
         power: bool = False,
         clocks: bool = False,
+        streams: bool = True,
     ) -> None:
         self._shifts = clocks
         command = SHIFTED_COMMAND if clocks else command
         self._opened = ExitStack()
+        self._disk_faults = ExitStack()
         self._disk: PowerCutDisk | None = None
         if power and os.geteuid() == 0:
             make_folder(folder)
@@ -67,6 +74,11 @@ class LocalServices:
         self._command = command
         self._upgraded: set[str] = set()
         self._proxies: Proxies | None = None
+        self._streams = streams
+        if not streams:
+            for node in self._cluster.nodes:
+                file = node.data / "node.toml"
+                file.write_text(re.sub(r"(?m)^listen_streams = .*\n", "", file.read_text()))
 
     @property
     def names(self) -> Collection[str]:
@@ -118,6 +130,7 @@ class LocalServices:
 
     def close(self) -> None:
         """Stop all nodes, and then the proxies."""
+        self.heal_disks()
         for node in self._cluster.nodes:
             if node.pid is not None:
                 os.kill(node.pid, signal.SIGCONT)  # a paused node would not handle the signal
@@ -160,7 +173,9 @@ class LocalServices:
     def upgrade(self, name: str) -> None:
         """Stop a node, and restart it with the current code."""
         self.stop(name)
-        self._upgraded.add(name)
+        self._upgraded.update((name, *LATER))  # the cluster may soon be too new for the old code to join
+        if not self._streams:
+            keep_settings(self._cluster.node(name).data / "node.toml", {"listen_streams": f"{HOST}:0"})
         self.restart(name)
 
     def cut(self, links: Iterable[Link]) -> None:
@@ -221,6 +236,21 @@ class LocalServices:
         self._cluster.stop()  # its lock is on that disk, too, and would keep the disk busy
         self._disk.restore()
         self._cluster.start()
+
+    def delay_syncs(self, name: str, seconds: float) -> None:
+        """Delay each sync of a node."""
+        self._disk_faults.enter_context(delayed_syncs(self._pid(name), seconds))
+
+    def chill_disk(self, name: str, reads_per_s: int) -> None:
+        """Drop a node's state from the page cache, and limit its reads."""
+        if self._disk is None:
+            raise FailedPreconditionError("reads can't be limited: only root can mount a disk for that")
+        data = self._cluster.node(name).data / "data"
+        self._disk_faults.enter_context(cold_reads(self._pid(name), data, reads_per_s))
+
+    def heal_disks(self) -> None:
+        """Undo all delays and limits of disks."""
+        self._disk_faults.close()
 
     def logs(self, name: str) -> str:
         """Return the output of a node."""

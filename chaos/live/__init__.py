@@ -1,6 +1,8 @@
 """Runs real nodes under faults, and judges what their clients saw: `python -m chaos run SCENARIO`.
 
 scenarios   which faults happen when
+disks       the phases of the scenario with slow, hung and cold disks
+phases      measures and judges the pauses of a client in such a phase
 stage       applies faults to a cluster under load, and records them
 clients     the load: clients that find the leader, and clients that know only one node
 programs    typical user programs beside the load: counters, and work under locks

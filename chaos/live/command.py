@@ -19,6 +19,7 @@ from chaos.arguments import positive_float, why_not_written
 from chaos.folder import command as shared_folder
 from chaos.history import write_history
 from chaos.live.freshness import NodeReads
+from chaos.live.phases import Phase
 from chaos.live.play import play
 from chaos.live.readers import LAG_MS
 from chaos.live.released import RELEASE, released_command
@@ -91,18 +92,22 @@ def _why_no_ledger(file: Path | None) -> str:
     return ""
 
 
-def _why_not_with_notes(options: argparse.Namespace) -> str:
+def _why_not_this_cluster(options: argparse.Namespace) -> str:
     for_clusters = options.ledger or options.cluster != "local" or options.nodes != NODES_DEFAULT
     if options.scenario == "folder" and for_clusters:
         return "the scenario folder has no cluster: leave out --cluster, --nodes and --ledger"
     if options.scenario == "models" and for_clusters:
         return "the scenario models runs three local nodes: leave out --cluster, --nodes and --ledger"
+    if options.scenario == "disks" and options.nodes < NODES_DEFAULT:
+        return "the scenario disks needs a majority beside an ill node: give --nodes 3 or more"
     return ""
 
 
 def run(options: argparse.Namespace) -> int:
     """Run a scenario, judge it, and write the report. Return the exit code."""
-    wrong = _why_not_with_notes(options) or why_not_written(options.ledger) or _why_no_ledger(options.ledger)
+    wrong = (
+        _why_not_this_cluster(options) or why_not_written(options.ledger) or _why_no_ledger(options.ledger)
+    )
     if options.seconds > SECONDS_MAX:
         wrong = f"--seconds: at most {SECONDS_MAX}, because nodes only keep their history for an hour"
     if wrong:
@@ -180,7 +185,12 @@ def _make_cluster(folder: Path, scenario: Scenario, options: argparse.Namespace,
             *command,
         )
     return LocalServices(
-        folder / "cluster", nodes=nodes, command=command, power="power" in needs, clocks="clocks" in needs
+        folder / "cluster",
+        nodes=nodes,
+        command=command,
+        power="power" in needs,
+        clocks="clocks" in needs,
+        streams=not ("old" in needs and options.release.startswith(RELEASE)),
     )
 
 
@@ -252,6 +262,8 @@ def summary(verdict: Verdict) -> str:
             f" {cut.acknowledged_later} after the heal, {cut.refused} refused, {cut.unknown} unknown;"
             f" {_describe_takeover(cut)}"
         )
+    lines += [f"  SKIPPED {kind}: {why}" for kind, why in verdict.skipped.items()]
+    lines += map(_describe_phase, verdict.phases)
     lines += map(_describe_reads, verdict.readers)
     if (fair := verdict.fairness) is not None:
         lines.append(
@@ -260,6 +272,15 @@ def summary(verdict: Verdict) -> str:
             f" {fair.locks_lost} of {fair.overloads} locks were lost"
         )
     return "\n".join(lines)
+
+
+def _describe_phase(phase: Phase) -> str:
+    pauses = ", ".join(f"{kind} {milliseconds(ms)}" for kind, ms in phase.pauses_ms.items())
+    named = ", ".join(f"{node} after {milliseconds(ms)}" for node, ms in phase.named_ms.items())
+    return (
+        f"  {phase.name} ({', '.join(phase.ill)}): longest pause of {pauses};"
+        f" elections: {phase.elections}; named: {named or 'none'}"
+    )
 
 
 def _describe_takeover(cut: Cut) -> str:

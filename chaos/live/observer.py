@@ -1,6 +1,6 @@
 """Repeatedly asks each node for its role.
 
-This is only for the report. The verdict depends on what clients saw.
+The verdict depends on what clients saw. Only the scenario `disks` also judges terms and alarms.
 """
 
 from __future__ import annotations
@@ -62,6 +62,8 @@ class Observer:
         self.spells: list[Spell] = []
         self.revision = 0
         """The highest one that a node has reported."""
+        self._disk_alarms: list[tuple[str, int]] = []
+        """Each answer with an alarm about a disk: the node, and when it was asked."""
         self._answers: dict[str, Answer] = {}
         """The nodes that answered the last question."""
         self._waits: deque[tuple[str, int, int]] = deque(maxlen=RECENT)
@@ -82,6 +84,20 @@ class Observer:
         for task in self._tasks.values():
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+
+    @property
+    def term(self) -> int:
+        """The highest term that a node has reported."""
+        return max((spell.term for spell in self.spells), default=0)
+
+    def disk_alarms_ms(self, since_ns: int) -> dict[str, float]:
+        """Return the nodes that have had an alarm about their disks since a moment, and after how long."""
+        return {name: (at - since_ns) / 1e6 for name, at in reversed(self._disk_alarms) if at >= since_ns}
+
+    def is_voter(self, name: str) -> bool:
+        """Return whether a node says that it has a vote."""
+        members = self._answers[name].status.members if name in self._answers else ()
+        return any(member.name == name and not member.learner for member in members)
 
     def leader(self) -> str | None:
         """Return the name of the leader of the newest term that any node claims to lead now."""
@@ -120,6 +136,8 @@ class Observer:
             role = cluster_pb2.Role.Name(status.role).removeprefix("ROLE_").lower()
             term = status.header.term
             self.revision = max(self.revision, status.header.revision)
+            if any("disk" in alarm for alarm in status.alarms):
+                self._disk_alarms.append((name, asked_ns))
         if latest is None or (latest.role, latest.term) != (role, term) or now_ns - latest.to_ns > KNOWN_NS:
             latest = Spell(name, role, term, max(asked_ns, now_ns - KNOWN_NS), now_ns)
             self.spells.append(latest)

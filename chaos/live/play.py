@@ -70,6 +70,7 @@ async def perform(stage: Stage, name: str, act: Callable[[], Awaitable[None]]) -
         fault_counts={kind: dict(counts) for kind, counts in stage.counts.items()},
         skipped=stage.skipped,
         overloads=stage.overloads,
+        phases=stage.phases,
         reads=stage.readers.reads.operations,
         watches=stage.readers.watches,
         stored=stored[0],

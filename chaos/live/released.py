@@ -27,7 +27,7 @@ def released_command(folder: Path, release: str = RELEASE) -> Sequence[str]:
         why = packed.stderr.decode(errors="replace").strip()
         raise FailedPreconditionError(f"can't get the code of release {release} from git: {why}")
     subprocess.run(["tar", "-x", "-C", str(folder)], input=packed.stdout, check=True)
-    if release == "591387e":
+    if release.startswith(RELEASE):
         # Newer versions of lmdb give this mode to the log's folder, too, which only root could then enter.
         log = folder / "raftstate" / "store" / "log.py"
         log.write_text(log.read_text().replace("create=create, mode=0o600", "create=create, mode=0o700"))

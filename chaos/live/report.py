@@ -45,6 +45,9 @@ DONE = {
     "kill": "a node was killed",
     "pause": "a node was paused",
     "lost disk": "a node lost its disk",
+    "slow disk": "a disk was slow",
+    "hung disk": "a disk hung",
+    "cold disk": "values were read from a cold disk",
     "power cut": "the power failed",
     "clock jump": "a clock jumped",
     "upgrade": "a node was upgraded",
@@ -165,6 +168,13 @@ def facts(verdict: Verdict) -> list[Fact]:
             not verdict.lost,
         )
     ]
+    hung = [phase for phase in verdict.phases if phase.limits.named]
+    for phase in hung:
+        text = f"was a client's longest pause beside a {phase.name}"
+        found.append(Fact(milliseconds(max(phase.pauses_ms.values())), text, not phase.stalled))
+    if hung:
+        named = sum(not phase.is_misnamed for phase in hung)
+        return [*found, Fact(f"{named}", f"of these {len(hung)} nodes named their disks", named == len(hung))]
     if not verdict.cuts:
         longest = milliseconds(verdict.unavailable_ms["max"])
         return [

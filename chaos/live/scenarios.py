@@ -9,9 +9,10 @@ from functools import partial
 from itertools import combinations
 from typing import NamedTuple
 
+from chaos.live.disks import ill_disks
 from chaos.live.progress import check_progress
 from chaos.live.readers import DISTANT_LAG_MS
-from chaos.live.stage import Stage
+from chaos.live.stage import SPARE, Stage
 from cluster.interface import around, between
 
 STEADY_S = 2.0
@@ -27,8 +28,6 @@ TIMINGS_MS = ((80, 400), (80, 1_000), (600, 3_000))
 """Choices for `heartbeat_ms` and `election_timeout_ms`."""
 
 LOOK_S = 0.1
-SPARE = "n4"
-"""The node that is added and removed."""
 MINORITY_MIN, EARLY_MIN = 200, 20
 """A cut-off leader only counts as tested if its clients begin at least this many writes in total, and this
 many right after the cut.
@@ -157,7 +156,15 @@ async def _jump_clocks(stage: Stage, rng: random.Random) -> None:
 
 
 async def _upgrade(stage: Stage, _rng: random.Random) -> None:
-    for name in stage.names:
+    """Upgrade node by node. Halfway, an old leader and then an upgraded one add and remove a node."""
+    names = stage.names
+    for number, name in enumerate(names):
+        if number == len(names) // 2:
+            for leader in (names[-1], names[0]):
+                for change in (stage.add, stage.remove):
+                    await stage.make_leader(leader)
+                    await change(SPARE)
+                    await stage.caught_up()
         await stage.upgrade(name)
         await stage.caught_up()
 
@@ -233,10 +240,13 @@ SCENARIOS = {
     "power-cut": Scenario("cut the power of all nodes and disks", _cut_power, frozenset({"power"})),
     "lost-disk": Scenario("delete all data of a node", _lose_disk),
     "clock-jump": Scenario("let clocks jump by seconds and days", _jump_clocks, frozenset({"clocks"})),
-    "rolling-upgrade": Scenario("start with released code, and upgrade", _upgrade, frozenset({"old"})),
+    "rolling-upgrade": Scenario(
+        "upgrade from released code, and change members halfway", _upgrade, frozenset({"old"})
+    ),
     "new-members": Scenario("add and remove a node while another one is cut off", _change_members),
     "overload": Scenario("write in bulk beside plain gRPC calls, a lock and status calls", _overload),
     "everything": Scenario(
         "all of these at random, several at once", _everything, frozenset({"power", "clocks"})
     ),
+    "disks": Scenario("make disks slow, hung and cold, and change members", ill_disks, frozenset({"power"})),
 }

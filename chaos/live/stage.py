@@ -15,6 +15,7 @@ from chaos.history import Recorder
 from chaos.live.clients import TIMEOUT_S, Load
 from chaos.live.observer import Observer
 from chaos.live.overload import Overload, overload
+from chaos.live.phases import Phase
 from chaos.live.programs import Programs
 from chaos.live.readers import Readers
 from cluster.interface import Cluster, Link, around
@@ -28,6 +29,9 @@ COPIED_PER_S = 10_000
 SETTLE_S = 30.0
 """How long nodes may take to have the same content after all faults are undone."""
 LOOK_S = 0.05
+HUNG_SYNC_S = 600.0
+SPARE = "n4"
+"""The node that is added and removed."""
 
 
 class Fault(msgspec.Struct):
@@ -62,7 +66,7 @@ class Stage:
         self.seed = seed
         self._pinned = pinned
         self._cluster = cluster
-        self._tell = tell
+        self.tell = tell
         self._began_ns = time.monotonic_ns()
         self.endpoints = dict(cluster.endpoints)
         self.seen = list(self.endpoints)
@@ -78,6 +82,7 @@ class Stage:
         self.skipped: dict[str, str] = {}
         """Kind of fault -> why it was skipped."""
         self.overloads: list[Overload] = []
+        self.phases: list[Phase] = []
 
     @property
     def faults_by(self) -> str:
@@ -168,6 +173,22 @@ class Stage:
                     return
                 await asyncio.sleep(LOOK_S)
 
+    async def promoted(self, name: str) -> None:
+        """Wait until a new node has caught up, and has a vote. Raises the errors of `_in_time`."""
+        async with self._in_time(CAUGHT_UP_TIMEOUT_S):
+            while not self.observer.is_voter(name):  # noqa: ASYNC110 - others change it
+                await asyncio.sleep(LOOK_S)
+
+    async def make_leader(self, name: str) -> None:
+        """Let a node lead. Raises the errors of `_in_time`."""
+        async with self._in_time(LEADER_TIMEOUT_S):
+            while await self.leader() != name:
+                try:
+                    await self.load.client.transfer_leader(name)
+                except RaftstateError as error:
+                    self.tell(f"{name} does not lead yet: {error}")
+                await asyncio.sleep(LOOK_S)
+
     async def agree(self) -> bool:
         """Return whether all nodes reach the same content in time.
 
@@ -205,7 +226,7 @@ class Stage:
 
     async def heal(self) -> None:
         """Undo all cuts."""
-        self._tell("heal")
+        self.tell("heal")
         self._over(lambda fault: bool(fault.links))  # from now on they are partly undone
         await asyncio.to_thread(self._cluster.heal)
 
@@ -220,7 +241,7 @@ class Stage:
 
     async def restart(self, name: str) -> None:
         """Start a node that was stopped or killed."""
-        self._tell(f"restart {name}")
+        self.tell(f"restart {name}")
         await asyncio.to_thread(self._cluster.restart, name)
         self._over(lambda fault: fault.kind in ("kill", "lost disk") and fault.node == name)
 
@@ -230,7 +251,7 @@ class Stage:
 
     async def resume(self, name: str) -> None:
         """Resume a node's process."""
-        self._tell(f"resume {name}")
+        self.tell(f"resume {name}")
         await asyncio.to_thread(self._cluster.resume, name)
         self._over(lambda fault: fault.kind == "pause" and fault.node == name)
 
@@ -242,6 +263,23 @@ class Stage:
             self._cluster.wipe(name)
 
         await self.do("lost disk", name, lose)
+
+    async def slow_disk(self, name: str, sync_s: float) -> bool:
+        """Delay each sync of a node. Return whether that could be done."""
+        return await self.do("slow disk", name, lambda: self._cluster.delay_syncs(name, sync_s))
+
+    async def hang_disk(self, name: str) -> bool:
+        """Let no sync of a node end. Return whether that could be done."""
+        return await self.do("hung disk", name, lambda: self._cluster.delay_syncs(name, HUNG_SYNC_S))
+
+    async def chill_disk(self, name: str, reads_per_s: int) -> bool:
+        """Let a node read its state from a limited disk. Return whether that could be done."""
+        return await self.do("cold disk", name, lambda: self._cluster.chill_disk(name, reads_per_s))
+
+    async def heal_disks(self) -> None:
+        """Undo all slow, hung and cold disks."""
+        self._over(lambda fault: fault.kind in ("slow disk", "hung disk", "cold disk"))
+        await asyncio.to_thread(self._cluster.heal_disks)
 
     async def upgrade(self, name: str) -> None:
         """Stop a node, and restart it with the newest code."""
@@ -258,7 +296,7 @@ class Stage:
 
     async def overload(self, seconds: float) -> None:
         """Let bulk writers overload the cluster for this long."""
-        self._tell("overload")
+        self.tell("overload")
         async with AsyncExitStack() as started:
             try:
                 seen = await started.enter_async_context(overload(",".join(self.endpoints.values()), "rows"))
@@ -313,12 +351,12 @@ class Stage:
     def _skip(self, kind: str, error: RaftstateError) -> None:
         self.counts.setdefault(kind, Counter())["skipped"] += 1
         self.skipped[kind] = str(error)
-        self._tell(f"  skipped: {error}")
+        self.tell(f"  skipped: {error}")
 
     async def do(self, kind: str, node: str, act: Callable[[], None], links: Iterable[Link] = ()) -> bool:
         """Apply and record a fault. Return whether it could be applied."""
         counts = self.counts.setdefault(kind, Counter())
-        self._tell(f"{kind} {node}".rstrip())
+        self.tell(f"{kind} {node}".rstrip())
         try:
             await asyncio.to_thread(act)
         except RaftstateError as error:

@@ -17,6 +17,7 @@ from chaos.live.clients import ended_ns, written_value
 from chaos.live.freshness import NodeReads, Writes, percentiles
 from chaos.live.observer import SILENT, Spell
 from chaos.live.overload import Overload
+from chaos.live.phases import Phase
 from chaos.live.readers import Watched, has_served, was_tried
 from chaos.live.scenarios import EARLY_MIN, MINORITY_MIN
 from chaos.live.stage import Fault, Installed
@@ -60,6 +61,7 @@ class Run(msgspec.Struct, kw_only=True):
     agree: bool
     """Whether all nodes ended with the same content."""
     overloads: list[Overload] = []
+    phases: list[Phase] = []
     reads: list[Operation] = []
     """Bounded reads and reads of mirrors, in the order of their start."""
     watches: list[Watched] = []
@@ -172,6 +174,10 @@ class Verdict(msgspec.Struct, kw_only=True):
     """None: there was no overload. Only the scenario `overload` is judged by it."""
     readers: list[NodeReads] = []
     """The bounded reads, the mirror, the watch and the lag of each node."""
+    phases: list[Phase] = []
+    """The phases of the scenario `disks`, without the skipped ones."""
+    skipped: dict[str, str] = {}
+    """Kind of fault -> why it was skipped."""
 
 
 def judge_overloads(run: Run) -> Fairness | None:
@@ -389,6 +395,8 @@ def judge(run: Run) -> Verdict:
     fairness = judge_overloads(run)
     if fairness is not None and run.scenario == "overload":
         found += fairness.complaints()
+    found += [complaint for phase in run.phases for complaint in phase.complaints()]
+    found += _failed_changes(run)
     verdict = Verdict(
         scenario=run.scenario,
         seed=run.seed,
@@ -410,10 +418,18 @@ def judge(run: Run) -> Verdict:
         reasons=found + unclear,
         fairness=fairness,
         readers=readers,
+        phases=run.phases,
+        skipped=run.skipped,
     )
     if cuts:
         _add_cuts(verdict, cuts)
     return verdict
+
+
+def _failed_changes(run: Run) -> list[str]:
+    """Return the changes of members that failed, in scenarios in which a majority is up for each."""
+    kinds = ("new member", "removed member") if run.scenario in ("disks", "rolling-upgrade") else ()
+    return [f"a change of members failed: {run.skipped[kind]}" for kind in kinds if kind in run.skipped]
 
 
 def _add_cuts(verdict: Verdict, cuts: list[Cut]) -> None:

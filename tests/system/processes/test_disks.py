@@ -6,13 +6,12 @@ import asyncio
 import os
 import re
 import shutil
-import subprocess
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from cluster.disks import injected
 from raftstate import (
     AsyncClient,
     IndefiniteError,
@@ -150,27 +149,6 @@ async def test_a_disk_filled_by_other_programs_stops_no_node_and_loses_no_write(
         assert leader in pids
 
 
-@asynccontextmanager
-async def traced(pid: int | None, *inject: str) -> AsyncIterator[None]:
-    """Make system calls of a process fail or hang, as strace's option `inject` describes."""
-    arguments = [part for each in inject for part in ("-e", f"inject={each}")]
-    calls = ",".join(sorted({each.split(":")[0] for each in inject}))
-    tracer = subprocess.Popen(  # noqa: ASYNC220 - Popen returns at once
-        ["strace", "-f", "-e", f"trace={calls}", *arguments, "-p", str(pid)],
-        stderr=subprocess.PIPE,
-        stdout=subprocess.DEVNULL,
-        text=True,
-    )
-    try:
-        assert tracer.stderr is not None
-        line = await asyncio.to_thread(tracer.stderr.readline)
-        assert "attached" in line, line
-        yield
-    finally:
-        tracer.terminate()
-        await asyncio.to_thread(tracer.communicate)
-
-
 @pytest.mark.slow
 @with_strace
 @pytest.mark.case(53)
@@ -183,7 +161,7 @@ async def test_after_a_failed_sync_of_its_log_a_node_copies_the_log_and_serves_a
     async with connect_async(cluster.url) as client:
         load = Load(client, writers=8, prefix="load")
         await load.until(100)
-        async with traced(pid, "fdatasync:error=EIO:when=1"):
+        with injected(pid, "fdatasync:error=EIO:when=1"):
             before = load.total
             await load.until(before + 300)
             await until_async(lambda: "copying the log" in log_of(cluster, leader))
@@ -223,7 +201,7 @@ async def test_a_single_node_acknowledges_no_write_that_its_disk_refused(tmp_pat
         name = await asyncio.to_thread(cluster.wait_for_leader)
         async with connect_async(cluster.url) as client:
             await client.put("before", b"1")
-            async with traced(cluster.node(name).pid, f"{call}:error=EIO"):
+            with injected(cluster.node(name).pid, f"{call}:error=EIO"):
                 with pytest.raises((IndefiniteError, RaftstateError)):
                     await client.put("during", b"1", timeout=3)
             await client.put("after", b"1", timeout=30)
@@ -244,7 +222,7 @@ async def test_a_single_node_recovers_whichever_page_its_disk_failed_to_write(tm
         async with connect_async(cluster.url) as client:
             for failing in (1, 2, 3):  # data pages of the log, or its meta page
                 before = stops_and_starts()
-                async with traced(cluster.node(name).pid, f"pwrite64:error=EIO:when={failing}"):
+                with injected(cluster.node(name).pid, f"pwrite64:error=EIO:when={failing}"):
                     write = asyncio.create_task(client.put(f"k{failing}", b"1", timeout=60))
                     await until_async(lambda before=before: stops_and_starts() != before)
                 await write
@@ -258,7 +236,7 @@ async def test_a_leader_whose_sync_hangs_is_replaced_and_comes_back(cluster: Loc
     leader = await asyncio.to_thread(cluster.wait_for_leader)
     async with connect_async(cluster.url) as client:
         await client.put("before", b"1")
-        async with traced(cluster.node(leader).pid, "fdatasync:delay_enter=60000000:when=1"):
+        with injected(cluster.node(leader).pid, "fdatasync:delay_enter=60000000:when=1"):
             hung = asyncio.ensure_future(client.put("hung", b"1", timeout=20))
             await client.put("other", b"1", timeout=20)  # succeeds while the old leader's sync still hangs
             await hung

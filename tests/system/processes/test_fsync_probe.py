@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-import subprocess
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 
 import pytest
 
+from cluster.disks import delayed_syncs
 from raftstate import connect_async
 from raftstate.supervisor import LocalCluster
 
@@ -38,35 +38,11 @@ def cluster(shared_cluster: LocalCluster) -> LocalCluster:
 async def slow_disks(
     cluster: LocalCluster, names: Sequence[str], delay_s: float = DELAY_S
 ) -> AsyncIterator[None]:
-    """Delay each fdatasync of these nodes before it begins."""
-    tracers = []
-    for name in names:
-        pid = cluster.node(name).pid
-        assert pid is not None
-        command = [
-            "strace",
-            "-f",
-            "-e",
-            "trace=fdatasync",
-            "-e",
-            f"inject=fdatasync:delay_enter={int(delay_s * 1e6)}",
-        ]
-        tracers.append(
-            subprocess.Popen(  # noqa: ASYNC220 - Popen returns at once
-                [*command, "-p", str(pid)], stderr=subprocess.PIPE, stdout=subprocess.DEVNULL, text=True
-            )
-        )
-    try:
-        for tracer in tracers:
-            # strace prints "Process N attached". From then on each call is delayed.
-            assert tracer.stderr is not None
-            line = await asyncio.to_thread(tracer.stderr.readline)
-            assert "attached" in line, line
+    """Delay each sync of these nodes before it begins."""
+    with ExitStack() as delays:
+        for name in names:
+            delays.enter_context(delayed_syncs(cluster.node(name).pid, delay_s))
         yield
-    finally:
-        for tracer in tracers:
-            tracer.terminate()
-            await asyncio.to_thread(tracer.communicate)
 
 
 async def put_times(cluster: LocalCluster, rounds: int = 5) -> list[float]:
