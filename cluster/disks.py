@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
+from cluster.interface import DiskReads
 from raftstate.errors import FailedPreconditionError
 
 CGROUPS = Path("/sys/fs/cgroup")
@@ -60,6 +61,13 @@ def cold_reads(pid: int, data: Path, reads_per_s: int) -> Iterator[None]:
                 os.fsync(file.fileno())  # dirty pages would stay
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         yield
+
+
+def count_reads(pid: int) -> DiskReads:
+    """Return the reads of a node since its start. Its event loop runs on the main thread."""
+    counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    major_faults = Path(f"/proc/{pid}/task/{pid}/stat").read_text().rpartition(")")[2].split()[9]
+    return DiskReads(int(counters["read_bytes"]), int(major_faults))
 
 
 def _limit_reads(undo: ExitStack, pid: int, device: int, reads_per_s: int) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from cluster.image import DOCKER, IMAGE, docker, run
-from cluster.interface import Link, around
+from cluster.interface import DiskReads, Link, around
 from raftstate._connect import connect
 from raftstate.errors import FailedPreconditionError, NoLeaderError
 from raftstate.supervisor import free_ports
@@ -170,6 +170,10 @@ class DockerNodes:
     def chill_disk(self, name: str, reads_per_s: int) -> None:
         """Raise FailedPreconditionError: containers don't support this."""
         raise FailedPreconditionError("only the disks of local nodes can be made cold")
+
+    def disk_reads(self, name: str) -> DiskReads:
+        """Raise FailedPreconditionError: containers don't support this."""
+        raise FailedPreconditionError("only the reads of local nodes are counted")
 
     def heal_disks(self) -> None:
         """Do nothing, because the disks of containers get no faults."""

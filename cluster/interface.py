@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 Link = tuple[str, str]
 """The direction from one node to another, by their names. Each direction can be cut separately."""
+
+
+class DiskReads(NamedTuple):
+    """How much a node has read from its disk, and how often its event loop has waited for a page."""
+
+    size_bytes: int
+    loop_waits: int
 
 
 class Cluster(Protocol):
@@ -94,6 +101,10 @@ class Cluster(Protocol):
 
     def chill_disk(self, name: str, reads_per_s: int) -> None:
         """Drop the state of a running node from the page cache, and limit the reads of its disk."""
+        ...
+
+    def disk_reads(self, name: str) -> DiskReads:
+        """Return the reads of a running node since its start."""
         ...
 
     def heal_disks(self) -> None:

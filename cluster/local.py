@@ -14,8 +14,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from cluster.disks import cold_reads, delayed_syncs
-from cluster.interface import Link
+from cluster.disks import cold_reads, count_reads, delayed_syncs
+from cluster.interface import DiskReads, Link
 from cluster.power import PowerCutDisk
 from cluster.shifted import shift
 from cluster.toxiproxy import Proxies
@@ -247,6 +247,10 @@ class LocalServices:
             raise FailedPreconditionError("reads can't be limited: only root can mount a disk for that")
         data = self._cluster.node(name).data / "data"
         self._disk_faults.enter_context(cold_reads(self._pid(name), data, reads_per_s))
+
+    def disk_reads(self, name: str) -> DiskReads:
+        """Return the reads of a node since its start."""
+        return count_reads(self._pid(name))
 
     def heal_disks(self) -> None:
         """Undo all delays and limits of disks."""

@@ -86,14 +86,16 @@ class Load:
         now_ns: returns the time since the run began.
         endpoints: name of each node -> host:port; new clients read the present ones.
         seed: the seed for random operations.
+        rate: share of the usual rate of operations.
     """
 
     def __init__(
-        self, recorder: Recorder, now_ns: Callable[[], int], endpoints: dict[str, str], seed: int
+        self, recorder: Recorder, now_ns: Callable[[], int], endpoints: dict[str, str], seed: int, rate: float
     ) -> None:
         self._recorder = recorder
         self._now_ns = now_ns
         self._random = random.Random(f"{seed}/load")
+        self._pace_s = PACE_S / rate
         self._values = itertools.count(1)
         self._processes = itertools.count(1)
         self._free: dict[str, list[int]] = {}
@@ -153,7 +155,7 @@ class Load:
                 task = self._begin(self._operate(node, self._random.random()))
                 under_way.add(task)
                 task.add_done_callback(under_way.discard)
-            due_s = max(due_s + PACE_S, time.monotonic())
+            due_s = max(due_s + self._pace_s, time.monotonic())
             await asyncio.sleep(max(0.0, due_s - time.monotonic()))
 
     def _begin(self, operation: Coroutine[object, object, None]) -> asyncio.Task[None]:

@@ -277,9 +277,12 @@ def summary(verdict: Verdict) -> str:
 def _describe_phase(phase: Phase) -> str:
     pauses = ", ".join(f"{kind} {milliseconds(ms)}" for kind, ms in phase.pauses_ms.items())
     named = ", ".join(f"{node} after {milliseconds(ms)}" for node, ms in phase.named_ms.items())
+    more = f"; called slow: {', '.join(phase.slow)}" if phase.slow else ""
+    if phase.cold is not None:
+        more += f"; {phase.cold.size_bytes / 1e6:.0f} MB read, {phase.cold.loop_waits:,} pages on the loop"
     return (
         f"  {phase.name} ({', '.join(phase.ill)}): longest pause of {pauses};"
-        f" elections: {phase.elections}; named: {named or 'none'}"
+        f" elections: {phase.elections}; alarms: {named or 'none'}{more}"
     )
 
 

@@ -9,6 +9,7 @@ from functools import partial
 
 from chaos.live.phases import TIMEOUT_S, Limits, Phase, Probe
 from chaos.live.stage import LOOK_S, SPARE, Stage
+from cluster.interface import DiskReads
 
 HUNG = Limits(pause_s=10, named=True)
 STEADY = Limits(pause_s=30, elections=1)
@@ -54,7 +55,8 @@ async def ill_disks(stage: Stage, rng: random.Random) -> None:
         await stage.load.client.put(key, rng.randbytes(COLD_VALUE_BYTES), timeout=TIMEOUT_S)
     await stage.caught_up()
     chill = partial(stage.chill_disk, reads_per_s=COLD_READS_PER_S)
-    await play("cold leader", [await stage.leader()], chill, partial(_read_all, stage, keys), STEADY)
+    leader = await stage.leader()
+    await play("cold leader", [leader], chill, partial(_read_all, stage, leader, keys), STEADY)
 
 
 async def _play_phase(
@@ -62,7 +64,7 @@ async def _play_phase(
     name: str,
     ill: list[str],
     harm: Callable[[str], Awaitable[bool]],
-    act: Callable[[], Awaitable[None]],
+    act: Callable[[], Awaitable[DiskReads | None]],
     limits: Limits,
 ) -> None:
     """Harm the disks of the `ill` nodes, await `act`, record the phase, and undo all faults."""
@@ -73,7 +75,7 @@ async def _play_phase(
         await stage.settle(lambda: probe.has_succeeded(0))
         from_ns, term = stage.now_ns(), stage.observer.term
         if all([await harm(node) for node in ill]):
-            await act()
+            cold = await act()
             acted_ns = stage.now_ns()
             # Healing the disks would cut short a pause that is under way.
             while not probe.has_succeeded(acted_ns):
@@ -89,6 +91,8 @@ async def _play_phase(
                 pauses_ms=probe.pauses_ms(from_ns),
                 elections=stage.observer.term - term,
                 named_ms=stage.observer.disk_alarms_ms(from_ns),
+                slow=stage.observer.slow_disks(),
+                cold=cold,
             )
             stage.phases.append(phase)
         await stage.heal_disks()
@@ -116,7 +120,10 @@ async def _remove_and_crash(stage: Stage, ill: list[str]) -> None:
     await asyncio.gather(*map(stage.restart, healthy))
 
 
-async def _read_all(stage: Stage, keys: list[str]) -> None:
+async def _read_all(stage: Stage, leader: str, keys: list[str]) -> DiskReads:
+    before = stage.disk_reads(leader)
     async with stage.new_client() as client:
         for first in range(0, len(keys), COLD_READERS):
             await asyncio.gather(*(client.get(key, timeout=TIMEOUT_S) for key in keys[first:][:COLD_READERS]))
+    after = stage.disk_reads(leader)
+    return DiskReads(after.size_bytes - before.size_bytes, after.loop_waits - before.loop_waits)

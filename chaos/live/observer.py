@@ -55,9 +55,10 @@ class Answer(NamedTuple):
 
 
 class Observer:
-    """Asks all nodes. `spells` has the roles of each node in order of time."""
+    """Asks all nodes, at a share of the usual `rate`. `spells` has the roles of each node in order of time."""
 
-    def __init__(self, now_ns: Callable[[], int]) -> None:
+    def __init__(self, now_ns: Callable[[], int], rate: float = 1.0) -> None:
+        self._pace_s = PACE_S / rate
         self._now_ns = now_ns
         self.spells: list[Spell] = []
         self.revision = 0
@@ -93,6 +94,10 @@ class Observer:
     def disk_alarms_ms(self, since_ns: int) -> dict[str, float]:
         """Return the nodes that have had an alarm about their disks since a moment, and after how long."""
         return {name: (at - since_ns) / 1e6 for name, at in reversed(self._disk_alarms) if at >= since_ns}
+
+    def slow_disks(self) -> list[str]:
+        """Return the nodes that call their disks slow now."""
+        return sorted(name for name, answer in self._answers.items() if answer.status.disk == "slow")
 
     def is_voter(self, name: str) -> bool:
         """Return whether a node says that it has a vote."""
@@ -153,4 +158,4 @@ class Observer:
                 except grpc.aio.AioRpcError:
                     status = None
                 self.heard(name, asked_ns, status)
-                await asyncio.sleep(PACE_S)
+                await asyncio.sleep(self._pace_s)

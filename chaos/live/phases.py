@@ -11,6 +11,7 @@ from itertools import pairwise
 import msgspec
 
 from chaos.live.readers import DISTANT_LAG_MS
+from cluster.interface import DiskReads
 from raftstate.client import AsyncClient
 from raftstate.errors import RaftstateError
 
@@ -18,6 +19,10 @@ KINDS = ("writes", "reads", "watches", "locks")
 PACE_S = 0.05
 TIMEOUT_S = 60.0
 """Longer than any allowed pause. The library must leave an ill node by itself, without a new call."""
+LOOP_WAITS_MAX = 1_000
+"""For how many pages the event loop of a cold node may wait. The cold values have about 8,000."""
+COLD_BYTES_MIN = 8_000_000
+"""A node only counts as cold if it reads this much from its disk."""
 
 
 class Limits(msgspec.Struct, frozen=True):
@@ -43,6 +48,20 @@ class Phase(msgspec.Struct, kw_only=True):
     """By how much the highest term grew. Handovers and failed elections count."""
     named_ms: dict[str, float]
     """Node -> time until its status had an alarm about its disk. Nodes without one are missing."""
+    slow: list[str] = []
+    """The nodes whose status called their disks slow at the end. That is no alarm."""
+    cold: DiskReads | None = None
+    """The reads of a cold node; None: this phase has none."""
+
+    @property
+    def blocked_loop(self) -> bool:
+        """Whether a cold node has read too much on its event loop."""
+        return self.cold is not None and self.cold.loop_waits > LOOP_WAITS_MAX
+
+    @property
+    def stayed_warm(self) -> bool:
+        """Whether a node that should be cold found its values in the cache."""
+        return self.cold is not None and self.cold.size_bytes < COLD_BYTES_MIN
 
     @property
     def stalled(self) -> list[str]:
@@ -66,6 +85,7 @@ class Phase(msgspec.Struct, kw_only=True):
             f"{', '.join(self.stalled)} paused for more than {self.limits.pause_s:g} s": self.stalled,
             f"{self.elections} elections, with {self.limits.elections} allowed": self.has_too_many_elections,
             f"the disk of {', '.join(self.ill)} was ill, but alarms named {named}": self.is_misnamed,
+            f"the event loop waited for more than {LOOP_WAITS_MAX:,} pages": self.blocked_loop,
         }
         return [f"{what} ({self.name})" for what, is_so in broken.items() if is_so]
 

@@ -29,7 +29,7 @@ async def play(
         tell: called with a text for each step.
     """
     draw = random.Random(f"{seed}/{scenario}")
-    stage = Stage(cluster, seed, tell)
+    stage = Stage(cluster, seed, tell, rate=SCENARIOS[scenario].rate)
     return await perform(stage, scenario, lambda: play_rounds(stage, SCENARIOS[scenario], seconds, draw))
 
 

@@ -24,7 +24,8 @@ COUNTER, LOCK = "counter", "lock"
 class Programs:
     """`counts` and `locks` have the recorded operations, for the models `counter` and `lock`."""
 
-    def __init__(self, client: AsyncClient, now_ns: Callable[[], int], seed: int) -> None:
+    def __init__(self, client: AsyncClient, now_ns: Callable[[], int], seed: int, rate: float = 1.0) -> None:
+        self._think_s = THINK_S / rate
         self._client = client
         self._now_ns = now_ns
         self._random = random.Random(f"{seed}/programs")
@@ -49,7 +50,7 @@ class Programs:
     async def _repeat(self, work: Callable[[int], Awaitable[None]], process: int) -> None:
         while not self._stopping:
             await work(process)
-            await asyncio.sleep(self._random.expovariate(1 / THINK_S))
+            await asyncio.sleep(self._random.expovariate(1 / self._think_s))
 
     async def _count(self, process: int) -> None:
         """Read the counter, then add one to it."""

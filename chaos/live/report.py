@@ -232,6 +232,10 @@ def checks(run: Run, verdict: Verdict) -> list[Fact]:
             ),
             Fact(f"{wrong:,}", "events that a watch missed, repeated or got out of place", not wrong),
         ]
+    for phase in verdict.phases:
+        if phase.cold is not None:
+            text = f"waits of the event loop, while a cold leader read {phase.cold.size_bytes / 1e6:.0f} MB"
+            found.append(Fact(f"{phase.cold.loop_waits:,}", text, not phase.blocked_loop))
     if (fair := verdict.fairness) is not None:
         found += [
             Fact(f"{fair.locks_lost:,}", f"of {fair.overloads:,} overloads cost a holder its lock"),

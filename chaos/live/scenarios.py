@@ -46,6 +46,8 @@ class Scenario(NamedTuple):
     help: str
     round: Round
     needs: frozenset[str] = frozenset()
+    rate: float = 1.0
+    """Share of the usual load. If pauses are judged, they must not come from a lack of processor time."""
 
 
 async def play_rounds(stage: Stage, scenario: Scenario, seconds: float, rng: random.Random) -> None:
@@ -248,5 +250,7 @@ SCENARIOS = {
     "everything": Scenario(
         "all of these at random, several at once", _everything, frozenset({"power", "clocks"})
     ),
-    "disks": Scenario("make disks slow, hung and cold, and change members", ill_disks, frozenset({"power"})),
+    "disks": Scenario(
+        "make disks slow, hung and cold, and change members", ill_disks, frozenset({"power"}), rate=0.2
+    ),
 }

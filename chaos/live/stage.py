@@ -18,7 +18,7 @@ from chaos.live.overload import Overload, overload
 from chaos.live.phases import Phase
 from chaos.live.programs import Programs
 from chaos.live.readers import Readers
-from cluster.interface import Cluster, Link, around
+from cluster.interface import Cluster, DiskReads, Link, around
 from raftstate.client import AsyncClient
 from raftstate.errors import FailedPreconditionError, RaftstateError
 
@@ -58,10 +58,17 @@ class Stage:
         seed: the seed for the load.
         tell: called with a text for each step.
         pinned: whether each node gets clients and readers that know only this node.
+        rate: share of the usual load.
     """
 
     def __init__(
-        self, cluster: Cluster, seed: int, tell: Callable[[str], None], *, pinned: bool = True
+        self,
+        cluster: Cluster,
+        seed: int,
+        tell: Callable[[str], None],
+        *,
+        pinned: bool = True,
+        rate: float = 1.0,
     ) -> None:
         self.seed = seed
         self._pinned = pinned
@@ -72,10 +79,10 @@ class Stage:
         self.seen = list(self.endpoints)
         """All nodes that ever existed, including removed ones."""
         self.recorder = Recorder()
-        self.load = Load(self.recorder, self.now_ns, self.endpoints, seed)
-        self.programs = Programs(self.load.client, self.now_ns, seed)
+        self.load = Load(self.recorder, self.now_ns, self.endpoints, seed, rate)
+        self.programs = Programs(self.load.client, self.now_ns, seed, rate)
         self.readers = Readers(self.load.acknowledged, self.now_ns, seed, tell)
-        self.observer = Observer(self.now_ns)
+        self.observer = Observer(self.now_ns, rate)
         self.faults: list[Fault] = []
         self.counts: dict[str, Counter[Installed]] = {}
         """Kind of fault -> how often it was done, skipped, or possibly done."""
@@ -275,6 +282,10 @@ class Stage:
     async def chill_disk(self, name: str, reads_per_s: int) -> bool:
         """Let a node read its state from a limited disk. Return whether that could be done."""
         return await self.do("cold disk", name, lambda: self._cluster.chill_disk(name, reads_per_s))
+
+    def disk_reads(self, name: str) -> DiskReads:
+        """Return the reads of a node since its start."""
+        return self._cluster.disk_reads(name)
 
     async def heal_disks(self) -> None:
         """Undo all slow, hung and cold disks."""

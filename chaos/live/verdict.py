@@ -382,6 +382,7 @@ def judge(run: Run) -> Verdict:
     open_questions = {
         f"{unjudged} keys could not be judged": unjudged,
         "no leader was cut off": run.scenario == "split-brain" and not cuts,
+        "the cold values stayed in the page cache": any(phase.stayed_warm for phase in run.phases),
         "no overload could begin": run.scenario == "overload" and not run.overloads,
         "too few writes were begun on the smaller side of the cut": any(
             cut.invoked < MINORITY_MIN or cut.invoked_early < EARLY_MIN for cut in cuts

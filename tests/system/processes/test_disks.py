@@ -201,9 +201,11 @@ async def test_a_single_node_acknowledges_no_write_that_its_disk_refused(tmp_pat
         name = await asyncio.to_thread(cluster.wait_for_leader)
         async with connect_async(cluster.url) as client:
             await client.put("before", b"1")
-            with injected(cluster.node(name).pid, f"{call}:error=EIO"):
-                with pytest.raises((IndefiniteError, RaftstateError)):
-                    await client.put("during", b"1", timeout=3)
+            with (
+                injected(cluster.node(name).pid, f"{call}:error=EIO"),
+                pytest.raises((IndefiniteError, RaftstateError)),
+            ):
+                await client.put("during", b"1", timeout=3)
             await client.put("after", b"1", timeout=30)
             assert (await client.get("before")) is not None
 

@@ -15,6 +15,7 @@ from chaos.live.phases import KINDS, Limits, Phase, longest_pause_ms
 from chaos.live.report import render
 from chaos.live.verdict import judge
 from cluster.disks import delayed_syncs
+from cluster.interface import DiskReads
 from raftstate.errors import FailedPreconditionError
 from raftstate.pb.v1.cluster_pb2 import StatusResponse
 from tests.tools.chaos.test_verdict import S, good_run
@@ -53,6 +54,16 @@ def test_only_a_phase_over_its_limits_spoils_a_run(change: dict[str, object], re
     assert (verdict.valid, verdict.reasons) == (False, [f"{reason} (hung leader)"])
     page = render(run, verdict, scenario="", command="", files=[])
     assert page[page.index("<tbody>") : page.index("</tbody>")].count('class="bad"') == 1
+
+
+@pytest.mark.parametrize(
+    ("size_mb", "loop_waits", "valid"), [(32, 1_000, True), (32, 1_001, False), (1, 0, None)]
+)
+def test_a_cold_node_must_read_its_disk_but_not_on_its_loop(
+    size_mb: int, loop_waits: int, valid: bool | None
+) -> None:
+    phase = replace(AT_THE_LIMITS, cold=DiskReads(size_mb * 10**6, loop_waits))
+    assert judge(replace(good_run(), phases=[phase])).valid is valid
 
 
 def test_the_first_alarm_about_a_disk_within_the_phase_names_a_node() -> None:
