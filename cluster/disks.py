@@ -5,9 +5,11 @@ Each fault is a context manager. It raises `FailedPreconditionError` if this mac
 
 from __future__ import annotations
 
+import ctypes
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
@@ -16,6 +18,8 @@ from cluster.interface import DiskReads
 from raftstate.errors import FailedPreconditionError
 
 CGROUPS = Path("/sys/fs/cgroup")
+_PROCESS_MADVISE, _MADV_PAGEOUT = 440, 21
+"""The numbers of a system call of Linux 5.10, and of its advice to reclaim pages."""
 
 
 @contextmanager
@@ -47,19 +51,22 @@ def delayed_syncs(pid: int, seconds: float) -> AbstractContextManager[None]:
 
 @contextmanager
 def cold_reads(pid: int, data: Path, reads_per_s: int) -> Iterator[None]:
-    """Drop a node's state from the page cache, and limit its reads. Pages that it has mapped stay cached.
+    """Drop a node's state from the page cache, and limit its reads.
 
     `data` is its data directory. It must be on a whole block device, because a partition can't be limited.
     """
     with ExitStack() as undo:
         try:
             _limit_reads(undo, pid, data.stat().st_dev, reads_per_s)
+            for path in data.glob("state-*/data.mdb"):
+                with path.open("rb") as file:
+                    os.fsync(file.fileno())  # dirty pages would stay
+                    _page_out(pid, path.resolve())
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         except OSError as error:
-            raise FailedPreconditionError(f"no cgroup can limit the reads of a node: {error}") from error
-        for path in data.glob("state-*/data.mdb"):
-            with path.open("rb") as file:
-                os.fsync(file.fileno())  # dirty pages would stay
-                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            raise FailedPreconditionError(
+                f"can't limit a node's reads, or drop its pages: {error}"
+            ) from error
         yield
 
 
@@ -68,6 +75,23 @@ def count_reads(pid: int) -> DiskReads:
     counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
     major_faults = Path(f"/proc/{pid}/task/{pid}/stat").read_text().rpartition(")")[2].split()[9]
     return DiskReads(int(counters["read_bytes"]), int(major_faults))
+
+
+def _page_out(pid: int, file: Path) -> None:
+    """Reclaim the pages of a file that a process has mapped, because `posix_fadvise` skips those."""
+    if sys.platform != "linux":
+        raise FailedPreconditionError("only Linux can reclaim the pages of another process")
+    syscall = ctypes.CDLL(None, use_errno=True).syscall
+    process = os.pidfd_open(pid)
+    try:
+        for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
+            if line.endswith(str(file)):
+                start, end = (int(each, 16) for each in line.split()[0].split("-"))
+                span = (ctypes.c_size_t * 2)(start, min(end - start, file.stat().st_size))
+                if syscall(_PROCESS_MADVISE, process, span, ctypes.c_size_t(1), _MADV_PAGEOUT, 0) < 0:
+                    raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    finally:
+        os.close(process)
 
 
 def _limit_reads(undo: ExitStack, pid: int, device: int, reads_per_s: int) -> None:
