@@ -66,7 +66,7 @@ class Ticker:
         if not driver.world.applier.is_busy:
             driver.upkeep.note_revision(driver.ticked_ns)
         driver.disk.tick()
-        driver.pace.tick()
+        driver.pace.judge()
         driver.pending_vote.hold_timer()
         self._raw.raft.may_campaign = driver.leadership.may_campaign
         driver.guard(self._raw.tick)
