@@ -55,7 +55,7 @@ class Answer(NamedTuple):
 
 
 class Observer:
-    """Asks all nodes, at a share of the usual `rate`. `spells` has the roles of each node in order of time."""
+    """Asks all nodes, at a share of the usual `rate`. `spells` has each node's roles in order of time."""
 
     def __init__(self, now_ns: Callable[[], int], rate: float = 1.0) -> None:
         self._pace_s = PACE_S / rate
