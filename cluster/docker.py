@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from cluster.image import DOCKER, IMAGE, docker, run
-from cluster.interface import Link, around
+from cluster.interface import DiskReads, Link, around
 from raftstate._connect import connect
 from raftstate.errors import FailedPreconditionError, NoLeaderError
 from raftstate.supervisor import free_ports
@@ -162,6 +162,21 @@ class DockerNodes:
         raise FailedPreconditionError(
             "containers share the machine's clock; only a local node's clock can be shifted"
         )
+
+    def delay_syncs(self, name: str, seconds: float) -> None:
+        """Raise FailedPreconditionError: containers don't support this."""
+        raise FailedPreconditionError("only the syncs of local nodes can be delayed")
+
+    def chill_disk(self, name: str, reads_per_s: int) -> None:
+        """Raise FailedPreconditionError: containers don't support this."""
+        raise FailedPreconditionError("only the disks of local nodes can be made cold")
+
+    def disk_reads(self, name: str) -> DiskReads:
+        """Raise FailedPreconditionError: containers don't support this."""
+        raise FailedPreconditionError("only the reads of local nodes are counted")
+
+    def heal_disks(self) -> None:
+        """Do nothing, because the disks of containers get no faults."""
 
     def cut_power(self) -> None:
         """Raise FailedPreconditionError: containers don't support this."""

@@ -29,7 +29,7 @@ async def play(
         tell: called with a text for each step.
     """
     draw = random.Random(f"{seed}/{scenario}")
-    stage = Stage(cluster, seed, tell)
+    stage = Stage(cluster, seed, tell, rate=SCENARIOS[scenario].rate)
     return await perform(stage, scenario, lambda: play_rounds(stage, SCENARIOS[scenario], seconds, draw))
 
 
@@ -70,6 +70,7 @@ async def perform(stage: Stage, name: str, act: Callable[[], Awaitable[None]]) -
         fault_counts={kind: dict(counts) for kind, counts in stage.counts.items()},
         skipped=stage.skipped,
         overloads=stage.overloads,
+        phases=stage.phases,
         reads=stage.readers.reads.operations,
         watches=stage.readers.watches,
         stored=stored[0],
