@@ -22,7 +22,7 @@ from chaos.live.freshness import NodeReads
 from chaos.live.phases import Phase
 from chaos.live.play import play
 from chaos.live.readers import LAG_MS
-from chaos.live.released import RELEASE, released_command
+from chaos.live.released import RELEASE, RELEASE_RATE, released_command
 from chaos.live.report import render
 from chaos.live.scenarios import SCENARIOS, TIMINGS_MS, Scenario
 from chaos.live.timeline import milliseconds, percent
@@ -119,6 +119,7 @@ def run(options: argparse.Namespace) -> int:
     options.out.mkdir(parents=True, exist_ok=True)
     if (own := _WITH_NOTES.get(options.scenario)) is not None:
         return int(own.run(options.out, seed=seed, seconds=options.seconds, tell=_tell))
+    rate = RELEASE_RATE if _begins_with_oldest(options) else 1.0
     try:
         with tempfile.TemporaryDirectory(prefix="raftstate-chaos-") as folder:
             cluster = _make_cluster(Path(folder), SCENARIOS[options.scenario], options, seed)
@@ -126,7 +127,14 @@ def run(options: argparse.Namespace) -> int:
             try:
                 with keeping_logs(options.out, partial(_logs, cluster)):
                     found = asyncio.run(
-                        play(cluster, options.scenario, seed=seed, seconds=options.seconds, tell=_tell)
+                        play(
+                            cluster,
+                            options.scenario,
+                            seed=seed,
+                            seconds=options.seconds,
+                            tell=_tell,
+                            rate=rate,
+                        )
                     )
             except (TimeoutError, RaftstateError) as error:
                 late = isinstance(error, TimeoutError)
@@ -167,6 +175,10 @@ def _logs(cluster: Cluster) -> dict[str, str]:
     return logs
 
 
+def _begins_with_oldest(options: argparse.Namespace) -> bool:
+    return "old" in SCENARIOS[options.scenario].needs and options.release.startswith(RELEASE)
+
+
 def _make_cluster(folder: Path, scenario: Scenario, options: argparse.Namespace, seed: int) -> Cluster:
     nodes, needs = options.nodes, scenario.needs
     if options.cluster == "docker":
@@ -190,7 +202,7 @@ def _make_cluster(folder: Path, scenario: Scenario, options: argparse.Namespace,
         command=command,
         power="power" in needs,
         clocks="clocks" in needs,
-        streams=not ("old" in needs and options.release.startswith(RELEASE)),
+        streams=not _begins_with_oldest(options),
     )
 
 

@@ -17,7 +17,13 @@ STORED_TIMEOUT_S = 30.0
 
 
 async def play(
-    cluster: Cluster, scenario: str, *, seed: int, seconds: float, tell: Callable[[str], None]
+    cluster: Cluster,
+    scenario: str,
+    *,
+    seed: int,
+    seconds: float,
+    tell: Callable[[str], None],
+    rate: float = 1.0,
 ) -> Run:
     """Run a scenario on a running cluster.
 
@@ -27,9 +33,10 @@ async def play(
         seed: the seed for the load and the scenario's random choices.
         seconds: approximate length.
         tell: called with a text for each step.
+        rate: share of the scenario's load.
     """
     draw = random.Random(f"{seed}/{scenario}")
-    stage = Stage(cluster, seed, tell, rate=SCENARIOS[scenario].rate)
+    stage = Stage(cluster, seed, tell, rate=rate * SCENARIOS[scenario].rate)
     return await perform(stage, scenario, lambda: play_rounds(stage, SCENARIOS[scenario], seconds, draw))
 
 

@@ -11,6 +11,8 @@ from raftstate.errors import FailedPreconditionError
 
 RELEASE = "591387e"
 """The oldest commit from which an upgrade must work."""
+RELEASE_RATE = 0.25
+"""The share of the usual load for that release. On two busy cores, its nodes answer all of it too late."""
 ROOT = Path(__file__).resolve().parents[2]
 
 
