@@ -198,13 +198,18 @@ def _judge_members(nodes: Sequence[NodeStatus], nodes_up: Sequence[NodeStatus]) 
     found = f"{len(members)} members ({len(voters)} voters), {len(nodes_up)} answer"
     spare = (len(voters) - 1) // 2 - sum(not member.learner for member in missing)
     names = ", ".join(f"{member.name} ({member.client_address})" for member in missing)
+    hung = [node for node in nodes_up if node.disk == "hung" and node.role != "learner"]
+    may_fail = max(0, spare - len(hung))
     if spare < 0:
         advice = f"start {names}; if their data are lost, see `raftstate recover --help`"
         yield failed("members", f"{found}; that is no majority", advice)
     elif missing:
         advice = f"start {names}, or have it replaced (raftstate member replace)"
-        make_finding = failed if spare == 0 else warning
-        yield make_finding("members", f"{found}; {spare} more may fail", advice)
+        make_finding = warning if may_fail else failed
+        yield make_finding("members", f"{found}; {may_fail} more may fail", advice)
+    elif hung:
+        advice = f"count {_names(hung)} as down while the disk hangs"
+        yield warning("members", f"{found}; {may_fail} more may fail", advice)
     elif len(voters) == 1:
         advice = (
             "one voter survives no failure: add two (raftstate member add). "

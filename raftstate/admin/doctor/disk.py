@@ -150,7 +150,7 @@ def judge_syncs(times: Sequence[float]) -> Finding:
     check = "sync latency"
     found = f"p50 {p50 * 1e3:.2f} ms, p99 {p99 * 1e3:.2f} ms of {len(times)} writes of {WRITE_BYTES} bytes"
     if p99 > P99_S_MAX:
-        return failed(check, found, "a leader that waits for 400 ms hands over: use a quicker disk (SSD)")
+        return failed(check, found, "writes and elections wait for it: use a quicker disk (SSD)")
     if p99 > P99_S_GOOD:
         return warning(check, found, f"every write waits for it: a p99 below {P99_S_GOOD * 1e3:g} ms is good")
     if p50 < P50_S_DOUBTFUL:

@@ -359,3 +359,9 @@ def test_the_exit_code_is_1_if_a_check_failed(
     code, out, _ = run("doctor", "--data", str(tmp_path / "n"), "--json")
     assert (code, json.loads(out)["ok"]) == (1, False)
     assert any("there is no such setting" in each["found"] for each in json.loads(out)["checks"])
+
+
+def test_a_voter_with_a_hung_disk_is_no_spare():
+    found = judged(node(1), node(2), node(3, disk="hung"))["members"]
+    assert found.verdict is WARNING
+    assert "0 more may fail" in found.found
