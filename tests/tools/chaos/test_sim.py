@@ -28,6 +28,7 @@ from chaos.sim.world.scrubbing import Scrubbing
 from raftstate.errors import InvariantError
 from raftstate.server.machine.sessions import Session
 from raftstate.server.machine.types import Answer
+from raftstate.server.node.consensus.pace import Pace
 from raftstate.server.node.consensus.requests import Requests
 
 ROOT = Path(__file__).parents[3]
@@ -162,6 +163,26 @@ def test_a_node_that_lost_its_log_or_disk_is_replaced_even_if_answers_are_late(s
         assert run.violation == ""
         [told] = [line for line in run.trace if "as the leader told it" in line]
         assert "starts empty as incarnation 2" in told
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("size", [0.1, 0.9], ids=["one by one", "together"])
+def test_a_cluster_shrinks_to_one_voter_and_grows_again_under_crashes(size: float) -> None:
+    simulation = Simulation(2, 16.0, [Fault(1.0, "shrink", 0.5, 0.5, size)])
+    run = simulation.go()
+    assert run.violation == ""
+    trace = "\n".join(run.trace)
+    assert re.search(r"goes by \(\(\d,\), \(\)\)", trace)
+    assert "crashes, just after" in trace
+    assert simulation.operators.voters()[1:] == (4, 5)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("kind", LASTING)
+def test_clients_are_served_during_a_lasting_fault(kind: str) -> None:
+    run = Simulation(1, 1.0, [Fault(1.0, kind, 25.0, 0.0, 0.6)]).go()
+    assert (run.violation, run.installed) == ("", {kind: 1})
+    assert run.ended_s > 25
 
 
 @pytest.mark.gate
@@ -325,6 +346,13 @@ def test_an_error_during_a_node_s_work_fails_the_run(
 
     monkeypatch.setattr(Requests, "_propose", broken)
     assert "planted" in Simulation(2, 8.0, []).go().violation
+
+
+@pytest.mark.gate
+def test_a_hung_follower_that_keeps_its_clients_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Pace, "tick", lambda self: None)
+    run = Simulation(1, 1.0, [Fault(1.0, "hung-minority", 25.0, 0.0, 0.6)]).go()
+    assert run.violation.startswith("progress: ")
 
 
 def found(seeds: range) -> str:
