@@ -168,7 +168,7 @@ def test_a_node_that_lost_its_log_or_disk_is_replaced_even_if_answers_are_late(s
 @pytest.mark.gate
 @pytest.mark.parametrize("size", [0.1, 0.9], ids=["one by one", "together"])
 def test_a_cluster_shrinks_to_one_voter_and_grows_again_under_crashes(size: float) -> None:
-    simulation = Simulation(2, 16.0, [Fault(1.0, "shrink", 0.5, 0.5, size)])
+    simulation = Simulation(3, 16.0, [Fault(1.0, "shrink", 0.5, 0.5, size)])
     run = simulation.go()
     assert run.violation == ""
     trace = "\n".join(run.trace)
@@ -350,7 +350,7 @@ def test_an_error_during_a_node_s_work_fails_the_run(
 
 @pytest.mark.gate
 def test_a_hung_follower_that_keeps_its_clients_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Pace, "tick", lambda self: None)
+    monkeypatch.setattr(Pace, "_send_clients_away", lambda self: None)
     run = Simulation(1, 1.0, [Fault(1.0, "hung-minority", 25.0, 0.0, 0.6)]).go()
     assert run.violation.startswith("progress: ")
 
