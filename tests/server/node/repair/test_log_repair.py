@@ -346,8 +346,11 @@ def test_a_snapshot_beyond_the_end_of_a_log_that_can_t_be_repaired_replaces_the_
     cluster.run_for(10)
     assert {*offered} == {follower.id}
     assert len(offered) < 25  # the leader does not repeat the offer with every message
-    outcomes = cluster.put(cluster.elect().id, "newer")
-    cluster.run_until(lambda: was_applied(outcomes))
+    # An entry may reach the follower between two offers. Then the next snapshot ends within its log, too.
+    for _ in range(3):
+        outcomes = cluster.put(cluster.elect().id, "newer")
+        cluster.run_for(2.3)
+        assert was_applied(outcomes)
     cluster.run_until(is_repaired(follower))
     agree(cluster)
 
