@@ -398,7 +398,8 @@ def test_a_new_leader_s_lease_clock_continues_from_the_stamps_in_its_log() -> No
     for node in cluster.nodes.values():
         node.start()
     new = cluster.elect()
-    cluster.run_until(lambda: has_lease(new))
+    last_index = new.storage.last_index()  # the crash has lost the commit index of the last stamp
+    cluster.run_until(lambda: new.driver.applied_index >= last_index)
     assert new.driver.lease_clock_ms() >= new.machine.lease_clock_ms > 4_000
 
 
