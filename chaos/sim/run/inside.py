@@ -129,6 +129,10 @@ class Inside:
         """A node becomes leader, or its process resumes after a pause."""
         self._since[node.id] = self._cluster.time.now_ns
         self._leadership.resumed(node.id)
+        raft = node.driver.raw.raft
+        if raft.state is Role.LEADER:
+            hard_state, _ = node.storage.initial_state()
+            self._promises.voted(node.id, node.id, raft.term, hard_state.term, hard_state.vote)
 
     def wiped(self, node: ObservedNode) -> None:
         """A node's data are gone."""

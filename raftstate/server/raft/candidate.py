@@ -41,8 +41,7 @@ def handle_vote_response(raft: Raft, message: Message) -> None:
         if raft.state is Role.PRE_CANDIDATE:
             election.run(raft, election.Campaign.ELECTION)
         else:
-            raft.become_leader()
-            replication.broadcast_append(raft)
+            _lead_if_durable(raft, raft.tracker.votes)
     elif result is VoteResult.LOST:
         # Use `term`, not the answer's term: a pre-vote is about a term that has not begun.
         raft.become_follower(raft.term, NONE)
@@ -58,9 +57,21 @@ def handle_late_vote(raft: Raft, message: Message) -> None:
         return
     raft.late_votes.setdefault(message.from_, not message.reject)
     if raft.tracker.config.voters.vote_result(raft.late_votes) is VoteResult.WON:
+        _lead_if_durable(raft, raft.late_votes)
+
+
+def _lead_if_durable(raft: Raft, votes: dict[int, bool]) -> None:
+    """Take the lead after a won election, but not before this node's own vote is durable.
+
+    The others may be a quorum without it. A crash would then make this node forget the term. It could win the
+    same votes again, and append other entries with the same index and term.
+    """
+    if raft.id not in votes:
+        return
+    if raft.state is Role.PRE_CANDIDATE:
         raft.become_candidate_again()
-        raft.become_leader()
-        replication.broadcast_append(raft)
+    raft.become_leader()
+    replication.broadcast_append(raft)
 
 
 HANDLERS: dict[MessageType, Callable[[Raft, Message], None]] = {

@@ -73,4 +73,26 @@ MUTANTS = (
         Edit("raftstate/server/node/consensus/disk_meter.py", "self._watched_ns + step_ns", "now_ns"),
         caught_by="test_a_pause_is_not_blamed_on_the_disk",
     ),
+    Mutant(
+        159,
+        "the votes of the others elect a node that has not stored its term",
+        Edit("raftstate/server/raft/candidate.py", "if raft.id not in votes:", "if not votes:"),
+        caught_by="test_a_node_sends_no_entries_of_a_term_that_a_crash_would_let_it_win_again",
+    ),
+    Mutant(
+        160,
+        "members have a fixed time to store a probe, however slow the quorum is",
+        Edit(
+            "raftstate/server/node/members/membership.py",
+            "        if view.commit_index < waiting.probe_index:\n",
+            "",
+        ),
+        caught_by="test_a_voter_is_removed_although_all_disks_are_slow",
+    ),
+    Mutant(
+        161,
+        "a successor that is still writing counts as one that has declined",
+        Edit("raftstate/server/node/members/membership.py", "view.match.get(id, index) < index", "False"),
+        caught_by="test_a_voter_is_removed_although_all_disks_are_slow",
+    ),
 )

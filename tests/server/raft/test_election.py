@@ -157,11 +157,17 @@ def test_a_vote_is_sent_only_after_one_write_has_stored_both_its_term_and_the_vo
     ]
 
 
-def test_a_candidate_counts_its_own_vote_only_when_the_vote_is_durable() -> None:
-    node = build(stored(voters=(1,)), async_storage_writes=True)
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("others", [(), (2, 3)])
+def test_a_candidate_leads_only_when_its_own_vote_is_durable(others: tuple[int, ...], is_late: bool) -> None:
+    node = build(stored(voters=(1, *others)), async_storage_writes=True)
     node.campaign()
-    (write,) = node.ready().messages
-    assert node.raft.state is Role.CANDIDATE
+    write = node.ready().messages[-1]
+    if is_late:
+        node.raft.become_pre_candidate()
+    for voter in others:
+        node.step(Message(MessageType.VOTE_RESP, to=1, from_=voter, term=node.raft.term))
+    assert node.raft.lead == 0
     (own_vote,) = write.responses
     node.step(own_vote)
     assert node.raft.state is Role.LEADER

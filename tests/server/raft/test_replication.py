@@ -244,7 +244,7 @@ def test_a_step_down_in_the_middle_of_an_append_leaves_the_log_of_the_new_leader
     node = build(storage, async_storage_writes=True)
     node.campaign()
     node.ready()
-    for voter in (2, 3):
+    for voter in (1, 2):
         node.step(Message(MessageType.VOTE_RESP, to=1, from_=voter, term=2))
     node.propose(b"mine")
     mine = next(message for message in node.ready().messages if message.type is MessageType.STORAGE_APPEND)

@@ -67,6 +67,9 @@ class Inbox:
             return
         if self._driver.pending_vote.ignores(message):
             return
+        if message.type is MessageType.TIMEOUT_NOW:
+            # The offer follows a log write at once. At the last tick, that write may have looked stalled.
+            self._raw.raft.may_campaign = self._driver.leadership.may_campaign
         if message.type is MessageType.READ_INDEX:
             self._appends.asked(sender)
             self._driver.requests.admission.has_readers = True

@@ -59,8 +59,8 @@ CHECK_NS = 250_000_000
 """The time between two checks for learners that have caught up. Two checks in a row must agree."""
 CAUGHT_UP_CHECKS = 2
 PROBE_NS_MAX = 5_000_000_000
-"""How long a change waits for members to store its probe. It waits for at most half of its caller's time, so
-that the refusal arrives.
+"""How long a change waits for members to store its probe after a quorum has. It waits for at most half of
+its caller's time, so that the refusal arrives.
 """
 LINGER_S = 0.3
 """How long a removed node continues: until the others know that the change is committed, but no longer,
@@ -85,10 +85,11 @@ class _Pending:
     """The leader to which it was forwarded."""
     probe_index: int | None = None
     """The index of its probe, while this node leads."""
+    probe_until_ns: int = 0
     obstacle: Fault | None = None
     """Why this leader holds it. That is the refusal when its time is up."""
-    successors: set[int] = field(default_factory=set)
-    """The voters that were offered leadership, because it removes this leader."""
+    successors: dict[int, int] = field(default_factory=dict)
+    """If it removes this leader: the voters that were offered leadership, and the last index at that time."""
     has_demoted: bool = False
     """Whether it is a removal whose first step is done."""
 
@@ -275,24 +276,31 @@ class Membership(DriverPart):
 
     def _probe(self, waiting: _Pending, view: View, change: ConfChangeV2) -> Fault | None:
         """Append a request's probe, once. Return None when enough members have stored it."""
+        now_ns = self._clock.monotonic_ns()
         if waiting.probe_index is None:
             waiting.probe_index = append_empty_entry(self._driver)
             if waiting.probe_index is None:
                 return exhausted("the leader has no room for the change now; try again later")
             self._probe_index = waiting.probe_index
-            now_ns = self._clock.monotonic_ns()
+            waiting.probe_until_ns = (now_ns + waiting.deadline_ns) // 2
+        if view.commit_index < waiting.probe_index:
             limit_ns = int(PROBE_NS_MAX * self._driver.timing.stretch)
-            waiting.hold_until_ns = now_ns + min(limit_ns, (waiting.deadline_ns - now_ns) // 2)
+            waiting.hold_until_ns = min(now_ns + limit_ns, waiting.probe_until_ns)
         return check_progress(view, waiting.request, change, waiting.probe_index)
 
-    def _hand_over(self, waiting: _Pending, view: View, leaving: tuple[int, ...]) -> Fault:
-        """Offer leadership to the next voter that stays. Return the refusal in case that none takes it."""
-        untried = view.healthy.intersection(view.conf_state.voters) - {*leaving} - waiting.successors
+    def _hand_over(self, waiting: _Pending, view: View, leaving: tuple[int, ...]) -> Fault | None:
+        """Offer leadership to the next voter that stays. Return the refusal in case that none takes it.
+
+        None: a voter was too slow to catch up during its offer. This node then proposes its own demotion.
+        """
+        if any(view.match.get(id, index) < index for id, index in waiting.successors.items()):
+            return None
+        untried = view.healthy.intersection(view.conf_state.voters) - {*leaving, *waiting.successors}
         if untried:
             successor = max(sorted(untried), key=lambda id: view.match[id])
-            waiting.successors.add(successor)
             waiting.hold_until_ns = waiting.deadline_ns
             self._driver.transfer_leader(successor)
+            waiting.successors[successor] = self._raw.raft.raft_log.last_index()
         else:  # a slow disk may still delay the last one's election
             soon_ns = self._clock.monotonic_ns() + self._driver.requests.hold_ns_max
             waiting.hold_until_ns = min(waiting.hold_until_ns, soon_ns)
@@ -358,9 +366,12 @@ class Membership(DriverPart):
             and self._own.node_id in body.changed.ids
         ):
             self.peer_access.note_removal(f"node {sender}, the leader, has confirmed that")
-        is_refused = isinstance(outcome, Rejected) and outcome.applied_never
-        if is_refused and sender != self._raw.raft.lead:
+        if not isinstance(outcome, Rejected) or not outcome.applied_never:
+            waiting.answer(outcome)
+        elif sender != self._raw.raft.lead:
             self._hold_again(waiting)  # the sender may have handed over for the sake of this request
+        elif waiting.successors and outcome.fault.code is Code.NO_LEADER:
+            self._hold_again(waiting)  # this node's successor may still wait for its first commit
         else:
             waiting.answer(outcome)
 
@@ -503,7 +514,7 @@ class Membership(DriverPart):
         self._on_changed()
         lead = self._raw.raft.lead
         if lead in _voters(before) - _voters(applied):
-            # The leader has stepped down. It inherited the change, or it runs an earlier release.
+            # The leader has stepped down without a handover.
             self._driver.leadership.leader_gone()
         reason = self.peer_access.why_gone()
         if reason:
@@ -556,7 +567,7 @@ class Membership(DriverPart):
             is_held = any(waiting.request == request for waiting in self._held)
             if self._caught_up_checks[id] >= CAUGHT_UP_CHECKS and not is_held:
                 # It counts as forwarded, because the next leader decides for itself.
-                due_ns = self._clock.monotonic_ns() + 2 * PROBE_NS_MAX
+                due_ns = self._clock.monotonic_ns() + WAIT_NS_MAX
                 self._held.append(_Pending(request, due_ns, due_ns, None, forwarded=True, knows_users=True))
         self._flush()
 

@@ -64,10 +64,8 @@ SILENT_NS = 30_000_000_000
 REPORT_NS = 60_000_000_000
 """How often to log that somebody asks for this node's place, which happens twice a second."""
 
-REPLACE_NS_MAX = 5_000_000_000
-"""The time limit for replacing a node that has lost its log. It takes milliseconds, unless the other voters
-are no quorum.
-"""
+REPLACE_NS_MAX = 60_000_000_000
+"""The time limit for replacing a node that has lost its log. It takes three commits, which may be slow."""
 
 
 @dataclass(slots=True)

@@ -49,6 +49,30 @@ def test_one_election_is_enough_with_slow_disks_in_the_majority(delays_s: tuple[
     assert was_applied(written)
 
 
+@pytest.mark.case(159)
+def test_a_node_sends_no_entries_of_a_term_that_a_crash_would_let_it_win_again() -> None:
+    cluster, leader, (hung, _) = started()
+    term = leader.driver.raw.raft.term + 1
+    hung.log_throttle.set(HUNG)
+    leader.driver.transfer_leader(hung.id)
+    cluster.run_for(0.1)
+    raft = leader.driver.raw.raft
+    assert (raft.term, raft.vote, raft.raft_log.last_entry_id().term) == (term, hung.id, term - 1)
+    assert cluster.elect() is not hung
+
+
+def test_a_successor_takes_over_as_soon_as_its_slow_write_has_ended() -> None:
+    cluster, leader, (slow, _) = started()
+    for node in cluster.nodes.values():
+        node.log_throttle.set(HUNG)
+    cluster.put(leader.id, "k")
+    cluster.run_for(0.7)
+    leader.driver.transfer_leader(slow.id)
+    for node in cluster.nodes.values():
+        node.log_throttle.set(0)
+    cluster.run_until(lambda: cluster.leader() is slow, 1)
+
+
 @pytest.mark.case(147)
 @pytest.mark.parametrize("delay_s", [0.7, pytest.param(7, marks=pytest.mark.gate)])
 def test_a_leader_stays_if_all_disks_are_slow(delay_s: float) -> None:

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from chaos.sim.world.members import MemberCluster
 from chaos.sim.world.throttle import HUNG
 from raftstate.server.machine.types import Code
+from raftstate.server.node.members.wiped_peers import WipedPeers
 from raftstate.server.node.peers.messages import (
     ChangeMembersReply,
     PromoteMember,
     Rejected,
     RemoveMembers,
     ReplaceMember,
+    ReplaceRequest,
 )
 from tests.server.node.members.crashes import CHANGES, survive_crashes
 from tests.server.node.members.rig import follower_of, write
@@ -105,6 +109,56 @@ def test_a_voter_with_a_slow_disk_counts() -> None:
     cluster.run_for(0.5)
     cluster.nodes[slow].log_throttle.set(0.5)
     cluster.changed(leader.id, RemoveMembers([f"n{healthy}"]))
+
+
+def slow_and_busy(cluster: MemberCluster, delay_s: float) -> None:
+    def keep_writing() -> None:
+        if leader := cluster.leader():
+            cluster.put(leader.id, "k")
+        cluster.time.call_later(delay_s / 4, keep_writing)
+
+    for node in cluster.nodes.values():
+        node.log_throttle.set(delay_s)
+    keep_writing()
+
+
+@pytest.mark.gate
+@pytest.mark.case(160, 161)
+@pytest.mark.parametrize(("leads", "delay_s"), [(False, 4), (True, 2)])
+def test_a_voter_is_removed_although_all_disks_are_slow(leads: bool, delay_s: float) -> None:
+    cluster = MemberCluster(3, 1)
+    leader = cluster.elect()
+    cluster.run_for(0.3)
+    slow_and_busy(cluster, delay_s)
+    cluster.run_for(0.1)
+    leaving = leader if leads else follower_of(cluster)
+    outcomes = cluster.change(leader.id, RemoveMembers([f"n{leaving.id}"]), timeout_s=60)
+    cluster.run_until(lambda: outcomes, 61)
+    assert not isinstance(outcomes[0], Rejected)
+    assert {member.id for member in outcomes[0].members} == {1, 2, 3} - {leaving.id}
+
+
+@pytest.mark.gate
+def test_a_learner_is_promoted_although_all_disks_are_slow() -> None:
+    cluster = MemberCluster(1, 1)
+    leader, _ = cluster.elect(), cluster.add(2)
+    cluster.run_until(lambda: leader.driver.raw.raft.tracker.progress[2].match)
+    slow_and_busy(cluster, 7)
+    cluster.run_until_voters(1, 2, seconds=60)
+
+
+@pytest.mark.gate
+def test_a_wiped_node_is_replaced_once_although_all_disks_are_slow() -> None:
+    cluster = MemberCluster(3, 1)
+    leader, wiped, network = cluster.elect(), follower_of(cluster), Mock()
+    WipedPeers(leader.driver, network, leader.membership)
+    cluster.run_for(0.3)
+    cluster.crash(wiped.id)
+    slow_and_busy(cluster, 1.2)
+    for _ in range(30):
+        leader.receive(wiped.id, ReplaceRequest(1, "", 7, True))
+        cluster.run_for(0.5)
+    assert network.send.call_args.args[1].incarnation == 2
 
 
 def test_a_learner_whose_disk_hangs_is_promoted_only_afterwards() -> None:
