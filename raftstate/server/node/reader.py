@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
@@ -202,8 +203,10 @@ class LocalReader:
         try:
             found = await asyncio.shield(running)
         except asyncio.CancelledError:
-            if not job.cancel():
-                await asyncio.wait([running])
+            job.cancel()
+            while not job.done():
+                with suppress(asyncio.CancelledError):  # it may be cancelled more than once
+                    await asyncio.wait([running])
             raise
         except DataLossError as error:
             self.on_damage(error)

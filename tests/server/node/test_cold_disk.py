@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import CompactTo
 from raftstate.server.node.files import checkpoints
@@ -29,6 +30,7 @@ from tests.server.node.test_local_service import Rig, puts, reader
 from tests.server.node.watch.rig import create, spec
 from tests.server.node.watch.test_store import read_until
 from tests.server.storage.log_helpers import NO_LIMIT, new_log, put, run
+from tests.support.waiting import until_async
 
 KEYS = [f"k{n:03}" for n in range(100)]
 FEW = 10
@@ -112,6 +114,24 @@ async def test_a_cold_short_range_goes_to_a_thread(rig: Rig, disk: Disk) -> None
         page = await state.range(b"k", None, limit=0, keys_only=False, count_only=False, bytes_max=1 << 20)
     assert ([kv.key.decode() for kv in page.kvs], page.count) == (KEYS, len(KEYS))
     assert 0 < disk.loop_faults < FEW
+
+
+@pytest.mark.parametrize("cancels", [1, 3])
+async def test_a_cancelled_get_keeps_its_transaction_until_the_thread_is_done(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, cancels: int
+) -> None:
+    began, resumed = threading.Event(), threading.Event()
+    monkeypatch.setattr(rig.node._budget, "is_cold", lambda: True)
+    monkeypatch.setattr(Reader, "get_many", lambda *_: (began.set(), resumed.wait(10)))
+    getting = asyncio.ensure_future(get_all(rig))
+    await until_async(began.is_set)
+    for _ in range(cancels):  # a deadline, the end of a stream, and the node's stop
+        getting.cancel()
+        await asyncio.sleep(0)
+    open_reads = rig.node.open_reads
+    resumed.set()
+    await asyncio.wait([getting])
+    assert (open_reads, rig.node.open_reads, getting.cancelled()) == (1, 0, True)
 
 
 async def test_cold_entries_are_applied_once_on_the_thread(rig: Rig, disk: Disk) -> None:

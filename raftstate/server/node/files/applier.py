@@ -400,6 +400,9 @@ class StateApplier:
     def _try_again(self) -> None:
         self._waits_for_room = False
         self._resume()
+        self._queue.put(self._tried_again)  # after the attempt, which may run on the thread
+
+    def _tried_again(self) -> None:
         if not self._waiting:
             self._clear_full()
 

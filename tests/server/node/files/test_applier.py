@@ -190,15 +190,18 @@ async def test_no_answer_is_sent_before_its_transaction_has_committed(
 
 @pytest.mark.case(52)
 @pytest.mark.case(65)
+@pytest.mark.parametrize("is_cold", [False, True])
 async def test_entries_that_meet_a_full_disk_are_applied_and_answered_once_when_there_is_room(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, *, is_cold: bool
 ) -> None:
+    monkeypatch.setattr(rig.applier._budget, "is_cold", lambda: is_cold)
     await rig.apply(rig.entry(rig.puts(["before"], b"v")))
     disk = FullDisk(rig, monkeypatch)
     first = asyncio.ensure_future(rig.apply(rig.entry(rig.puts(["a"], b"1"))))
     await disk.until_refused(3)
     second = asyncio.ensure_future(rig.apply(rig.entry(rig.puts(["a"], b"2")), lazily=True))
     await disk.until_refused(6)
+    assert caplog.text.count("no room to apply") == 1
     assert rig.applier.full == "the disk is full"
     assert not first.done()
     with rig.state.read() as tables:

@@ -83,6 +83,7 @@ class WatchRig:
         self.machine = self.machine_rig.machine
         self.clock = ManualClock()
         self.jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
+        self.is_on_thread = False
         self.reads = 0
         self.read_failure: RaftstateError | None = None
         self.confirmed: list[float] = []
@@ -111,7 +112,10 @@ class WatchRig:
 
     def run_job(self) -> None:
         job, done = self.jobs.popleft()
-        done(job())
+        self.is_on_thread = True
+        result = job()
+        self.is_on_thread = False
+        done(result)
 
     def settle(self) -> None:
         """Let the hub do all the work that it can do while no stream is read."""

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -12,6 +16,7 @@ from raftstate.server.node.service import WatchSpec
 from raftstate.server.node.watch.pending import WatchLimits
 from raftstate.server.node.watch.scan import EVENT_OVERHEAD_BYTES, SliceLimits
 from raftstate.server.node.watch.stream import Watches
+from raftstate.server.storage.waits import ColdError
 from tests.server.machine.rig import delete, put
 from tests.server.node.watch.rig import Reader, WatchRig, as_tuple, check_memory, create, spec
 
@@ -136,6 +141,8 @@ async def run_random(seed: int, rounds: int) -> None:
         on_thread=SliceLimits(rng.choice([3, 20, 50]), rng.choice([300, 10_000]), 40),
     )
     rig, chronicle = WatchRig(limits), Chronicle()
+    if seed % 2:
+        make_cold(rig, random.Random(seed))
     clients = [Client(rig.open(), is_read=n % 3 != 0) for n in range(8)]
     next_id = 0
     busy = 0.9
@@ -191,6 +198,25 @@ async def run_random(seed: int, rounds: int) -> None:
         assert set(client.ended.values()) <= {"NoneType", "OutOfRangeError"}
     check_memory(rig)
     assert rig.hub.memory.pending_bytes == 0
+
+
+def make_cold(rig: WatchRig, rng: random.Random) -> None:
+    """Let passes begin cold at random, or meet a cold page at any change."""
+    read = rig.hub._read
+
+    def scan(*interval: Any) -> Iterator[tuple[bytes, bytes]]:
+        for row in rig.machine_rig.tables.scan(*interval):
+            if rng.random() < 0.1:
+                raise ColdError
+            yield row
+
+    def read_cold(budget: object) -> Any:
+        if budget is None or rig.is_on_thread:
+            return read(None)
+        return nullcontext(SimpleNamespace(get=rig.machine_rig.tables.get, scan=scan))
+
+    rig.hub._read = read_cold
+    rig.hub._budget.is_cold = lambda: rng.random() < 0.3
 
 
 def write(rig: WatchRig, chronicle: Chronicle, rng: random.Random) -> None:
