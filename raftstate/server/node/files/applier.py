@@ -314,6 +314,10 @@ class StateApplier:
 
     # -- other jobs
 
+    def between_transactions(self, job: Callable[[], None]) -> None:
+        """Run a job while no thread uses the machine. On a cold disk, polling may never find that moment."""
+        self._queue.put(job)
+
     def _checkpointed(self) -> None:
         self.log.cut()
         self._resume()

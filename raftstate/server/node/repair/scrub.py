@@ -200,9 +200,16 @@ class Scrubber(DriverPart):
             self.log_store.hurry_verifying()
         return self.log_store.is_verified
 
-    def _track_sum_changes(self, changes: SumChanges | None) -> None:
-        if not self.applier.is_busy:
+    def _track_sum_changes(self, changes: SumChanges | None) -> asyncio.Event:
+        """Tell the machine between two transactions. Return an event that is set once that is done."""
+        done = asyncio.Event()
+
+        def track() -> None:
             self.machine.record_sum_changes(changes)
+            done.set()
+
+        self.applier.between_transactions(track)
+        return done
 
     # -- the state
 
@@ -212,12 +219,10 @@ class Scrubber(DriverPart):
         scrub = Scrub(lambda: self._changes)
         while not scrub.is_done:
             if scrub.wants_sums:
-                while self.applier.is_busy:
-                    await asyncio.sleep(0.01)
-                    if not self.may_scrub():
-                        return False
                 self._changes = SumChanges()
-                self._track_sum_changes(self._changes)
+                await self._track_sum_changes(self._changes).wait()
+                if self.state.path != path or not self.may_scrub():
+                    return False
             await self._thread.call(lambda: self._scrub_slices(scrub))
             if self.state.path != path or not self.may_scrub():
                 return False  # the state was replaced, or soon will be

@@ -32,7 +32,7 @@ class ReportingScrubber:
     def __init__(self, log: LogStore) -> None:
         self.log_damage = 0
         self.lost: list[RaftstateError] = []
-        self.applier = SimpleNamespace(is_busy=False)
+        self.applier = SimpleNamespace(between_transactions=lambda job: job())
         self.scrubber = Scrubber(
             cast(Any, SimpleNamespace(record_sum_changes=lambda changes: None)),
             cast(Any, None),
@@ -118,7 +118,7 @@ async def test_the_verification_speeds_up_when_the_log_grows(
 async def test_a_damaged_snapshot_starts_a_scrub_of_the_state_soon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rate: int
 ) -> None:
-    """This also holds at rate 0, at which there are no regular passes."""
+    """This also holds at rate 0, at which there are no regular passes, and if a thread always applies."""
     monkeypatch.setattr(scrub, "PASS_S_MIN", 3_600)  # no regular pass may find the damage
     monkeypatch.setattr(scrub, "RETRY_S", 0.05)
     rig = Rig()
@@ -130,7 +130,7 @@ async def test_a_damaged_snapshot_starts_a_scrub_of_the_state_soon(
         rig.machine,
         cast(Any, SimpleNamespace(path=tmp_path, read=lambda: nullcontext(rig.tables))),
         log,
-        cast(Any, SimpleNamespace(is_busy=False)),
+        cast(Any, SimpleNamespace(is_busy=True, between_transactions=asyncio.get_running_loop().call_soon)),
         cast(Any, SimpleNamespace(monotonic_ns=time.monotonic_ns)),
         rate_bytes_per_s=rate,
         on_damage=lambda error, hidden: found.append(error),
