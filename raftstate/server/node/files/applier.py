@@ -314,6 +314,10 @@ class StateApplier:
 
     # -- other jobs
 
+    def between_transactions(self, job: Callable[[], None]) -> None:
+        """Run a job while no thread uses the machine. On a cold disk, polling may never find that moment."""
+        self._queue.put(job)
+
     def _checkpointed(self) -> None:
         self.log.cut()
         self._resume()
@@ -400,6 +404,9 @@ class StateApplier:
     def _try_again(self) -> None:
         self._waits_for_room = False
         self._resume()
+        self._queue.put(self._tried_again)  # after the attempt, which may run on the thread
+
+    def _tried_again(self) -> None:
         if not self._waiting:
             self._clear_full()
 
