@@ -170,11 +170,14 @@ def facts(verdict: Verdict) -> list[Fact]:
     ]
     hung = [phase for phase in verdict.phases if phase.limits.named]
     for phase in hung:
-        text = f"was a client's longest pause beside a {phase.name}"
+        text = f"was a client's longest pause in the phase “{phase.name}”"
         found.append(Fact(milliseconds(max(phase.pauses_ms.values())), text, not phase.stalled))
     if hung:
         named = sum(not phase.is_misnamed for phase in hung)
-        return [*found, Fact(f"{named}", f"of these {len(hung)} nodes named their disks", named == len(hung))]
+        return [
+            *found,
+            Fact(f"{named}", f"of these {len(hung)} hung disks raised an alarm", named == len(hung)),
+        ]
     if not verdict.cuts:
         longest = milliseconds(verdict.unavailable_ms["max"])
         return [

@@ -199,10 +199,14 @@ def _judge_members(nodes: Sequence[NodeStatus], nodes_up: Sequence[NodeStatus]) 
     spare = (len(voters) - 1) // 2 - sum(not member.learner for member in missing)
     names = ", ".join(f"{member.name} ({member.client_address})" for member in missing)
     hung = [node for node in nodes_up if node.disk == "hung" and node.role != "learner"]
-    may_fail = max(0, spare - len(hung))
+    may_fail = spare - len(hung)
     if spare < 0:
         advice = f"start {names}; if their data are lost, see `raftstate recover --help`"
         yield failed("members", f"{found}; that is no majority", advice)
+    elif may_fail < 0:
+        advice = f"start {names}, or " if missing else ""
+        found += "; without the hung disks, that is no majority"
+        yield failed("members", found, f"{advice}repair the disk of {_names(hung)}")
     elif missing:
         advice = f"start {names}, or have it replaced (raftstate member replace)"
         make_finding = warning if may_fail else failed
@@ -222,7 +226,8 @@ def _judge_members(nodes: Sequence[NodeStatus], nodes_up: Sequence[NodeStatus]) 
         yield ok("members", f"{found}; {spare} may fail")
     silent = [node.endpoint for node in nodes if node.error]
     if silent and not missing:
-        yield warning("endpoints", f"{', '.join(silent)} does not answer", "name the members' client ports")
+        advice = "name the members' client ports, and take removed nodes out of the URL"
+        yield warning("endpoints", f"{', '.join(silent)} does not answer", advice)
 
 
 def _judge_leader(nodes_up: Sequence[NodeStatus]) -> Finding:

@@ -6,10 +6,12 @@ import os
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import wait
 from pathlib import Path
 
 from raftstate._util.fsync import sync_content, sync_file
 from raftstate._util.mounts import Mount, mount_of, read_mounts
+from raftstate._util.threads import Workers
 from raftstate.admin.doctor.finding import Finding, all_of, failed, note, ok, warning
 
 WRITES = 200
@@ -111,8 +113,14 @@ def judge_space(free_bytes: int, total_bytes: int) -> Finding:
 
 def check_syncs(folder: Path) -> Finding:
     """Measure how long the folder's disk takes to make 4 KiB durable."""
+    thread = Workers("raftstate-doctor")  # a sync may never return
+    probe = thread.submit(time_syncs, folder, time.perf_counter)
+    thread.shutdown(wait=False)
+    if wait([probe], 2 * PROBE_S_MAX).not_done:
+        found = f"the disk hangs: the syncs in {folder} have not ended within {2 * PROBE_S_MAX:g} s"
+        return failed("sync latency", found, "read the kernel's log, or use another disk")
     try:
-        return judge_syncs(time_syncs(folder, time.perf_counter))
+        return judge_syncs(probe.result())
     except OSError as error:
         return failed(
             "sync latency",

@@ -399,7 +399,8 @@ class Pipeline:
         leader = self._tracker.leader or self._late_leader
         if leader is None:
             return self._tracker.no_leader(waited_s, "the write was not sent")
-        return DeadlineError(
-            f"the write was not sent within {waited_s:g} s: {leader} leads, but has not answered those"
-            f" before; {LESS_AT_ONCE}"
-        )
+        if self._session is None:
+            why = "has not opened a session; `raftstate doctor` shows whether a majority can write"
+        else:
+            why = f"has not answered those before; {LESS_AT_ONCE}"
+        return DeadlineError(f"the write was not sent within {waited_s:g} s: {leader} leads, but {why}")

@@ -6,6 +6,7 @@ import errno
 import json
 import resource
 import socket
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
@@ -365,3 +366,15 @@ def test_a_voter_with_a_hung_disk_is_no_spare():
     found = judged(node(1), node(2), node(3, disk="hung"))["members"]
     assert found.verdict is WARNING
     assert "0 more may fail" in found.found
+    found = judged(node(1), node(3, disk="hung"))["members"]
+    assert (found.verdict, found.advice[:8]) == (FAILED, "start n2")
+    assert "no majority" in found.found
+
+
+def test_the_probe_of_a_hung_disk_ends(tmp_path, monkeypatch):
+    healed = threading.Event()
+    monkeypatch.setattr(disk, "sync_file", lambda _: healed.wait(5))
+    monkeypatch.setattr(disk, "PROBE_S_MAX", 0.01)
+    found = disk.check_syncs(tmp_path)
+    healed.set()
+    assert (found.verdict, found.found[:14]) == (FAILED, "the disk hangs")
