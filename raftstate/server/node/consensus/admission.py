@@ -30,6 +30,8 @@ BATCH_NS = 6_000_000
 """How long a client's batch should take to apply. Each entry costs all nodes a sync and a transaction, so
 smaller batches lower the rate.
 """
+SLOW_BATCH_NS, OPERATIONS_WANTED = 9_000_000, 256
+"""On a slow machine, that fixed cost is higher. So a batch may take this long to reach so many operations."""
 SOLE_BATCH_NS, SOLE_AFTER_NS = 24_000_000, 1_000_000_000
 """The batch of a sole client: nobody else has written, and nobody has read, for `SOLE_AFTER_NS`."""
 LOG_BATCHES = 1.25
@@ -94,7 +96,8 @@ class Admission:
         """Note that a client's request has arrived."""
         if self.has_readers or client != self._last_client:
             self.has_readers, self._last_client, self._sole_from_ns = False, client, now_ns + SOLE_AFTER_NS
-        self._batch_ns = SOLE_BATCH_NS if now_ns >= self._sole_from_ns else BATCH_NS
+        shared_ns = min(max(BATCH_NS, int(self.apply_ns(OPERATIONS_WANTED))), SLOW_BATCH_NS)
+        self._batch_ns = SOLE_BATCH_NS if now_ns >= self._sole_from_ns else shared_ns
 
     def admit(self, work: int, ahead: int, now_ns: int) -> bool:
         """Return whether a request may enter the log now, behind the work `ahead`. If so, count it."""

@@ -195,7 +195,7 @@ def test_a_sole_client_gets_larger_batches_until_a_follower_is_read():
     large = bulk.leader.driver.requests.batch_operations
     bulk.followers[0].driver.read(1_000 * MS, lambda _: None)
     bulk.cluster.run_for(0.2)
-    assert large / bulk.leader.driver.requests.batch_operations == pytest.approx(4, rel=0.1)
+    assert large / bulk.leader.driver.requests.batch_operations == pytest.approx(24 / 9, rel=0.1)
 
 
 def test_released_nodes_and_new_ones_read_each_other_s_forwarded_writes():
