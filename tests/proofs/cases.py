@@ -180,10 +180,10 @@ TITLES: dict[int, str] = {
     156: "a watch that meets cold pages misses no change",
     157: "the event loop reads few old entries of a cold log at once",
     158: "the event loop never reads a large value from the disk",
+    # Slow disks
     159: "a node leads a term only when its own vote is durable",
     160: "slow disks on all nodes don't prevent a change of the voters",
     161: "a leader is removed although its successor is too slow for a handover",
-    # Slow disks
     145: "an election succeeds although its votes take many timeouts",
     146: "a voter with a slow disk doesn't help to depose the leader that it elects",
     147: "a leader stays if all disks are slow",

@@ -39,7 +39,9 @@ def tests_of_cases() -> dict[int, list[str]]:
 
 
 def test_every_case_that_has_tests_has_a_mutant(tests_of_cases: dict[int, list[str]]) -> None:
-    assert [mutant.case for mutant in MUTANTS] == [case for case, tests in tests_of_cases.items() if tests]
+    assert [mutant.case for mutant in MUTANTS] == sorted(
+        case for case, tests in tests_of_cases.items() if tests
+    )
 
 
 @pytest.mark.parametrize(

@@ -54,6 +54,8 @@ class _WriteTimes:
         self._since_ns, self._durable_index = since_ns, durable
         self._watched_ns = 0 if since_ns is None else min(self._watched_ns + step_ns, now_ns - since_ns)
         self.waiting_ns = max(0, self._watched_ns - size_bytes * WRITE_NS_PER_BYTE)
+        if not self.waiting_ns and not self.longest_ns:
+            return  # most ticks find no write, and idle nodes should stay cheap
         times_ns = [took_ns if now_ns - ended_ns < KEPT_NS else 0 for ended_ns, took_ns in self._ended]
         self.usual_ns = median_low(times_ns)
         self.longest_ns = max(self.waiting_ns, *times_ns)
@@ -79,6 +81,8 @@ class DiskMeter:
         self.log.look(now_ns, step_ns, disk.outstanding_since_ns, disk.writing_bytes, durable)
         self._state.look(now_ns, step_ns, *driver.world.applier.state_sync)
         before = self.verdict
+        if before == "ok" and self.log.longest_ns <= LOG_SLOW_NS and self._state.longest_ns <= STATE_SLOW_NS:
+            return
         self.verdict, file, self.wait_ns = self._judge()
         if self.verdict == "hung":
             reason = (

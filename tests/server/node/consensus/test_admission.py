@@ -9,7 +9,7 @@ import pytest
 
 from chaos.sim.world.cluster import SimCluster
 from raftstate.server.machine.types import Batch, Item, LongApply
-from raftstate.server.node.consensus.admission import BATCH_NS, OPERATIONS_MIN, Admission
+from raftstate.server.node.consensus.admission import BATCH_NS, OPERATIONS_MIN, SLOW_BATCH_NS, Admission
 from raftstate.server.node.environment import ApplyTime
 from raftstate.server.node.peers.messages import Executed, Forward
 from tests.server.node.consensus.test_backlog import puts, renewal, submit
@@ -81,8 +81,9 @@ class Bulk:
 )
 def test_a_small_write_waits_for_some_milliseconds_of_bulk_on_any_machine(cost_us, at_follower):
     bulk = Bulk(cost_us, at_follower=at_follower)
-    assert max(bulk.small_write_ms() for _ in range(10)) < 40
-    assert bulk.node.driver.requests.batch_operations == pytest.approx(BATCH_NS / 1e3 / cost_us, rel=0.2)
+    batch_ns = SLOW_BATCH_NS if cost_us > 10 else BATCH_NS
+    assert max(bulk.small_write_ms() for _ in range(10)) < 6 * batch_ns / MS
+    assert bulk.node.driver.requests.batch_operations == pytest.approx(batch_ns / 1e3 / cost_us, rel=0.2)
 
 
 @pytest.mark.gate
@@ -101,7 +102,7 @@ def test_the_log_follows_disks_that_become_slow_and_fast_again():
     for node in bulk.followers:
         node.disk_delay_ms = 1
     bulk.cluster.run_for(3)
-    assert max(bulk.small_write_ms() for _ in range(10)) < 40
+    assert max(bulk.small_write_ms() for _ in range(10)) < 6 * batch_ns / MS
 
 
 @pytest.mark.gate
