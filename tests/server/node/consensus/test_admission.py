@@ -102,7 +102,7 @@ def test_the_log_follows_disks_that_become_slow_and_fast_again():
     for node in bulk.followers:
         node.disk_delay_ms = 1
     bulk.cluster.run_for(3)
-    assert max(bulk.small_write_ms() for _ in range(10)) < 6 * batch_ns / MS
+    assert max(bulk.small_write_ms() for _ in range(10)) < 6 * SLOW_BATCH_NS / MS
 
 
 @pytest.mark.gate
