@@ -183,6 +183,8 @@ TITLES: dict[int, str] = {
     159: "a node leads a term only when its own vote is durable",
     160: "slow disks on all nodes don't prevent a change of the voters",
     161: "a leader is removed although its successor is too slow for a handover",
+    162: "a candidate asks for votes only with a durable log",
+    163: "a leader keeps its vote if its successor hangs during the handover",
     # Slow disks
     145: "an election succeeds although its votes take many timeouts",
     146: "a voter with a slow disk doesn't help to depose the leader that it elects",

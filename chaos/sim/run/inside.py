@@ -252,8 +252,13 @@ class Inside:
                     self._promises.voted(node.id, to, body.term, hard_state.term, hard_state.vote)
                     self._tell(f"n{node.id} votes for n{to} in term {body.term}")
         elif kind is MessageType.VOTE or kind is MessageType.PRE_VOTE:
-            log = node.driver.raw.raft.raft_log
-            self._configurations.campaigns(node.id, self._changes(node, log.applied + 1, log.committed))
+            raft = node.driver.raw.raft
+            log = raft.raft_log
+            if raft.state is not Role.FOLLOWER:  # a request that waits for the disk may outlast its campaign
+                self._configurations.campaigns(node.id, self._changes(node, log.applied + 1, log.committed))
+            if kind is MessageType.VOTE and body.index > node.storage.last_index():
+                hard_state, _ = node.storage.initial_state()
+                self._promises.voted(node.id, node.id, body.term, hard_state.term, hard_state.vote)
             if kind is MessageType.VOTE and self._stood.get(node.id) != body.term:
                 self._stood[node.id] = body.term
                 log_end = f"its log ends with entry {body.index} of term {body.log_term}"

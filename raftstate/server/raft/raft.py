@@ -215,6 +215,10 @@ class Raft:
             self.messages_after_append.append(message)
         elif message.to == self.id:
             raise InvariantError(f"node {self.id}: a {kind.name} to itself, {message.to}")
+        elif kind is MessageType.VOTE and self.raft_log.unstable.entries:
+            # Voters judge this log. After a crash, this node could stand in the same term with a shorter one,
+            # and count their late votes.
+            self.messages_after_append.append(message)
         else:
             self.messages.append(message)
 

@@ -95,4 +95,20 @@ MUTANTS = (
         Edit("raftstate/server/node/members/membership.py", "view.match.get(id, index) < index", "False"),
         caught_by="test_a_voter_is_removed_although_all_disks_are_slow",
     ),
+    Mutant(
+        162,
+        "a vote request names entries that a crash can take away",
+        Edit("raftstate/server/raft/raft.py", "and self.raft_log.unstable.entries:", "and False:"),
+        caught_by="test_votes_for_a_log_that_a_crash_has_shortened_elect_nobody",
+    ),
+    Mutant(
+        163,
+        "a leader demotes itself on the strength of the probe before its failed handover",
+        Edit(
+            "raftstate/server/node/members/membership.py",
+            "waiting.skips_handover, waiting.probe_index = True, None",
+            "waiting.skips_handover = True",
+        ),
+        caught_by="test_a_leader_keeps_its_vote_if_its_successor_s_disk_hangs_after_the_probe",
+    ),
 )

@@ -90,6 +90,8 @@ class _Pending:
     """Why this leader holds it. That is the refusal when its time is up."""
     successors: dict[int, int] = field(default_factory=dict)
     """If it removes this leader: the voters that were offered leadership, and the last index at that time."""
+    skips_handover: bool = False
+    """Whether one of them was too slow to catch up. This leader then proposes its own demotion."""
     has_demoted: bool = False
     """Whether it is a removal whose first step is done."""
 
@@ -250,8 +252,8 @@ class Membership(DriverPart):
         alters_quorum = changes_voters(view, planned.change)
         if alters_quorum:
             waiting.obstacle = self._probe(waiting, view, planned.change)
-            if waiting.obstacle is None and view.own_id in planned.ids:
-                waiting.obstacle = self._hand_over(waiting, view, planned.ids)
+            if waiting.obstacle is None and view.own_id in planned.ids and not waiting.skips_handover:
+                waiting.obstacle = self._hand_over(waiting, view, planned.ids, planned.change)
             if waiting.obstacle is not None:
                 return
         self._held.remove(waiting)
@@ -288,13 +290,13 @@ class Membership(DriverPart):
             waiting.hold_until_ns = min(now_ns + limit_ns, waiting.probe_until_ns)
         return check_progress(view, waiting.request, change, waiting.probe_index)
 
-    def _hand_over(self, waiting: _Pending, view: View, leaving: tuple[int, ...]) -> Fault | None:
-        """Offer leadership to the next voter that stays. Return the refusal in case that none takes it.
-
-        None: a voter was too slow to catch up during its offer. This node then proposes its own demotion.
-        """
+    def _hand_over(
+        self, waiting: _Pending, view: View, leaving: tuple[int, ...], change: ConfChangeV2
+    ) -> Fault | None:
+        """Offer leadership to the next voter that stays. Return the refusal in case that none takes it."""
         if any(view.match.get(id, index) < index for id, index in waiting.successors.items()):
-            return None
+            waiting.skips_handover, waiting.probe_index = True, None
+            return self._probe(waiting, view, change)  # its disk may have hung since the first probe
         untried = view.healthy.intersection(view.conf_state.voters) - {*leaving, *waiting.successors}
         if untried:
             successor = max(sorted(untried), key=lambda id: view.match[id])

@@ -11,8 +11,10 @@ from chaos.sim.world.cluster import SimCluster, SimNode, was_applied
 from chaos.sim.world.throttle import HUNG
 from raftstate.admin.doctor.cluster import check_reads
 from raftstate.client import AsyncClient
+from raftstate.server.machine.reader import Reader
 from raftstate.server.metrics import probes
 from raftstate.server.node.peers.messages import PeerBody, Rejected
+from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import Message, MessageType
 from tests.server.node.consensus.test_distance import connect, play
 
@@ -59,6 +61,31 @@ def test_a_node_sends_no_entries_of_a_term_that_a_crash_would_let_it_win_again()
     raft = leader.driver.raw.raft
     assert (raft.term, raft.vote, raft.raft_log.last_entry_id().term) == (term, hung.id, term - 1)
     assert cluster.elect() is not hung
+
+
+@pytest.mark.case(162)
+def test_votes_for_a_log_that_a_crash_has_shortened_elect_nobody() -> None:
+    cluster, leader, (forgetful, behind, slow, well) = started(5)
+    cluster.cut.add((leader.id, behind.id))
+    forgetful.log_throttle.set(HUNG)
+    written = cluster.put(leader.id, "acknowledged")
+    cluster.run_until(lambda: was_applied(written))
+    slow.log_throttle.set(HUNG)
+    cluster.put(leader.id, "k")  # the slow node's answers wait behind this write
+    cluster.run_for(0.02)
+    cluster.crash(leader.id)
+    leader.start()
+    cluster.run_until(lambda: forgetful.driver.raw.raft.state is Role.CANDIDATE, 0.1)
+    cluster.run_for(0.01)
+    for node in (leader, well, forgetful):
+        cluster.crash(node.id)
+    forgetful.log_throttle.set(0)
+    forgetful.start()
+    cluster.run_until(lambda: forgetful.driver.raw.raft.state is Role.PRE_CANDIDATE)
+    slow.log_throttle.set(0.02)
+    elected = cluster.elect()
+    cluster.run_for(0.3)
+    assert Reader(elected.tables).get(b"acknowledged")
 
 
 def test_a_successor_takes_over_as_soon_as_its_slow_write_has_ended() -> None:

@@ -187,6 +187,22 @@ def test_a_leader_hands_over_before_its_removal_whichever_node_is_asked(asked: i
     assert leader.id not in [member.id for member in outcomes[0].members]
 
 
+@pytest.mark.case(163)
+def test_a_leader_keeps_its_vote_if_its_successor_s_disk_hangs_after_the_probe() -> None:
+    cluster = MemberCluster(3, 1)
+    leader = cluster.elect()
+    hung, well = (node for node in cluster.nodes.values() if node is not leader)
+    cluster.run_for(0.3)
+    well.log_throttle.set(0.2)
+    outcomes = cluster.change(leader.id, RemoveMembers([f"n{leader.id}"]))
+    cluster.run_for(0.05)
+    hung.log_throttle.set(HUNG)
+    cluster.put(leader.id, "k")
+    cluster.run_until(lambda: outcomes)
+    assert cluster.voters() == (1, 2, 3)
+    assert f"n{hung.id} answers, but does not store" in outcomes[0].fault.message
+
+
 def test_a_leader_stays_if_nobody_takes_over() -> None:
     cluster = MemberCluster(2, 1)
     leader = cluster.elect()
