@@ -394,7 +394,8 @@ class Membership(DriverPart):
             # The entry may leave the log while the barrier is on its way.
             term = proposed.applied_term = proposed.applied_term or raft_log.term_or_zero(proposed.index)
             waiting = proposed.waiting
-            is_joint = bool(self._driver.applied.conf_state.voters_outgoing)
+            # Learners leave as a joint change begins. The answer may go to one, whose link ends then.
+            is_joint = proposed.needs_barrier and bool(self._driver.applied.conf_state.voters_outgoing)
             if term == proposed.term and (is_joint or self._barrier.is_pending):
                 continue
             self._proposed.remove(proposed)

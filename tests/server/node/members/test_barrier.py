@@ -227,6 +227,23 @@ def test_a_node_answers_its_own_removal_without_the_leader_s_reply() -> None:
     assert [member.name for member in outcomes[0].members] == leader.names
 
 
+@pytest.mark.parametrize("count", [1, 2])
+def test_the_leader_answers_a_removed_node_before_it_ends_their_link(count: int) -> None:
+    cluster = MemberCluster(5, 1)
+    leader = cluster.elect()
+    leaving = [id for id in cluster.ids if id != leader.id][:count]
+    cluster.run_for(0.2)
+    cluster.drop_appends_to.add(leaving[0])
+
+    def end_link() -> None:
+        if len(leader.names) < 5:
+            cluster.tamper = lambda _sender, to, _body: [] if to in leaving else [0.001]
+
+    leader.membership._on_changed = end_link
+    changed = cluster.changed(leaving[0], RemoveMembers([f"n{id}" for id in leaving]))
+    assert {member.id for member in changed.members} == {*cluster.ids} - {*leaving}
+
+
 @pytest.mark.case(143)
 def test_a_removal_that_ends_after_its_first_step_is_unknown_and_not_refused() -> None:
     cluster = MemberCluster(3, 1)
