@@ -187,6 +187,22 @@ def test_a_leader_hands_over_before_its_removal_whichever_node_is_asked(asked: i
     assert leader.id not in [member.id for member in outcomes[0].members]
 
 
+@pytest.mark.case(163)
+def test_a_leader_keeps_its_vote_if_its_successor_s_disk_hangs_after_the_probe() -> None:
+    cluster = MemberCluster(3, 1)
+    leader = cluster.elect()
+    hung, well = (node for node in cluster.nodes.values() if node is not leader)
+    cluster.run_for(0.3)
+    well.log_throttle.set(0.2)
+    outcomes = cluster.change(leader.id, RemoveMembers([f"n{leader.id}"]))
+    cluster.run_for(0.05)
+    hung.log_throttle.set(HUNG)
+    cluster.put(leader.id, "k")
+    cluster.run_until(lambda: outcomes)
+    assert cluster.voters() == (1, 2, 3)
+    assert f"n{hung.id} answers, but does not store" in outcomes[0].fault.message
+
+
 def test_a_leader_stays_if_nobody_takes_over() -> None:
     cluster = MemberCluster(2, 1)
     leader = cluster.elect()
@@ -209,6 +225,23 @@ def test_a_node_answers_its_own_removal_without_the_leader_s_reply() -> None:
     cluster.run_until(lambda: outcomes)
     assert not isinstance(outcomes[0], Rejected)
     assert [member.name for member in outcomes[0].members] == leader.names
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_the_leader_answers_a_removed_node_before_it_ends_their_link(count: int) -> None:
+    cluster = MemberCluster(5, 1)
+    leader = cluster.elect()
+    leaving = [id for id in cluster.ids if id != leader.id][:count]
+    cluster.run_for(0.2)
+    cluster.drop_appends_to.add(leaving[0])
+
+    def end_link() -> None:
+        if len(leader.names) < 5:
+            cluster.tamper = lambda _sender, to, _body: [] if to in leaving else [0.001]
+
+    leader.membership._on_changed = end_link
+    changed = cluster.changed(leaving[0], RemoveMembers([f"n{id}" for id in leaving]))
+    assert {member.id for member in changed.members} == {*cluster.ids} - {*leaving}
 
 
 @pytest.mark.case(143)
