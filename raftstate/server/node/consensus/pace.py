@@ -33,8 +33,10 @@ that time, so that its clients don't come and go.
 """
 APPLY_STALL_NS = 2_500_000_000
 """A node should not lead if another one has applied an entry this long ago that waits in its own log."""
-FASTER_FACTOR = 2
-"""A disk must be this many times as fast as the leader's to be worth an election."""
+FASTER_FACTOR = 3
+"""A disk must be this many times as fast as the leader's to be worth an election. On equal disks, a write
+takes twice as long if it waits behind a compaction.
+"""
 
 
 class _Report(NamedTuple):

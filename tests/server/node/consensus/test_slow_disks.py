@@ -108,6 +108,8 @@ def test_a_leader_stays_if_all_disks_are_slow(delay_s: float) -> None:
     for node in cluster.nodes.values():
         node.log_throttle.set(delay_s)
     write_for(cluster, leader, int(10 * delay_s))
+    leader.log_throttle.set(2.2 * delay_s)  # as for a write that waits behind a compaction
+    write_for(cluster, leader, int(5 * delay_s))
     assert (cluster.leader(), leader.driver.raw.raft.term) == (leader, term)
     assert {node.driver.disk.verdict for node in cluster.nodes.values()} == {"slow"}
     assert why_not_ready(leader) == ""
