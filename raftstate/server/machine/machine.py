@@ -253,7 +253,8 @@ class Machine(Items):
                 the call gives up; None: no limit. It does not affect the results.
 
         Raises:
-            LongApply: `keys_at_once_max` was exceeded. Nothing was applied; abort the transaction.
+            LongApply: `keys_at_once_max` was exceeded, or an entry needs a sync. Nothing was applied;
+                abort the transaction.
             StorageError, DataLossError, MemoryError: the environment failed. Nothing was applied; abort the
                 transaction.
             InvariantError: an entry or a configuration is missing, a term decreases, or an entry moves the

@@ -17,10 +17,11 @@ from raftstate.server.machine.types import (
     CompactTo,
     Done,
     Fault,
+    LongApply,
     MoveTo,
     Refused,
 )
-from tests.server.machine.rig import Rig, compact, put
+from tests.server.machine.rig import Rig, compact, entry, put
 
 
 def test_a_compaction_makes_no_revision_and_survives_a_load() -> None:
@@ -137,3 +138,15 @@ def test_a_state_from_before_there_was_compaction_loads() -> None:
     rig.tables.put(Table.HOT, META_KEY, seal(META_KEY, msgspec.msgpack.encode(fields)))
     machine = Machine(rig.tables)
     assert (machine.compacted_revision, machine.sweep_pending, machine.lease_count) == (0, False, 0)
+
+
+def test_a_move_is_too_long_for_the_loop_because_it_syncs_the_directory_s_format() -> None:
+    rig, synced = Rig(MACHINE_VERSION - 1), []
+    rig.machine = Machine(rig.tables, synced.append)
+    move = entry(1, MoveTo(MACHINE_VERSION))
+    with pytest.raises(LongApply), rig.tables.write() as tables:
+        rig.machine.apply(tables, [move], keys_at_once_max=2_000)
+    assert synced == []
+    rig.reload()
+    rig.apply(move)
+    assert synced == [MACHINE_VERSION]

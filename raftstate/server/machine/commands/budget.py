@@ -224,6 +224,11 @@ class Budget:
         """Count compares and operations of transactions, like `spend`."""
         self._spend(count * _OPERATION_WORK)
 
+    def spend_sync(self) -> None:
+        """Raise `LongApply` if there is any limit, because a sync may take any time."""
+        if self._work_left is not None:
+            raise LongApply("an entry waits for the disk")
+
     def _spend(self, work: int) -> None:
         if self._work_left is None:
             return

@@ -106,7 +106,7 @@ class Items:
             case CompactTo():
                 done = self._compact_to(keyspace, inner)
             case MoveTo():
-                done = self._move_to(inner)
+                done = self._move_to(keyspace, inner)
             case GiveBirth():
                 self.birth = self.birth or Birth(inner.number, index, inner.was_older)
                 done = Done()
@@ -250,13 +250,14 @@ class Items:
             return Done()
         return compact(keyspace, item.revision) or Done()
 
-    def _move_to(self, item: MoveTo) -> Done:
+    def _move_to(self, keyspace: Keyspace, item: MoveTo) -> Done:
         if item.machine_version > MACHINE_VERSION:
             raise InvariantError(
                 f"the cluster moves to machine version {item.machine_version}, and this node knows none "
                 f"above {MACHINE_VERSION}; start it with newer software"
             )
         if item.machine_version > self.machine_version:
+            keyspace.budget.spend_sync()
             self.before_move(item.machine_version)
             self.machine_version = item.machine_version
         return Done()
