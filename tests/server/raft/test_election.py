@@ -20,6 +20,7 @@ from raftstate.server.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
+from tests.server.raft.damaged_storage import DamagedStorage
 from tests.server.raft.nodes import ELECTION_TICKS, build, elected, entry, leading, stored, work
 
 
@@ -63,6 +64,52 @@ def test_a_vote_request_commits_a_change_only_if_the_logs_match(
     request.commit, request.commit_term = commit, commit_term
     node.step(request)
     assert (node.raft.raft_log.committed, node.raft.term) == ((2, 4) if learns else (0, 1))
+
+
+def pre_vote_with_commit() -> Message:
+    request = vote_request(MessageType.PRE_VOTE, term=2, index=2, log_term=1)
+    request.commit, request.commit_term = 2, 1
+    return request
+
+
+def test_vote_requests_name_the_last_committed_entry() -> None:
+    node = build(stored((1, 1, 3), hard_state=HardState(3, 0, 2)), commit_in_votes=True)
+    node.campaign()
+    assert [(each.commit, each.commit_term) for each in work(node)] == [(2, 1)] * 2
+
+
+def test_a_follower_that_learns_of_a_commit_keeps_its_election_timer() -> None:
+    node = with_uncommitted_change()
+    node.tick()
+    node.step(pre_vote_with_commit())
+    assert (node.raft.raft_log.committed, node.raft.election_elapsed) == (2, 1)
+
+
+def test_a_node_with_a_leader_takes_no_commit_from_a_vote_request() -> None:
+    node = with_uncommitted_change()
+    node.step(Message(MessageType.HEARTBEAT, to=1, from_=3, term=1))
+    node.step(pre_vote_with_commit())
+    assert (node.raft.raft_log.committed, node.raft.lead) == (0, 3)
+
+
+def test_a_node_that_cannot_read_the_committed_entries_still_votes() -> None:
+    storage = DamagedStorage()
+    storage.apply_snapshot(stored().snapshot())
+    storage.append([entry(1, 1), entry(2, 1)])
+    storage.set_hard_state(HardState(term=1))
+    node = build(storage)
+    storage.damaged = {1}
+    node.step(pre_vote_with_commit())
+    assert node.raft.raft_log.committed == 0
+    assert [(each.type, each.reject) for each in work(node)] == [(MessageType.PRE_VOTE_RESP, False)]
+
+
+def test_vote_requests_wait_until_the_candidate_s_log_is_durable() -> None:
+    node = build(stored((1,)))
+    node.step(Message(MessageType.APP, to=1, from_=2, term=1, index=1, log_term=1, entries=[entry(2, 1)]))
+    node.campaign()
+    assert node.raft.messages == []
+    assert [each.to for each in node.raft.messages_after_append if each.type is MessageType.VOTE] == [2, 3]
 
 
 def test_a_refusal_of_an_older_term_ends_a_campaign_among_the_old_voters() -> None:

@@ -260,6 +260,16 @@ def test_a_step_down_in_the_middle_of_an_append_leaves_the_log_of_the_new_leader
     assert node.raft.raft_log.unstable.entries == []
 
 
+def test_a_leader_sends_cold_entries_only_when_it_may_read_them() -> None:
+    node = leading()
+    node.raft.can_read_from = lambda _peer, _index: False
+    node.propose(b"cold")
+    assert appends_to(work(node), 2) == []
+    node.raft.can_read_from = lambda _peer, _index: True
+    node.step(Message(MessageType.HEARTBEAT_RESP, to=1, from_=2, term=1))
+    assert appends_to(work(node), 2) == [(1, [2])]
+
+
 class UnreadableStorage(MemoryStorage):
     """A log whose entry 2 can't be read while `broken`."""
 
