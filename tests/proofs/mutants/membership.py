@@ -170,8 +170,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a leader removes itself without a handover",
         Edit(
             "raftstate/server/node/members/membership.py",
-            "and view.own_id in planned.ids:",
-            "and not planned.ids:",
+            "and view.own_id in planned.ids and",
+            "and not planned.ids and",
         ),
         caught_by="test_a_leader_hands_over_before_its_removal_whichever_node_is_asked",
     ),
