@@ -53,6 +53,7 @@ def connect(
         open_store=open_store,
         make_async=make_async,
     )
+    client._async._token = _token_for(engine_of(parsed.endpoints), token)
     client._async._connect_again = _reconnector(url, parsed, timeout, cluster, tls, token, keys)
     return client
 
@@ -125,6 +126,7 @@ def connect_async(
         cluster_id=parsed.cluster_id,
         transport=_transport(parsed, tls, token, keys or None),
     )
+    client._token = _token_for(engine_of(parsed.endpoints), token)
     client._connect_again = _reconnector(url, parsed, timeout, cluster, tls, token, keys)
     return client
 

@@ -57,6 +57,11 @@ class SyncWrapper(Generic[A_co]):
         self._run = run
 
 
+def repr_of_async(wrapper: SyncWrapper[object]) -> str:
+    """Return the `repr` of a wrapper's async object, under the wrapper's name."""
+    return repr(wrapper._async).replace("<Async", "<", 1)
+
+
 def blocking(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
     begun_by: Callable[Concatenate[A, P], Coroutine[Any, Any, T]] | None = None,

@@ -20,6 +20,7 @@ from raftstate.client.coordination.election import (
 )
 from raftstate.client.coordination.lease import AsyncLease, Lease
 from raftstate.client.coordination.lock import AsyncLock, Lock
+from raftstate.client.coordination.registration import AsyncRegistration, Registration
 from raftstate.client.scan import AsyncScan, Scan
 from raftstate.client.sync_client import Client
 from raftstate.client.together import AsyncTogether, Together
@@ -63,6 +64,7 @@ __all__ = [
     "AsyncLock",
     "AsyncMirror",
     "AsyncObserver",
+    "AsyncRegistration",
     "AsyncScan",
     "AsyncTogether",
     "AsyncTxn",
@@ -95,6 +97,7 @@ __all__ = [
     "PutResult",
     "Range",
     "RangeResult",
+    "Registration",
     "RevisionAt",
     "RevisionTime",
     "RightStatus",

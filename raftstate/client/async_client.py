@@ -21,7 +21,8 @@ from raftstate.client.connection.methods import LEASES, RANGE
 from raftstate.client.coordination.election import AsyncElection
 from raftstate.client.coordination.lease import AsyncLease
 from raftstate.client.coordination.lock import AsyncLock
-from raftstate.client.coordination.lock_queue import TTL_S_DEFAULT, wait_s
+from raftstate.client.coordination.lock_queue import TTL_S_DEFAULT
+from raftstate.client.coordination.registration import AsyncRegistration
 from raftstate.client.runtime.borrowing import Loan
 from raftstate.client.together import AsyncTogether, joinable
 from raftstate.client.watch.inbox import EventKind
@@ -30,7 +31,7 @@ from raftstate.client.watch.watch import AsyncWatch, watch_request
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.pb.v1 import common_pb2, kv_pb2, lease_pb2, watch_pb2
 from raftstate.protocol import limits
-from raftstate.protocol.limits import Key
+from raftstate.protocol.limits import BytesLike, Key
 from raftstate.protocol.results import lease_status
 from raftstate.protocol.sealed import NO_KEYS
 from raftstate.protocol.types import ForgetResult, LeaseStatus, Timeout
@@ -61,6 +62,11 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
     is_one_commit = False
     """For the models: this is not the store of a function of `together`."""
 
+    def __repr__(self) -> str:
+        # Unlike the URL, the endpoints have no password.
+        flags = "" if self.encryption is None else " encrypted"
+        return f"<AsyncClient {','.join(self.endpoints)}{flags}>"
+
     @property
     def outside(self) -> AsyncClient:
         """For the models: the client behind this store, which is the client itself."""
@@ -73,7 +79,9 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
 
     # ---- leases
 
-    def lease(self, ttl: float | timedelta | None = None, *, id: int | None = None) -> AsyncLease:
+    def lease(
+        self, ttl: float | timedelta | None = None, *, id: int | None = None, give_up: bool = False
+    ) -> AsyncLease:
         """Return a lease. The keys attached to it are deleted when it ends, which it does if nobody renews it
         in time.
 
@@ -86,6 +94,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         Args:
             ttl: the time to live in seconds, from 1 to 86,400; None: use the existing lease `id`.
             id: the lease's id; None: the cluster chooses one.
+            give_up: stop renewing as soon as the lease may have ended, as a lock does. False: go on through
+                an outage, until `check` or `wait_ended` has told you that it may have ended.
 
         Returns:
             See `raftstate.AsyncLease`.
@@ -99,7 +109,31 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
                 field="ttl",
             )
         number = 0 if id is None else limits.check_count(id, "id", 1, limits.LEASE_ID_MAX)
-        return AsyncLease(self, None if ttl is None else limits.ttl_ms(ttl), number)
+        limits.check_flag(give_up, "give_up")
+        return AsyncLease(self, None if ttl is None else limits.ttl_ms(ttl), number, give_up=give_up)
+
+    def register(
+        self, key: Key, value: BytesLike, *, ttl: float | timedelta = TTL_S_DEFAULT
+    ) -> AsyncRegistration:
+        """Return a registration, which keeps a key in the store while its block runs, and puts it back after
+        a loss. Nothing is sent until you enter it.
+
+            async with store.register("services/web/7", b"10.0.0.7:8080"):
+                await serve()
+
+        Args:
+            key: 1 to 480 bytes. In a cluster with users, this takes the rights to read and write it.
+            value: bytes-like, at most 8 MiB.
+            ttl: how long the key survives a program that has died or lost its connection, in seconds, from 1
+                to 86,400.
+
+        Returns:
+            See `raftstate.AsyncRegistration`.
+
+        Raises:
+            InvalidArgumentError: an argument is out of its limits.
+        """
+        return AsyncRegistration(self, key, value, limits.ttl_ms(ttl))
 
     async def leases(self, *, timeout: Timeout = None) -> list[LeaseStatus]:
         """Return all leases, ordered by id, without their keys.
@@ -222,7 +256,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         Raises:
             InvalidArgumentError: an argument is out of its limits.
         """
-        return AsyncLock(self, name, limits.as_seconds(ttl), wait_s(timeout))
+        return AsyncLock(self, name, limits.as_seconds(ttl), limits.wait_s(timeout))
 
     def election(self, name: Key, *, ttl: float | timedelta = TTL_S_DEFAULT) -> AsyncElection:
         """Return an election, which has one leader at a time.

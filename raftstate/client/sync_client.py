@@ -15,7 +15,7 @@ from typing import Any, Self, TypeVar
 
 from raftstate._util.exit_cleanup import at_end
 from raftstate._util.loop_calls import Call, cut_off_error
-from raftstate._util.sync_wrapper import blocking, opening
+from raftstate._util.sync_wrapper import blocking, opening, repr_of_async
 from raftstate._util.threads import on_own_thread
 from raftstate.client.api.models.models import SyncModelCalls
 from raftstate.client.api.models.workers import SyncWorkerCalls
@@ -25,6 +25,7 @@ from raftstate.client.connection.transport import Transport
 from raftstate.client.coordination.election import Election
 from raftstate.client.coordination.lease import Lease
 from raftstate.client.coordination.lock import Lock
+from raftstate.client.coordination.registration import Registration
 from raftstate.client.runtime import fork
 from raftstate.client.runtime.borrowing import CallerThread, Loan
 from raftstate.client.runtime.cluster_thread import share_thread
@@ -79,6 +80,8 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
         fork.reset_in_child(self)
         if open_store is not None:
             self._start_thread()  # at once, so that problems with the store show here
+
+    __repr__ = repr_of_async
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -147,6 +150,7 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
 
     lease = opening(AsyncClient.lease, Lease)
     leases = blocking(AsyncClient.leases)
+    register = opening(AsyncClient.register, Registration)
     lock = opening(AsyncClient.lock, Lock)
     election = opening(AsyncClient.election, Election)
     watch = opening(AsyncClient.watch, Watch)

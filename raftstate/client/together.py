@@ -278,9 +278,11 @@ class AsyncTogether(ModelCalls):
         """Raise `FailedPreconditionError`: nothing changes within an attempt."""
         return self._client.watch(key, **arguments) if self._delegates(None) else _refuse("wait for changes")
 
-    def lease(self, ttl: float | timedelta) -> Any:
+    def lease(self, ttl: float | timedelta, *, give_up: bool = False) -> Any:
         """Raise `FailedPreconditionError`: a lease is no part of a commit."""
-        return self._client.lease(ttl) if self._delegates(None) else _refuse("claim or work on anything")
+        if not self._delegates(None):
+            _refuse("claim or work on anything")
+        return self._client.lease(ttl, give_up=give_up)
 
     async def erase(self, key: bytes, *, timeout: Timeout = None) -> object:
         """Raise `FailedPreconditionError`: an erase is no part of a commit."""

@@ -213,6 +213,14 @@ def lease_id(lease: int | HasId) -> int:
     )
 
 
+def wait_s(timeout: float | timedelta | None) -> float | None:
+    """Return how long to wait, in seconds; None: for ever. Raises `InvalidArgumentError`."""
+    timeout = None if timeout is None else as_seconds(timeout)
+    if timeout is None or (timeout == 0 and not isinstance(timeout, bool)):
+        return timeout
+    return check_timeout(timeout)
+
+
 def ttl_ms(ttl_s: float | timedelta) -> int:
     """Convert a lease's time to live from seconds to milliseconds.
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 from raftstate.errors import DeadlineError, NoLeaderError, ResourceExhaustedError, WaitTimeoutError
 
@@ -29,3 +29,10 @@ async def confirming(message: str) -> AsyncIterator[None]:
         raise
     except (TimeoutError, NoLeaderError, ResourceExhaustedError) as error:
         raise DeadlineError(f"{message}; the store did not answer, so this is not certain") from error
+
+
+async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> None:
+    """Wait until an event is set, or the time is over; None: for ever."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()

@@ -140,7 +140,9 @@ class FakeClient:
             for number in (1, 2, 3)
         )
 
-    def put(self, key: bytes, value: bytes, *, lease: int = 0, owner: str | None = None) -> PutResult:
+    def put(
+        self, key: bytes, value: bytes, *, lease: int = 0, ttl: float | None = None, owner: str | None = None
+    ) -> PutResult:
         self._fail()
         self.revision += 1
         self.rows[key] = KeyValue(

@@ -48,19 +48,21 @@ def put(
     key: str,
     value: str,
     lease: Annotated[int, typer.Option(min=0, show_default="none")] = 0,
+    ttl: Annotated[float | None, typer.Option(show_default="none")] = None,
     owner: Annotated[str | None, typer.Option(show_default="none")] = None,
 ) -> None:
-    """Store VALUE under KEY. Without --lease, KEY is detached from the lease that it had.
+    """Store VALUE under KEY. Without --lease or --ttl, KEY no longer expires.
 
     Args:
         key: 1 to 480 bytes.
         value: The value, at most 8 MiB. "-" reads it from stdin.
         lease: Attach KEY to the lease with this id. The key is deleted when the lease ends.
+        ttl: Delete KEY after this many seconds, from 1 to 86400.
         owner: Encrypt VALUE under this owner's key; see `raftstate keys`.
     """
     raw = _read_value() if value == "-" else raw_argument(value)
     with options.client() as client:
-        result = client.put(raw_argument(key), raw, lease=lease, owner=owner)
+        result = client.put(raw_argument(key), raw, lease=lease, ttl=ttl, owner=owner)
     options.report({"revision": result.revision}, f"revision {result.revision}")
 
 

@@ -12,6 +12,7 @@ from weakref import WeakSet
 from raftstate.client.batching.reads import ReadReply, ReadRequest
 from raftstate.client.connection.connections import Connections, to_nodes
 from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.token import NO_TOKEN
 from raftstate.client.connection.transport import Method, Request, Transport
 from raftstate.client.runtime import fork
 from raftstate.client.runtime.borrowing import borrowed_read
@@ -72,6 +73,8 @@ class BaseClient(HoldsClient):
         self._connect_again: Callable[[bool], Any] | None = None
         """Returns another client of this store, for asyncio or not. A child process can get it as a pickle.
         """
+        self._token = NO_TOKEN
+        """The token that the transport sends."""
         if isinstance(transport, MayLoseCommits):
             transport.on_reconnect(self._reset_after_loss)
         fork.reset_in_child(self)
@@ -187,9 +190,7 @@ class BaseClient(HoldsClient):
             request.min_applied_index = max(tracker.applied_index for tracker in trackers)
         return request
 
-    def _spawn(
-        self, work: Coroutine[Any, Any, None], name: str, *, finishes: bool = False
-    ) -> asyncio.Task[None]:
+    def _spawn(self, work: Coroutine[Any, Any, T], name: str, *, finishes: bool = False) -> asyncio.Task[T]:
         """Run a coroutine in the background until it ends or the client is closed."""
         try:
             return self._connected().spawn(work, name, finishes=finishes)

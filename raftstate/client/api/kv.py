@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Iterable, Sequence
+from copy import copy
+from datetime import timedelta
+from functools import cached_property
 
+from raftstate.client.api.expiring import ExpiringPuts
 from raftstate.client.api.values import ValueCalls
 from raftstate.client.batching.ledger import Write
 from raftstate.client.connection.methods import GET
@@ -46,6 +50,7 @@ class KvCalls(ValueCalls):
         value: BytesLike,
         *,
         lease: int | HasId = 0,
+        ttl: float | timedelta | None = None,
         prev_kv: bool = False,
         needs: Key | None = None,
         owner: str | None = None,
@@ -58,6 +63,8 @@ class KvCalls(ValueCalls):
             value: bytes-like, at most 8 MiB.
             lease: attach the key to this lease, given as a handle or an id. The key is deleted when the lease
                 ends. A key has at most one lease; 0 detaches it.
+            ttl: delete the key this many seconds after the call, from 1 to 86,400. It may stay a tenth of
+                that longer, or a second. The key shares a lease with others, so you can't give `lease` too.
             prev_kv: also return the previous pair.
             needs: a key that must exist when the write is applied. This takes the right to read it.
             owner: encrypt the value under this owner's key, so that `forget` takes it along. This needs a
@@ -76,9 +83,25 @@ class KvCalls(ValueCalls):
             ResourceExhaustedError: the cluster refuses writes for now; the write was not applied.
             ClosedError: the client is closed.
         """
-        return await self._put(
-            Put(key, value, lease=lease, prev_kv=prev_kv, needs=needs, owner=owner), timeout
-        )
+        put = Put(key, value, lease=lease, prev_kv=prev_kv, needs=needs, owner=owner)
+        return await (self._put(put, timeout) if ttl is None else self._put_expiring(put, ttl, timeout))
+
+    def _put_expiring(self, put: Put, ttl: float | timedelta, timeout: Timeout) -> Awaitable[PutResult]:
+        if put.lease:
+            raise InvalidArgumentError("give a ttl or a lease, not both: a key has one lease", field="ttl")
+        if put.owner and self.encryption is None:
+            raise owner_needs_keys(put.owner)
+
+        def send(lease_id: int, timeout: Timeout) -> Awaitable[PutResult]:
+            attempt = copy(put)
+            attempt.lease = lease_id
+            return self._put(attempt, timeout)
+
+        return self._expiring.put(self, send, limits.ttl_ms(ttl) / 1_000, timeout)
+
+    @cached_property
+    def _expiring(self) -> ExpiringPuts:
+        return ExpiringPuts()
 
     async def put_many(
         self,

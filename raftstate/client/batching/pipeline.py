@@ -388,13 +388,13 @@ class Pipeline:
             self._schedule_expiry(self._no_expiry_until)
             return
         self._is_catching_up = False
-        self._ledger.expire(now, self._unsent_error, self._tracker.advice)
+        self._ledger.expire(now, self.unsent_error, self._tracker.advice)
         earliest = self._ledger.next_deadline()
         if earliest is not None:
             self._schedule_expiry(earliest)
         self._work.set()
 
-    def _unsent_error(self, waited_s: float) -> RaftstateError:
+    def unsent_error(self, waited_s: float) -> RaftstateError:
         """Return the error for a write that was never sent."""
         leader = self._tracker.leader or self._late_leader
         if leader is None:

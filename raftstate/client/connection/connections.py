@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Coroutine
-from typing import Any
+from typing import Any, TypeVar
 
 from raftstate._util.loop_calls import Call
 from raftstate._util.tls import Certificates
@@ -17,6 +17,8 @@ from raftstate.client.connection.tcp_streams import TcpStreams
 from raftstate.client.connection.token import NO_TOKEN, Token
 from raftstate.client.connection.transport import Transport
 from raftstate.client.watch.stream import Watcher
+
+T = TypeVar("T")
 
 FINISH_S = 1.0
 """How long `close` waits for work that passes a lock or leadership on, so that others need not wait for the
@@ -52,13 +54,11 @@ class Connections:
         self.watcher = Watcher(self.transport, self.tracker)
         self.holder_watches = asyncio.Semaphore(HOLDERS_WATCHED_MAX)
         self.waiter_watches = asyncio.Semaphore(WAITING_WATCHES_MAX)
-        self._background: set[asyncio.Task[None]] = set()
-        self._finishing: set[asyncio.Task[None]] = set()
+        self._background: set[asyncio.Task[Any]] = set()
+        self._finishing: set[asyncio.Task[Any]] = set()
         self._closing: asyncio.Task[None] | None = None
 
-    def spawn(
-        self, work: Coroutine[Any, Any, None], name: str, *, finishes: bool = False
-    ) -> asyncio.Task[None]:
+    def spawn(self, work: Coroutine[Any, Any, T], name: str, *, finishes: bool = False) -> asyncio.Task[T]:
         """Run a coroutine in the background. Closing the client cancels it; with `finishes`, only after
         `FINISH_S`.
         """

@@ -11,8 +11,8 @@ from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftstate._util.sync_wrapper import SyncWrapper, direct
-from raftstate.client.coordination.lock_queue import Deadline, LockQueue, Turn, wait_s
+from raftstate._util.sync_wrapper import SyncWrapper, blocking, direct, repr_of_async
+from raftstate.client.coordination.lock_queue import Deadline, LockQueue, Turn
 from raftstate.errors import FailedPreconditionError, LockLostError, RaftstateError
 from raftstate.protocol import limits
 from raftstate.protocol.compare import Compare, where
@@ -36,7 +36,7 @@ class Holder:
         self._client = client
         self._queue = queue
         self._ttl_s = ttl
-        self._timeout_s = wait_s(timeout)
+        self._timeout_s = limits.wait_s(timeout)
         self._turn: Turn | None = None
         self._waiting = False
         """Whether `_win` is running."""
@@ -46,6 +46,16 @@ class Holder:
         """That task's count of cancel requests (`Task.cancelling`) when the body began."""
         self._interrupted = False
         """Whether the turn was lost. If a body was running, `_on_lost` has cancelled its task."""
+
+    def __repr__(self) -> str:
+        turn = self._turn
+        if self._waiting:
+            state = "waiting"
+        elif turn is None or turn.is_released:
+            state = "not held"
+        else:
+            state = "lost" if turn.is_lost else f"held token={turn.token}"
+        return f"<{type(self).__name__} {self._queue.name!r} {state}>"
 
     @property
     def token(self) -> int:
@@ -81,6 +91,21 @@ class Holder:
             FailedPreconditionError: not held.
         """
         self._held().check()
+
+    async def wait_lost(self, timeout: float | timedelta | None = None) -> LockLostError | None:
+        """Wait until this may have been lost, or is given back.
+
+        Args:
+            timeout: how long to wait, in seconds; None: for ever.
+
+        Returns:
+            The error that `check` raises from now on; None: this program has given it back.
+
+        Raises:
+            WaitTimeoutError: the time is over, and this is still held.
+            FailedPreconditionError: not held.
+        """
+        return await self._held().wait_lost(limits.wait_s(timeout))
 
     def _held(self) -> Turn:
         if self._turn is None or self._turn.is_released:
@@ -202,6 +227,8 @@ class SyncHolder(SyncWrapper[H_co]):
 
     held = direct(Holder.held)
     check = direct(Holder.check)
+    wait_lost = blocking(Holder.wait_lost)
+    __repr__ = repr_of_async
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -2,33 +2,45 @@
 
 Only the cluster decides when a lease ends. By its own clock, a client can only tell how long the lease
 certainly lives: one time to live, counted from the moment *before* it sent the last renewal.
+
+After that time, the lease is *overdue*. It may well exist, because a cluster without a leader ends no lease.
+So renewals go on until the program is told that the lease may have ended. From then on the program acts as if
+it had, and the keys must not stay.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import sys
 import time
 from collections.abc import Callable
+from datetime import timedelta
 from types import TracebackType
 from typing import Self
 
 import raftstate
-from raftstate._util.sync_wrapper import SyncWrapper, blocking, direct
+from raftstate._util.logs import get_logger
+from raftstate._util.sync_wrapper import SyncWrapper, blocking, direct, repr_of_async
 from raftstate.client.connection.leader import backoff_s
 from raftstate.client.connection.methods import TIME_TO_LIVE
 from raftstate.errors import (
     ClosedError,
     FailedPreconditionError,
     LeaseNotFoundError,
+    PermissionDeniedError,
     RaftstateError,
+    UnauthenticatedError,
+    WaitTimeoutError,
+    WrongClusterError,
 )
 from raftstate.pb.v1 import lease_pb2
 from raftstate.protocol import limits
 from raftstate.protocol.operations import Granted, GrantLease, RenewLease, RevokeLease
 from raftstate.protocol.results import lease_status
 from raftstate.protocol.types import LeaseStatus, Timeout
+from raftstate.protocol.waiting import wait_for_event
 
 _RENEWALS = 3
 """A lease is renewed this often within its time to live. That leaves time for retries."""
@@ -37,6 +49,11 @@ _DRIFT = 0.001
 """How much slower this machine's clock may run than the cluster's, as a fraction: twice the rate at which
 time daemons slew a clock.
 """
+
+_REFUSALS = PermissionDeniedError, UnauthenticatedError, WrongClusterError
+"""Errors of a store that is up. If they last until the lease is overdue, the store ends it."""
+
+log = get_logger("raftstate.client")
 
 
 def boot_s() -> float:
@@ -58,11 +75,15 @@ class AsyncLease:
     deletes its keys. If the process ends, or can't reach the cluster for the whole time to live, the cluster
     ends the lease and deletes the keys.
 
+    Renewals go on through an outage. They stop for good when the store says that the lease has ended, when
+    `check` has raised, or when `wait_ended` has returned. The loss is logged as a warning.
+
     Args:
         client: the client that it uses.
         ttl_ms: the time to live in milliseconds; None: use the existing lease `lease_id`.
         lease_id: the lease's id; 0: the cluster chooses one.
         now_s: the clock for judging whether the lease may have ended, in seconds.
+        give_up: stop renewing as soon as the lease may have ended.
     """
 
     def __init__(
@@ -71,7 +92,12 @@ class AsyncLease:
         ttl_ms: int | None,
         lease_id: int,
         now_s: Callable[[], float] = boot_s,
+        *,
+        give_up: bool = False,
     ) -> None:
+        self._gives_up = give_up
+        self._waiters = 0
+        """The number of running calls of `wait_ended`."""
         self._client = client
         self._now_s = now_s
         self._wanted_id = lease_id
@@ -87,6 +113,27 @@ class AsyncLease:
         self._pid = 0
         """The process that has granted it or keeps it alive; 0: none yet."""
 
+    def __repr__(self) -> str:
+        ttl = "" if self.ttl_s is None else f" ttl={self.ttl_s:g}s"
+        if not self._id:
+            return f"<AsyncLease{ttl} not granted>"
+        if self._end_reason:
+            state = "ended"
+        elif not self._is_alive:
+            state = "may have ended"
+        else:
+            state = "not kept alive" if self._task is None else "kept alive"
+        return f"<AsyncLease {self._id}{ttl} {state}>"
+
+    @property
+    def _is_overdue(self) -> bool:
+        return self._lives_until_s is not None and self._now_s() >= self._lives_until_s
+
+    @property
+    def _is_alive(self) -> bool:
+        """Whether `check` would pass. Unlike `check`, this never stops the renewals."""
+        return not (self._end_reason or self._is_inherited or self._is_overdue)
+
     @property
     def _is_inherited(self) -> bool:
         """Whether it belongs to the process that this one was forked from. Only that one can end it."""
@@ -97,7 +144,7 @@ class AsyncLease:
         """The lease's id. Raises `FailedPreconditionError` before it is granted."""
         if not self._id:
             raise FailedPreconditionError(
-                "the lease is not granted yet; await its grant(), or use it as `async with`"
+                "the lease is not granted yet; call its grant(), or use it in a `with` block"
             )
         return self._id
 
@@ -230,6 +277,7 @@ class AsyncLease:
         """
         if self._is_inherited:
             return
+        self._give_up_if_overdue()
         self._stop_renewing()
         if not self._id or self._revoked:
             return
@@ -242,6 +290,8 @@ class AsyncLease:
     def check(self) -> None:
         """Raise if the lease may have ended. This uses only local knowledge and sends nothing.
 
+        Once this has raised, a lease that was kept alive is never renewed again.
+
         Raises:
             LeaseNotFoundError: the lease has ended, or may have, because the last renewal is older than its
                 time to live.
@@ -251,21 +301,42 @@ class AsyncLease:
             raise self._error()
         if self._is_inherited:
             raise LeaseNotFoundError(self._inherited_message())
-        if self.id and self._lives_until_s is not None and self._now_s() >= self._lives_until_s:
+        if self.id and self._is_overdue:
+            if self._task is not None:
+                self._end(self._overdue_message())
             raise LeaseNotFoundError(self._overdue_message())
 
-    async def wait_ended(self) -> LeaseNotFoundError:
-        """Wait until the lease has ended. If it is kept alive, wait only until it may have ended. Return the
-        error for that.
+    async def wait_ended(self, timeout: float | timedelta | None = None) -> LeaseNotFoundError:
+        """Wait until this object learns that the lease has ended. If it is kept alive, wait only until it may
+        have ended. Once this has returned, the lease is never renewed again.
+
+        Args:
+            timeout: how long to wait, in seconds; None: for ever.
+
+        Returns:
+            The error that `check` raises from now on. It has the reason.
+
+        Raises:
+            WaitTimeoutError: the time is over. The renewals go on.
         """
-        await self._ended_event.wait()
+        timeout_s = limits.wait_s(timeout)
+        if self._is_inherited:
+            return LeaseNotFoundError(self._inherited_message())
+        self._give_up_if_overdue()
+        self._waiters += 1
+        try:
+            await wait_for_event(self._ended_event, timeout_s)
+        finally:
+            self._waiters -= 1
+        if not self._end_reason:
+            raise WaitTimeoutError(f"lease {self._id} was not lost within {timeout_s:g} s")
         return self._error()
 
     # ---- in the background
 
     def keep_alive(self) -> None:
         """Renew the lease in the background, each time a third of its time to live has passed. Failed
-        renewals are retried until the lease may have ended; `check` tells you.
+        renewals are retried until the lease has ended, or you were told that it may have.
 
         Raises:
             LeaseNotFoundError: the lease has ended.
@@ -283,19 +354,36 @@ class AsyncLease:
         failures = 0
         while not self._end_reason:
             left_s, due_s = self._schedule()
-            if left_s <= 0:
+            if left_s <= 0 and (self._gives_up or self._waiters or self._is_being_revoked):
                 self._end(self._overdue_message())
+            elif left_s <= 0:
+                await self._renew_overdue()
             elif due_s > 0:
                 await asyncio.sleep(min(due_s, left_s))
-            elif await self._renew_within(left_s):
+            elif await self._try_renew(left_s) is None:
                 failures = 0
             else:
                 failures += 1
                 await asyncio.sleep(min(backoff_s(failures), left_s))
 
+    async def _renew_overdue(self) -> None:
+        """Retry until the store tells whether the lease still exists."""
+        log.warning("a lease was not renewed in time; retrying", lease=self._id, ttl_s=self.ttl_s)
+        failures = 0
+        while self._is_overdue and not self._end_reason:
+            error = await self._try_renew(max(self._renewal_interval_s(), self._client.timeout_s))
+            if isinstance(error, _REFUSALS):
+                self._end(f"{self._overdue_message()}: {error.message}")
+            elif error is not None:
+                failures += 1
+                await asyncio.sleep(backoff_s(failures))
+        if not self._end_reason:
+            log.info("a lease is renewed again", lease=self._id)
+
     def _on_renewal_task_end(self, task: asyncio.Task[None]) -> None:
         if task is self._task and task.cancelled():
             # `_stop_renewing` forgets a task before it cancels it, so this was the client's end.
+            self._task = None
             self._end(f"lease {self._id} is not kept alive any more: the client was closed")
 
     def _schedule(self) -> tuple[float, float]:
@@ -308,17 +396,21 @@ class AsyncLease:
     def _renewal_interval_s(self) -> float:
         return (self.ttl_s or self._client.timeout_s) / _RENEWALS
 
-    async def _renew_within(self, timeout_s: float) -> bool:
-        """Renew the lease. Return False if that failed and should be retried."""
+    async def _try_renew(self, timeout_s: float) -> RaftstateError | None:
+        """Renew the lease. Return the error if that failed and the lease may still exist."""
         try:
             await self.renew(timeout=timeout_s)
         except LeaseNotFoundError:
-            return True
+            return None
         except ClosedError as error:
             self._end(f"lease {self._id} is not kept alive any more: {error.message}")
-        except RaftstateError:
-            return False
-        return True
+        except RaftstateError as error:
+            return error
+        return None
+
+    def _give_up_if_overdue(self) -> None:
+        if self._task is not None and self._is_overdue:
+            self._end(self._overdue_message())
 
     def _stop_renewing(self) -> None:
         task, self._task = self._task, None
@@ -335,9 +427,22 @@ class AsyncLease:
         self._lives_until_s = self._renewed_s + granted.ttl_ms / 1_000 * (1 - _DRIFT)
 
     def _end(self, message: str) -> None:
-        if not self._end_reason:
-            self._end_reason = message
+        """Take the lease as ended. While it is kept alive, any thread may call this."""
+        if self._end_reason:
+            return
+        self._end_reason, task = message, self._task
+        if task is None:
             self._ended_event.set()
+            return
+        log.warning("a lease is lost", reason=message)
+        with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing renews or waits
+            task.get_loop().call_soon_threadsafe(self._stop_renewing)
+            task.get_loop().call_soon_threadsafe(self._ended_event.set)
+
+    @property
+    def _is_being_revoked(self) -> bool:
+        """Whether a revoke was sent, and no renewal has succeeded since."""
+        return self._lives_until_s == self._revoke_sent_s
 
     def _error(self) -> LeaseNotFoundError:
         return LeaseNotFoundError(self._end_reason, field="lease")
@@ -346,7 +451,7 @@ class AsyncLease:
         return f"lease {self._id} belongs to process {self._pid}, from which this one was forked"
 
     def _overdue_message(self) -> str:
-        if self._lives_until_s == self._revoke_sent_s:
+        if self._is_being_revoked:
             return f"lease {self._id} may have ended: a revoke was sent, and no renewal has succeeded since"
         return f"lease {self._id} may have ended: it was not renewed for its time to live of {self.ttl_s:g} s"
 
@@ -387,6 +492,8 @@ class Lease(SyncWrapper[AsyncLease]):
     time_to_live = blocking(AsyncLease.time_to_live)
     close = blocking(AsyncLease.close)
     check = direct(AsyncLease.check)
+    wait_ended = blocking(AsyncLease.wait_ended)
+    __repr__ = repr_of_async
 
     def keep_alive(self) -> None:
         """Renew the lease in the background; see `AsyncLease.keep_alive`."""

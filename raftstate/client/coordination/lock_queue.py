@@ -20,6 +20,7 @@ from collections.abc import Callable, Coroutine
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Self
 
+from raftstate._util.logs import get_logger
 from raftstate.client.coordination.lease import AsyncLease
 from raftstate.errors import (
     DeadlineError,
@@ -60,6 +61,8 @@ _RETRYABLE = (NoLeaderError, DeadlineError)
 _ID_DIGITS = 16
 _NAME_BYTES_MAX = limits.KEY_BYTES_MAX - 1 - _ID_DIGITS
 
+log = get_logger("raftstate.client")
+
 
 class LockQueue:
     """The queue of a name. `what`: its kind and name, for messages.
@@ -73,6 +76,7 @@ class LockQueue:
             raise InvalidArgumentError(
                 f"name must have 1 to {_NAME_BYTES_MAX} bytes, got {len(encoded)}", field="name"
             )
+        self.name = name
         self.what = f"{kind} {name!r}"
         # Match only keys with as many digits as a lease id has, because a name may be the prefix of another.
         self.first, self.end = encoded + b"/0", encoded + b"/g"
@@ -110,6 +114,8 @@ class Turn:
         """The fencing token."""
         self._pair = pair
         self._lost = ""
+        self._over: asyncio.Future[LockLostError | None] = asyncio.get_running_loop().create_future()
+        """Gets the error when the turn is lost, or None when it is given back."""
         self._guard: asyncio.Task[None] | None = None
         self._release_task: asyncio.Task[None] | None = None
         self._ahead: KeyValue | None = None
@@ -119,7 +125,7 @@ class Turn:
         cls, client: AsyncClient, queue: LockQueue, ttl_s: float, value: bytes, deadline: Deadline
     ) -> Self:
         """Join the end of a queue. If this fails or is cancelled, it leaves nothing behind."""
-        lease = client.lease(ttl_s)
+        lease = client.lease(ttl_s, give_up=True)
         try:
             await lease.grant(timeout=deadline.call_timeout_s(client))
             lease.keep_alive()
@@ -132,14 +138,14 @@ class Turn:
                     " delete it"
                 )
         except BaseException:
-            await _withdraw(client, lease)
+            await withdraw(client, lease)
             raise
         return cls(client, queue, lease, KeyValue(key, value, result.revision, result.revision, 1, lease.id))
 
     async def withdraw(self) -> None:
         """Leave the queue. Errors are ignored."""
         self._stop_guard()
-        await _withdraw(self._client, self.lease)
+        await withdraw(self._client, self.lease)
 
     async def release(self, timeout: Timeout) -> None:
         """End the turn. If cancelled, this continues in the background. Another call waits for it, or retries
@@ -152,7 +158,7 @@ class Turn:
             try:
                 self.check()
             except LockLostError:
-                await _withdraw(self._client, self.lease)
+                await withdraw(self._client, self.lease)
                 raise
             await self._run_release(self._revoke(timeout))
         elif not self._release_task.done() or self.is_released:
@@ -259,12 +265,36 @@ class Turn:
             self._lost = "the client was closed"
         finally:
             await _cancel_all(deleted, ended)
+        self._report_end()
         on_lost()
 
     def _stop_guard(self) -> None:
         guard, self._guard = self._guard, None
         if guard is not None:
             guard.cancel()
+            self._report_end()
+
+    def _report_end(self) -> None:
+        """Wake those who wait for the end of a held turn, and log a loss."""
+        if self._over.done():
+            return
+        try:
+            self.check()
+        except LockLostError as error:
+            log.warning(error.message)
+            self._over.set_result(error.with_traceback(None))
+        else:
+            self._over.set_result(None)
+
+    async def wait_lost(self, timeout_s: float | None) -> LockLostError | None:
+        """Wait until a held turn is over; see `Holder.wait_lost`."""
+        if self.is_lost:
+            self._report_end()
+        else:
+            await asyncio.wait([self._over], timeout=timeout_s)
+        if not self._over.done():
+            raise WaitTimeoutError(f"{self._queue.what} was not lost within {timeout_s:g} s")
+        return self._over.result()
 
     def check(self) -> None:
         """Raise `LockLostError` if the turn may be over, judging by local knowledge."""
@@ -316,7 +346,7 @@ async def _cancel_all(*tasks: asyncio.Future[Any]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _withdraw(client: AsyncClient, lease: AsyncLease) -> None:
+async def withdraw(client: AsyncClient, lease: AsyncLease) -> None:
     """Revoke a lease, even if the caller is cancelled meanwhile."""
 
     async def revoke() -> None:
@@ -372,21 +402,13 @@ async def _sees_deletion(client: AsyncClient, key: bytes, revision: int) -> bool
     return True
 
 
-def wait_s(timeout: float | timedelta | None) -> float | None:
-    """Return how long to wait for a turn, in seconds; None: for ever. Raises `InvalidArgumentError`."""
-    timeout = None if timeout is None else limits.as_seconds(timeout)
-    if timeout is None or (timeout == 0 and not isinstance(timeout, bool)):
-        return timeout
-    return limits.check_timeout(timeout)
-
-
 class Deadline:
     """The end of a caller's timeout: `timeout_s` from now; None: never. 0 does not limit the requests; then
     the caller does not wait for other turns.
     """
 
     def __init__(self, timeout: float | timedelta | None) -> None:
-        self.timeout_s = wait_s(timeout)
+        self.timeout_s = limits.wait_s(timeout)
         self.at = asyncio.get_running_loop().time() + self.timeout_s if self.timeout_s else None
 
     def call_timeout_s(self, client: AsyncClient) -> float | None:

@@ -174,7 +174,7 @@ class ChunkWriter:
     async def _begin(self) -> Change:
         puts = [Put(self.note, self._holder)]
         if not self._chunks.store.is_one_commit:
-            self._lease = await self._chunks.store.lease(WRITER_TTL_S).__aenter__()
+            self._lease = await self._chunks.store.lease(WRITER_TTL_S, give_up=True).__aenter__()
             puts.append(Put(self._chunks.key("note", self.id, "writer"), b"", lease=self._lease.id))
         return Change((), tuple(puts))
 

@@ -118,7 +118,7 @@ class Claim:
         """Take the claim if it is free. Otherwise return the current owner's row, and the revision of the
         read.
         """
-        lease = self._store.lease(self._ttl_s)
+        lease = self._store.lease(self._ttl_s, give_up=True)
         await lease.__aenter__()
         is_taken = False
         try:

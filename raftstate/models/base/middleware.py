@@ -68,9 +68,9 @@ class MiddlewareStore:
         """See `Store.watch`."""
         return self.inner.watch(key, **named)
 
-    def lease(self, ttl: float) -> Lease:
+    def lease(self, ttl: float, *, give_up: bool) -> Lease:
         """See `Store.lease`."""
-        return self.inner.lease(ttl)
+        return self.inner.lease(ttl, give_up=give_up)
 
     def refusal(self) -> ConflictError:
         """Return the error for a refused put. Only a claim's compare can refuse one."""

@@ -170,8 +170,11 @@ class Store(Protocol):
     ) -> Watch:
         """Watch a key, or all keys with a prefix, from a revision on (None: from now on)."""
 
-    def lease(self, ttl: float) -> Lease:
-        """Return a lease that lives for `ttl` seconds unless renewed. Nothing is sent yet."""
+    def lease(self, ttl: float, *, give_up: bool) -> Lease:
+        """Return a lease that lives for `ttl` seconds unless renewed. Nothing is sent yet.
+
+        `give_up`: stop renewing as soon as it may have ended, so that others can take over.
+        """
 
 
 @runtime_checkable

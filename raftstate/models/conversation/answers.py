@@ -99,7 +99,7 @@ class AsyncAnswer:
             raise FailedPreconditionError("this answer was used before; call answer() again")
         # Workers that race for each question should not each grant and revoke a lease.
         await self._check_claimable(await self._chat._head(self._timeout))
-        lease = await self._chat._store.lease(self._ttl_s).__aenter__()
+        lease = await self._chat._store.lease(self._ttl_s, give_up=True).__aenter__()
         self._exit_stack.push_async_callback(_release, lease)
         try:
             await commit(self._chat._store, lambda: self._prepare_claim(lease), timeout=self._timeout)

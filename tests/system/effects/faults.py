@@ -36,11 +36,11 @@ class FaultyStore(MiddlewareStore):
     async def _commit(self, change: Change, otherwise: Sequence[Any], timeout: float | None) -> Any:
         return await self._request(lambda: send(self.inner, change, timeout, otherwise), _OF_WRITES)
 
-    def lease(self, ttl: float) -> Any:
+    def lease(self, ttl: float, *, give_up: bool) -> Any:
         if self._has_had_lease:
             self._note("lost its lease", "")
         self._has_had_lease = True
-        return self.inner.lease(ttl)
+        return self.inner.lease(ttl, give_up=give_up)
 
     async def _request(self, request: Callable[[], Awaitable[Any]], faults: dict[str, int]) -> Any:
         draw = self._draw

@@ -38,7 +38,7 @@ class Runners:
     ) -> None:
         self._queues = [rows for rows, _ in queues]
         self._chore = chore
-        self._lease = self._queues[0].store.lease(ttl_s)
+        self._lease = self._queues[0].store.lease(ttl_s, give_up=True)
         self._places = Places(pool)
         self.over: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         """Gets the error after which the work can't continue; None: the queues are empty."""

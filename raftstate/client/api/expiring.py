@@ -1,0 +1,196 @@
+"""Puts with a TTL. Keys that expire at about the same time share a lease, because a cluster has only 100,000.
+
+Time is divided into slots, and a key gets a lease that ends just after its slot. A slot is at most 5 % of
+the TTL long. So all TTLs together have fewer than 600 slots, however many keys are put.
+
+A lease's id derives from its slot, so that programs that put one key and exit share leases, too. The wall
+clock only names the slots. A client asks the store how long another's lease has left before it uses it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import math
+import random
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass, field
+from itertools import count, islice
+from typing import NamedTuple
+
+from raftstate.client.api.base import BaseClient
+from raftstate.client.connection.engine import engine_of
+from raftstate.client.connection.methods import TIME_TO_LIVE
+from raftstate.client.coordination.lease import boot_s
+from raftstate.errors import (
+    ClosedError,
+    DeadlineError,
+    FailedPreconditionError,
+    IndefiniteError,
+    LeaseNotFoundError,
+    NoLeaderError,
+    RaftstateError,
+    SessionExpiredError,
+)
+from raftstate.pb.v1 import lease_pb2
+from raftstate.protocol.limits import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN
+from raftstate.protocol.operations import GrantLease, RenewLease
+from raftstate.protocol.types import PutResult, Timeout
+
+SLOTS_PER_TTL = 20
+SLOT_S_MIN = 0.5
+"""Clients don't share leases of slots this short: a follower's estimate of the time left is too rough."""
+PUTS_PER_LEASE = 2_000
+"""The end of a lease deletes all its keys in one step, for which other writes wait. So a client moves on to
+the slot's next lease after this many puts. The n-th takes n times as many, which keeps the leases few.
+"""
+IDS_TRIED_MAX = 4
+"""After this many leases that end at the wrong time, a client takes one of its own."""
+
+_NO_ANSWER = NoLeaderError, DeadlineError, IndefiniteError, SessionExpiredError
+
+
+class _Lease(NamedTuple):
+    id: int
+    ttl_ms: int
+
+
+@dataclass
+class _Slot:
+    """The keys that expire in the `length_s` before `end_s`. Their leases end in the `length_s` after it."""
+
+    length_s: float
+    end_s: float
+    ids: Iterator[int]
+    """The ids to try for its next leases."""
+    lease: asyncio.Task[_Lease] | None = None
+    """Finds or grants the current lease, for all puts that wait for it."""
+    puts_left: int = 0
+    sizes: Iterator[int] = field(default_factory=lambda: count(PUTS_PER_LEASE, PUTS_PER_LEASE))
+
+
+class ExpiringPuts:
+    """The leases of one client's puts with a TTL."""
+
+    def __init__(self) -> None:
+        self._slots: dict[tuple[asyncio.AbstractEventLoop, float, float], _Slot] = {}
+        self._booted_s = time.time() - boot_s()
+
+    async def put(
+        self,
+        client: BaseClient,
+        send: Callable[[int, Timeout], Awaitable[PutResult]],
+        ttl_s: float,
+        timeout: Timeout,
+    ) -> PutResult:
+        """Call `send` with a lease that lives for at least `ttl_s`, and with the rest of the timeout."""
+        timeout_s = client._timeout_s(timeout)
+        deadline_s = boot_s() + timeout_s
+
+        def rest() -> float | None:
+            return None if timeout is None else max(0.001, deadline_s - boot_s())
+
+        while True:
+            slot = self._slot(client, ttl_s)
+            finding = self._take_place(client, slot)
+            try:
+                lease_id = await _usable_lease(client, finding, rest)
+                if lease_id is not None:
+                    return await send(lease_id, rest())
+            except RaftstateError as error:
+                if not isinstance(error, LeaseNotFoundError) and error.field != "lease":
+                    raise
+                if slot.lease is finding:  # it has ended, or is full
+                    slot.lease = None
+            if boot_s() >= deadline_s:
+                raise client._connected().pipeline.unsent_error(timeout_s)
+
+    def _now_s(self) -> float:
+        """Return the wall clock's time, without its jumps."""
+        return self._booted_s + boot_s()
+
+    def _slot(self, client: BaseClient, ttl_s: float) -> _Slot:
+        now_s = self._now_s()
+        length_s = max(SLOT_S_MIN, 2.0 ** math.floor(math.log2(ttl_s / SLOTS_PER_TTL)))
+        end_s = math.ceil((now_s + ttl_s) / length_s) * length_s
+        key = asyncio.get_running_loop(), length_s, end_s
+        slot = self._slots.get(key)
+        if slot is None:
+            for old in list(self._slots):
+                loop, _, old_end_s = old
+                if loop.is_closed() or old_end_s < now_s:
+                    self._slots.pop(old, None)
+            slot = self._slots[key] = _Slot(length_s, end_s, _shared_ids(client, length_s, end_s))
+        return slot
+
+    def _take_place(self, client: BaseClient, slot: _Slot) -> asyncio.Task[_Lease]:
+        """Count a put, and return the task that has its lease."""
+        if slot.lease is None or not slot.puts_left or _has_failed(slot.lease):
+            slot.lease = client._spawn(self._find_lease(client, slot), "raftstate-expiring")
+            slot.lease.add_done_callback(_has_failed)  # marks its error as seen, in case no put waits
+            slot.puts_left = slot.puts_left or next(slot.sizes)
+        slot.puts_left -= 1
+        return slot.lease
+
+    async def _find_lease(self, client: BaseClient, slot: _Slot) -> _Lease:
+        for lease_id in islice(slot.ids, IDS_TRIED_MAX):
+            try:
+                return await self._grant(client, slot, lease_id)
+            except FailedPreconditionError:  # another client was first
+                lease = await self._join(client, slot, lease_id)
+            if lease is not None:
+                return lease
+        return await self._grant(client, slot, 0)
+
+    async def _grant(self, client: BaseClient, slot: _Slot, lease_id: int) -> _Lease:
+        # The leases of a slot end at different times, so that other writes get in between.
+        end_s = slot.end_s + slot.length_s * random.uniform(0.35, 0.85)
+        ttl_ms = min(max(math.ceil((end_s - self._now_s()) * 1_000), LEASE_TTL_MS_MIN), LEASE_TTL_MS_MAX)
+        granted = await client._execute(GrantLease(lease_id, ttl_ms), None, first=True)
+        return _Lease(granted.id, granted.ttl_ms)
+
+    async def _join(self, client: BaseClient, slot: _Slot, lease_id: int) -> _Lease | None:
+        """Return another client's lease; None: it ends at the wrong time, as when the clocks differ."""
+        asked_s = self._now_s()
+        try:
+            status = await client._read(TIME_TO_LIVE, lease_pb2.LeaseTimeToLiveRequest(id=lease_id), None)
+        except LeaseNotFoundError:
+            return None
+        spare_s = asked_s + status.remaining_ms / 1_000 - slot.end_s
+        lasts = spare_s >= slot.length_s / 4 or status.ttl_ms == LEASE_TTL_MS_MAX
+        return _Lease(lease_id, status.ttl_ms) if lasts and abs(spare_s) <= slot.length_s else None
+
+
+async def _usable_lease(
+    client: BaseClient, finding: asyncio.Task[_Lease], rest: Callable[[], float | None]
+) -> int | None:
+    """Wait for a lease, and return its id; None: the store did not answer in time."""
+    if not finding.done():
+        await asyncio.wait([finding], timeout=rest())
+    if not finding.done():
+        return None
+    if finding.cancelled():
+        raise ClosedError("the client was closed")
+    try:
+        lease = finding.result()
+        if lease.ttl_ms == LEASE_TTL_MS_MAX:  # the longest lease may end before its slot
+            await client._execute(RenewLease(lease.id), rest())
+    except _NO_ANSWER:
+        return None
+    return lease.id
+
+
+def _shared_ids(client: BaseClient, length_s: float, end_s: float) -> Iterator[int]:
+    """Return the ids that all clients with this token try for a slot. Users can't use each other's leases.
+
+    An etcd has no limit on leases, and it reports a lease's time left only together with all its keys.
+    """
+    if length_s == SLOT_S_MIN or not engine_of(client.endpoints).has("history"):
+        return iter(())
+    slot = hashlib.sha256(f"{length_s} {end_s} {client._token.read()}".encode()).digest()
+    return (int.from_bytes(hashlib.sha256(b"%b%d" % (slot, n)).digest()[:8]) >> 1 for n in count())
+
+
+def _has_failed(task: asyncio.Task[_Lease]) -> bool:
+    return task.done() and (task.cancelled() or task.exception() is not None)

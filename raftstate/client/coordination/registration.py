@@ -1,0 +1,182 @@
+"""Registrations: a key that exists while a program runs, and that comes back after a loss."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Self
+
+import raftstate
+from raftstate._util.logs import get_logger
+from raftstate._util.sync_wrapper import AsyncClosing, UntilClosed, blocking, repr_of_async
+from raftstate.client.coordination.lease import AsyncLease, boot_s
+from raftstate.client.coordination.lock_queue import withdraw
+from raftstate.errors import ClosedError, FailedPreconditionError, LeaseNotFoundError, RaftstateError
+from raftstate.models.base.outages import OUTAGES
+from raftstate.protocol import limits
+from raftstate.protocol.compare import Compare, where
+from raftstate.protocol.limits import BytesLike, Key
+from raftstate.protocol.operations import Put
+from raftstate.protocol.types import Timeout
+
+POLL_S_MAX = 3.0
+"""A registration looks for its key three times in a TTL, and at least this often. It takes no watch, because
+a node serves only 10,000.
+"""
+
+log = get_logger("raftstate.client")
+
+
+class AsyncRegistration(AsyncClosing):
+    """A key that exists while a block runs. `AsyncClient.register` makes it.
+
+        async with store.register("services/web/7", b"10.0.0.7:8080"):
+            await serve()
+
+    Entering puts the key under a lease of its own, and replaces any value that it had. If the lease ends or
+    somebody deletes the key, the registration logs a warning and puts the key back. It never interrupts the
+    block. If another program overwrites the key, the registration waits until that value is gone.
+
+    Leaving deletes the key. If the store can't be reached then, the key expires within its TTL.
+    """
+
+    def __init__(self, client: raftstate.AsyncClient, key: Key, value: BytesLike, ttl_ms: int) -> None:
+        self._client = client
+        self._key = limits.encode_key(key)
+        self._value = limits.encode_value(value)
+        self._ttl_ms = ttl_ms
+        self._lease: AsyncLease | None = None
+        """None: outside the block."""
+        self._has_key = False
+        self._task: asyncio.Task[None] | None = None
+
+    def __repr__(self) -> str:
+        state = "registered" if self.is_registered else "not registered"
+        return f"<AsyncRegistration {self._key!r} ttl={self._ttl_ms / 1_000:g}s {state}>"
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether the key was there at the last look, and its lease is alive. This sends nothing."""
+        lease = self._lease
+        return self._has_key and lease is not None and lease._is_alive
+
+    async def __aenter__(self) -> Self:
+        if self._lease is not None and not self._lease._is_inherited:
+            raise FailedPreconditionError(f"the registration of {self._key!r} is already entered")
+        self._lease, self._has_key = AsyncLease(self._client, self._ttl_ms, 0), False
+        try:
+            await self._lease.__aenter__()
+            await self.update(self._value)
+            self._task = self._client._spawn(self._keep_registered(), "raftstate-registration")
+        except BaseException:
+            lease, self._lease = self._lease, None
+            await withdraw(self._client, lease)
+            raise
+        return self
+
+    async def update(self, value: BytesLike, *, timeout: Timeout = None) -> None:
+        """Put another value under the key. After a loss, the key comes back with this value.
+
+        Args:
+            value: bytes-like, at most 8 MiB.
+            timeout: seconds for the whole call; None: the client's.
+
+        Raises:
+            FailedPreconditionError: the registration is not entered.
+            RaftstateError: otherwise as `AsyncClient.put`. The registration goes on with its earlier value.
+        """
+        encoded = limits.encode_value(value)
+        await self._put(encoded, timeout)
+        self._value = encoded
+
+    async def close(self) -> None:
+        """Delete the key. In a forked child, this leaves the parent's key alone."""
+        lease, self._lease = self._lease, None
+        if lease is None or lease._is_inherited:
+            return
+        if self._task is not None:
+            self._task.cancel()
+        try:
+            await lease.revoke()
+        except LeaseNotFoundError:
+            return  # the key has gone with its lease
+        except RaftstateError as error:
+            log.warning("a registered key was not deleted, and will expire", key=self._key, error=error)
+
+    async def _keep_registered(self) -> None:
+        poll_s = min(self._ttl_ms / 1_000 / 3, POLL_S_MAX)
+        logged: type[RaftstateError] | None = None
+        while True:
+            await asyncio.sleep(poll_s)
+            try:
+                await self._restore()
+                logged = None
+            except ClosedError:
+                return
+            except RaftstateError as error:
+                # While the key may still be there, the lease reports an outage.
+                is_news = type(error) is not logged and not (self._has_key and isinstance(error, OUTAGES))
+                if is_news:
+                    logged = type(error)
+                    log.warning("a registered key can't be put back yet", key=self._key, error=error)
+
+    async def _restore(self) -> None:
+        """Put the key back if it is missing."""
+        page = await self._client.range(self._key, self._key + b"\0", keys_only=True)
+        had_key = self._has_key
+        self._has_key = any(pair.lease == self._entered_lease().id for pair in page)
+        if had_key and not self._has_key:
+            log.warning(f"a registered key was {'overwritten' if page.kvs else 'lost'}", key=self._key)
+        if not page.kvs and await self._put(self._value, None, where(self._key).missing()):
+            log.info("a registered key is back", key=self._key)
+
+    async def _put(self, value: bytes, timeout: Timeout, *conditions: Compare) -> bool:
+        """Put the key, under a new lease if the old one has ended. Return whether the conditions held."""
+        deadline_s = boot_s() + self._client._timeout_s(timeout)
+        while True:
+            lease = await self._live_lease(_left_s(deadline_s))
+            txn = self._client.txn().when(*conditions).then(Put(self._key, value, lease=lease))
+            try:
+                result = await txn.commit(timeout=_left_s(deadline_s))
+            except LeaseNotFoundError as error:
+                lease._end(error.message)
+            else:
+                self._has_key |= result.succeeded
+                return result.succeeded
+
+    async def _live_lease(self, timeout: Timeout) -> AsyncLease:
+        """Return the lease, or a new one if it has ended."""
+        old = self._entered_lease()
+        if old._end_reason:
+            new = await AsyncLease(self._client, self._ttl_ms, 0).grant(timeout=timeout)
+            if self._lease is old:  # else another task was first, and the new lease expires unused
+                self._lease, self._has_key = new, False
+                new.keep_alive()
+        return self._entered_lease()
+
+    def _entered_lease(self) -> AsyncLease:
+        if self._lease is None or self._lease._is_inherited:
+            raise FailedPreconditionError(
+                f"the registration of {self._key!r} is not entered in this process; use it in a `with` block"
+            )
+        return self._lease
+
+
+def _left_s(deadline_s: float) -> float:
+    return max(0.001, deadline_s - boot_s())
+
+
+class Registration(UntilClosed[AsyncRegistration]):
+    """A registration for threads; see `AsyncRegistration`. `Client.register` makes it.
+
+    with store.register("services/web/7", b"10.0.0.7:8080"):
+        serve()
+    """
+
+    __repr__ = repr_of_async
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether the key is there, as far as this client knows; see `AsyncRegistration.is_registered`."""
+        return self._async.is_registered
+
+    update = blocking(AsyncRegistration.update)

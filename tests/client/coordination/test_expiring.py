@@ -1,0 +1,94 @@
+"""Puts with a TTL: when their keys end, and how many leases they take."""
+
+import asyncio
+import random
+
+import pytest
+
+import raftstate
+from raftstate.client.api import expiring
+from tests.client.coordination.test_lease import NO_LEADER, leases_of
+
+DAY_S = 86_400
+
+
+@pytest.fixture
+def offsets_s(cluster, monkeypatch):
+    """The clients' time moves with the cluster's. Each has an offset here, if its clock is wrong."""
+    offsets_s = {}
+    monkeypatch.setattr(
+        expiring.ExpiringPuts, "_now_s", lambda puts: cluster.clock_ms / 1_000 + offsets_s.get(puts, 0)
+    )
+    return offsets_s
+
+
+async def left_s(store, key):
+    pair = await store.get(key)
+    return (await store.lease(id=pair.lease).time_to_live()).remaining_s
+
+
+@pytest.mark.parametrize("ttl_s", [1, 9.9, 20, 39.9, 3_600, DAY_S - 3_000, DAY_S])
+async def test_a_key_ends_neither_early_nor_much_later_whatever_the_clocks(cluster, store, offsets_s, ttl_s):
+    chance = random.Random(1)
+    for offset_s in (0, 0.01 * ttl_s, -0.03 * ttl_s, 0.06 * ttl_s, -0.2 * ttl_s):
+        async with raftstate.connect_async(cluster.url) as client:
+            offsets_s[client._expiring] = offset_s
+            for _ in range(4):
+                cluster.advance(int(chance.random() * ttl_s * 20))
+                await client.put("k", b"", ttl=ttl_s)
+                assert ttl_s <= await left_s(client, "k") <= ttl_s + max(1, ttl_s / 10)
+
+
+@pytest.mark.usefixtures("offsets_s")
+async def test_keys_with_many_ttls_take_few_leases(cluster, store):
+    await asyncio.gather(*(store.put(f"k{ttl}", b"", ttl=ttl) for ttl in range(1, DAY_S, 43)))
+    assert leases_of(cluster) < 200
+
+
+@pytest.mark.usefixtures("offsets_s")
+@pytest.mark.parametrize("ttl_s", [20, DAY_S])
+async def test_clients_with_one_token_share_a_lease(cluster, ttl_s):
+    for token in "aaabb":
+        async with raftstate.connect_async(cluster.url, token=token) as client:
+            await client.put("k", b"", ttl=ttl_s)
+    assert leases_of(cluster) == 2
+
+
+@pytest.mark.usefixtures("offsets_s")
+async def test_a_burst_is_spread_over_leases_of_growing_size(store, monkeypatch):
+    monkeypatch.setattr(expiring, "PUTS_PER_LEASE", 10)
+    await asyncio.gather(*(store.put(f"k{number}", b"", ttl=60) for number in range(60)))
+    assert sorted(lease.key_count for lease in await store.leases()) == [10, 20, 30]
+
+
+@pytest.mark.usefixtures("offsets_s")
+async def test_a_full_or_revoked_lease_is_replaced(store, monkeypatch):
+    monkeypatch.setattr("raftstate.server.machine.leases.LEASE_KEYS_MAX", 2)
+    await asyncio.gather(*(store.put(key, b"", ttl=60) for key in "abcde"))
+    leases = await store.leases()
+    assert sorted(lease.key_count for lease in leases) == [1, 2, 2]
+    for lease in leases:
+        await store.lease(id=lease.id).revoke()
+    await store.put("a", b"", ttl=60)
+    assert await left_s(store, "a") >= 60
+
+
+@pytest.mark.usefixtures("offsets_s")
+async def test_a_put_that_gives_up_does_not_fail_one_that_waits_for_the_same_lease(cluster, store):
+    cluster.faults.extend([NO_LEADER] * 10_000)
+    hasty = asyncio.create_task(store.put("a", b"", ttl=60, timeout=0.05))
+    patient = asyncio.create_task(store.put("b", b"", ttl=60, timeout=60))
+    with pytest.raises((raftstate.NoLeaderError, raftstate.DeadlineError), match="not sent"):
+        await hasty
+    cluster.faults.clear()
+    await patient
+    assert [pair.key for pair in await store.range()] == [b"b"]
+
+
+@pytest.mark.parametrize(
+    "options", [{"ttl": 0}, {"ttl": DAY_S + 1}, {"ttl": 5, "lease": 7}, {"ttl": 5, "owner": "ann"}]
+)
+async def test_bad_arguments_take_no_lease(cluster, store, options):
+    with pytest.raises(raftstate.InvalidArgumentError):
+        await store.put("k", b"", **options)
+    assert leases_of(cluster) == 0

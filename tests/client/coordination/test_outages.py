@@ -1,0 +1,127 @@
+"""Which leases outlive an outage, and how their holders hear of a loss."""
+
+import asyncio
+
+import pytest
+
+import raftstate
+from raftstate.client.coordination.lease import AsyncLease
+from raftstate.errors import LeaseNotFoundError, LockLostError, WaitTimeoutError
+from raftstate.pb.v1 import common_pb2
+from tests.client.coordination.test_lease import NO_LEADER, Clock, _keepers
+from tests.client.fake_cluster import refuse
+from tests.support.waiting import until_async
+
+
+async def overdue_lease(cluster, store, caplog, fault=NO_LEADER, **options):
+    """Return a lease whose renewals have failed for its whole TTL. The cluster still has it."""
+    clock = Clock()
+    lease = await AsyncLease(store, 1_000, 0, clock, **options).grant()
+    cluster.faults.extend([fault] * 10_000)
+    clock.now_s += 0.99
+    lease.keep_alive()
+    await asyncio.sleep(0)
+    clock.now_s += 5
+    await until_async(lambda: caplog.messages)
+    return lease
+
+
+async def test_a_plain_lease_is_renewed_after_an_outage(cluster, store, caplog):
+    lease = await overdue_lease(cluster, store, caplog)
+    assert repr(lease) == f"<AsyncLease {lease.id} ttl=1s may have ended>"
+    cluster.faults.clear()
+    await until_async(lambda: "kept alive" in repr(lease))
+    lease.check()
+    await lease.close()
+    assert caplog.messages == [f"a lease was not renewed in time; retrying lease={lease.id} ttl_s=1.0"]
+
+
+@pytest.mark.parametrize("told_by", ["check", "check in a thread", "wait", "close"])
+async def test_a_lease_is_never_renewed_after_its_program_was_told(cluster, store, caplog, told_by):
+    lease = await overdue_lease(cluster, store, caplog)
+
+    async def tell():
+        if told_by == "check":
+            lease.check()
+        elif told_by == "wait":
+            raise await lease.wait_ended(0)
+        else:
+            await (lease.close() if told_by == "close" else asyncio.to_thread(lease.check))
+
+    with pytest.raises(LeaseNotFoundError, match="may have ended"):
+        await tell()
+    await until_async(lambda: not _keepers())
+    cluster.faults.clear()
+    with pytest.raises(LeaseNotFoundError, match="may have ended"):
+        await lease.renew()
+    assert sum("a lease is lost" in line for line in caplog.messages) == 1
+
+
+async def test_a_wait_that_timed_out_or_was_cancelled_tells_nothing(cluster, store):
+    clock = Clock()
+    lease = await AsyncLease(store, 1_000, 0, clock).grant()
+    lease.keep_alive()
+    with pytest.raises(WaitTimeoutError):
+        await lease.wait_ended(0)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(lease.wait_ended(), 0.01)
+    clock.now_s += 5
+    await until_async(lambda: "kept alive" in repr(lease))
+
+
+@pytest.mark.parametrize(
+    "options", [{"give_up": True}, {"fault": refuse(common_pb2.ERROR_CODE_PERMISSION_DENIED)}]
+)
+async def test_renewals_stop_on_request_and_after_a_lasting_refusal(cluster, store, caplog, options):
+    lease = await overdue_lease(cluster, store, caplog, **options)
+    await until_async(lambda: not _keepers())
+    assert repr(lease).endswith("ttl=1s ended>")
+    assert "a lease is lost" in caplog.messages[-1]
+
+
+async def test_a_lease_that_ended_during_an_outage_is_logged(cluster, store, caplog):
+    lease = await overdue_lease(cluster, store, caplog)
+    cluster.advance(1_000)
+    cluster.faults.clear()
+    await until_async(lambda: not _keepers())
+    assert f"a lease is lost reason=there is no lease {lease.id}" in caplog.messages[-1]
+
+
+async def test_a_lost_lock_wakes_a_waiter_and_is_logged(cluster, store, caplog):
+    lock = await store.lock("a", ttl=600).acquire()
+    assert repr(lock) == f"<AsyncLock 'a' held token={lock.token}>"
+    with pytest.raises(WaitTimeoutError):
+        await lock.wait_lost(0)
+    waiting = asyncio.create_task(lock.wait_lost())
+    await store.delete(lock.key)
+    assert isinstance(await waiting, LockLostError)
+    assert repr(lock) == "<AsyncLock 'a' lost>"
+    with pytest.raises(LockLostError):
+        await lock.release()
+    assert caplog.messages == ["lock 'a' is lost: its key was deleted"]
+
+
+async def test_a_release_wakes_a_waiter_and_logs_nothing(cluster, store, caplog):
+    async with store.lock("a", ttl=600) as lock, store.lease(600):
+        waiting = asyncio.create_task(lock.wait_lost())
+        await asyncio.sleep(0)
+    assert await waiting is None
+    assert repr(lock) == "<AsyncLock 'a' not held>"
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize(
+    ("url", "options", "shown"),
+    [
+        ("127.0.0.1:1,127.0.0.1:2", {"token": "secret"}, "127.0.0.1:1,127.0.0.1:2"),
+        ("postgresql://ann:secret@127.0.0.1:1/db?sslpassword=secret", {}, "postgresql://ann@127.0.0.1:1/db"),
+    ],
+)
+def test_a_repr_shows_no_secret(url, options, shown):
+    store = raftstate.connect(url, **options)
+    assert repr(store) == f"<Client {shown}>"
+    assert repr(store.lease(5)) == "<Lease ttl=5s not granted>"
+    assert repr(store.lock("a")) == "<Lock 'a' not held>"
+    assert repr(store.register("k", b"secret")) == "<Registration b'k' ttl=10s not registered>"
+    with pytest.raises(raftstate.FailedPreconditionError, match="call its grant"):
+        store.lease(5).check()
