@@ -64,7 +64,9 @@ nav:
       - keys/watches.md
       - keys/leases.md
       - keys/locks.md
+      - keys/elections.md
       - keys/mirrors.md
+      - keys/discovery.md
   - Integrations:
       - integrations/langgraph.md
       - integrations/agent-frameworks.md

@@ -324,7 +324,7 @@ def _signature(name: str, function: Any) -> str:
         stars = {each.VAR_POSITIONAL: "*", each.VAR_KEYWORD: "**"}.get(each.kind, "")
         if each.kind is each.KEYWORD_ONLY and not any(text.startswith("*") for text in parameters):
             parameters.append("*")
-        is_plain = type(each.default) in (type(None), bool, int, float, str, bytes) or each.default == ()
+        is_plain = isinstance(each.default, int | float | str | bytes | None) or each.default == ()
         default = "" if each.default is each.empty else f" = {each.default!r}" if is_plain else " = ..."
         parameters.append(f"{stars}{each.name}{_annotation(': ', each.annotation)}{default}")
     returned = function.__annotations__.get("return", signature.return_annotation)

@@ -118,6 +118,7 @@ __all__ = [
     "Merged",
     "Message",
     "Mirror",
+    "MirrorSnapshot",
     "NeededKeyMissingError",
     "NewEvent",
     "NoLeaderError",

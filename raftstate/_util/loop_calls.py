@@ -188,6 +188,17 @@ class Call(Outcome[T]):
             with suppress(RuntimeError):  # closed: it has ended
                 self._loop.call_soon_threadsafe(self._cancel_task)
 
+    def abandon(self) -> None:
+        """Cancel it, or forget its error, when its only caller leaves by an exception.
+
+        The error's traceback has the caller's frames, which refer to this call. That cycle would keep the
+        call's arguments in memory until the garbage collector runs.
+        """
+        if self.is_known:
+            self._error, self.task = asyncio.CancelledError(), None
+        else:
+            self.cancel()
+
     def _cancel_task(self) -> None:
         if self.task is not None:
             self.task.cancel()

@@ -27,6 +27,7 @@ from raftstate.client.together import AsyncTogether, Together
 from raftstate.client.txn import AsyncTxn, Txn
 from raftstate.client.watch.inbox import EventKind, WatchEvent
 from raftstate.client.watch.mirror import AsyncMirror, Mirror
+from raftstate.client.watch.pairs import MirrorSnapshot
 from raftstate.client.watch.sync import Watch
 from raftstate.client.watch.watch import AsyncWatch
 from raftstate.protocol.compare import Compare, where
@@ -90,6 +91,7 @@ __all__ = [
     "MemberList",
     "MemberStatus",
     "Mirror",
+    "MirrorSnapshot",
     "NodeStatus",
     "Observer",
     "PeerProgress",

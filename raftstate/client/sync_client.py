@@ -218,7 +218,7 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
         except asyncio.CancelledError as error:
             raise cut_off_error() from error
         except BaseException:
-            call.cancel()
+            call.abandon()
             raise
 
     def _begin(self, call: Call[Any]) -> None:

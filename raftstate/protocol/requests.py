@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import warnings
 from typing import NamedTuple
 
+from raftstate._util.threads import on_own_thread
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.v1 import common_pb2, kv_pb2, txn_pb2
 from raftstate.protocol import limits
@@ -124,6 +126,13 @@ def sorting(sort: SortBy | None, descending: bool) -> tuple[txn_pb2.SortOrder, t
     return txn_pb2.SORT_ORDER_NONE if is_natural_order else txn_pb2.SORT_ORDER_ASCEND, target
 
 
+class _Omitted(int):
+    """A default that `is` can tell from the same number given by a caller."""
+
+
+MAX_LAG_MS_OMITTED = _Omitted(limits.MAX_LAG_MS_DEFAULT)
+
+
 def set_freshness(
     request: kv_pb2.GetRequest | kv_pb2.RangeRequest,
     consistency: Consistency,
@@ -144,3 +153,10 @@ def set_freshness(
     if consistency == "bounded":
         request.max_staleness_ms = limits.check_count(max_lag_ms, "max_lag_ms", 1, limits.LAG_MS_MAX)
         request.fail_if_stale = if_stale == "fail"
+    elif consistency != "linearizable" and max_lag_ms is not MAX_LAG_MS_OMITTED:
+        warnings.warn(
+            f'max_lag_ms has no effect with consistency="{consistency}": the answer may be of any age. Pass'
+            ' consistency="bounded"',
+            RuntimeWarning,
+            stacklevel=1 if on_own_thread() else 3,  # a sync client's caller is on another thread
+        )

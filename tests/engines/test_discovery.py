@@ -1,26 +1,33 @@
-"""Registrations, keys with a TTL and waits for a loss, for threads, on every engine."""
+"""Registrations, keys with a TTL, mirrors and elections, on every engine."""
+
+import asyncio
+import gc
+import warnings
+import weakref
 
 import pytest
 
 import raftstate
 from raftstate.client.coordination import registration
+from raftstate.client.watch import stream
+from raftstate.protocol import waiting
 from tests.models.test_engines import engines  # noqa: F401 - a fixture
 from tests.support.etcd_server import needs_etcd
 from tests.support.postgres_server import ON_POSTGRES
 from tests.support.stores import emptied
 from tests.support.waiting import until
 
+WITH_MIRRORS = [
+    pytest.param("sqlite", marks=pytest.mark.sqlite),
+    pytest.param("embedded", marks=pytest.mark.gate),
+    pytest.param("encrypted", marks=pytest.mark.gate),
+    pytest.param("process", marks=[pytest.mark.processes, pytest.mark.gate]),
+    pytest.param("postgres", marks=ON_POSTGRES),
+]
+ETCD = pytest.param("etcd", marks=[pytest.mark.processes, pytest.mark.gate, needs_etcd])
 
-@pytest.fixture(
-    params=[
-        pytest.param("sqlite", marks=pytest.mark.sqlite),
-        pytest.param("embedded", marks=pytest.mark.gate),
-        pytest.param("encrypted", marks=pytest.mark.gate),
-        pytest.param("process", marks=[pytest.mark.processes, pytest.mark.gate]),
-        pytest.param("etcd", marks=[pytest.mark.processes, pytest.mark.gate, needs_etcd]),
-        pytest.param("postgres", marks=ON_POSTGRES),
-    ]
-)
+
+@pytest.fixture(params=[*WITH_MIRRORS, ETCD])
 def url(request, connect_options, tmp_path, monkeypatch):
     monkeypatch.setattr(registration, "POLL_S_MAX", 0.02)
     if request.param == "postgres":
@@ -93,3 +100,84 @@ def test_a_thread_waits_for_a_loss(store):
     leadership = store.election("e", ttl=600).campaign(b"")
     store.delete(leadership.key)
     assert isinstance(leadership.wait_lost(30), raftstate.LockLostError)
+
+
+def test_an_observer_can_hear_that_nobody_leads(store):
+    election = store.election("e", ttl=600)
+    with election.observe(vacancies=True) as every, election.observe() as leaders:
+        assert next(every) is None
+        for name in (b"ann", b"bob"):
+            with election.campaign(name):
+                assert next(leaders).value == name
+        assert [getattr(next(every), "value", None) for _ in range(4)] == [b"ann", None, b"bob", None]
+
+
+@pytest.mark.parametrize("url", WITH_MIRRORS, indirect=True)
+async def test_a_mirror_shows_a_revision_whole_that_arrives_in_parts(url, connect_options, monkeypatch):
+    monkeypatch.setattr(stream, "DECODE_EVENTS", 1)
+    async with raftstate.connect_async(url, **connect_options) as store, store.mirror("m/") as mirror:
+        puts = store.txn().then(*(raftstate.Put(f"m/{n}", b"") for n in range(20)))
+        for change, size in ((puts.commit, 20), (lambda: store.delete("m/", prefix=True), 0)):
+            writing = asyncio.create_task(change())
+            while len(mirror) != size:
+                assert len(mirror) == 20 - size
+                await asyncio.sleep(0)
+            assert mirror.snapshot().revision >= (await writing).revision
+
+
+@pytest.mark.parametrize("url", WITH_MIRRORS, indirect=True)
+def test_a_thread_waits_for_a_change_of_a_mirror(store, monkeypatch):
+    monkeypatch.setattr(waiting, "CONFIRM_S", 30)
+    with store.mirror("m/") as mirror:
+        before = mirror.snapshot()
+        store.put("m/a", b"1")
+        revision = mirror.wait_changed(before.revision, timeout=30)
+        assert (before, mirror["a"]) == ({}, b"1")
+        assert mirror.wait_changed(before.revision) >= revision
+        store.put("other", b"1")
+        for after in (revision, None):
+            with pytest.raises(raftstate.WaitTimeoutError):
+                mirror.wait_changed(after, timeout=0)
+        store.delete("m/a")
+        assert mirror.wait_changed(revision, timeout=0) > revision
+
+
+def test_a_read_warns_if_it_ignores_its_bound(store):
+    for read in (store.get, store.range):
+        for consistency in ("local", "session"):
+            with pytest.warns(RuntimeWarning, match='Pass consistency="bounded"'):
+                read("a", consistency=consistency, max_lag_ms=50)
+        with warnings.catch_warnings(action="error"):
+            read("a", consistency="local")
+            read("a", max_lag_ms=50)
+            read("a", consistency="bounded", max_lag_ms=5_000)
+
+
+class Upload(bytearray):
+    """Unlike bytes, this can have a weak reference."""
+
+
+REFUSED = {
+    "too large": lambda store, upload: store.put("k", upload(9 << 20)),
+    "a job": lambda store, upload: store.queue("q").add([upload(9 << 20)]),
+    "no such lease": lambda store, upload: store.put("k", upload(9), lease=12_345),
+}
+
+
+@pytest.mark.parametrize("case", REFUSED)
+def test_a_refused_value_is_freed_with_its_error(store, case):
+    references = []
+
+    def upload(size):
+        value = Upload(size)
+        references.append(weakref.ref(value))
+        return value
+
+    gc.disable()
+    try:
+        with pytest.raises(raftstate.RaftstateError):
+            REFUSED[case](store, upload)
+        store.put("later", b"")
+        until(lambda: references[0]() is None)
+    finally:
+        gc.enable()

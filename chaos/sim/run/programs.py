@@ -25,6 +25,7 @@ from raftstate.client.batching import pipeline
 from raftstate.client.connection import leader
 from raftstate.client.coordination import lease
 from raftstate.errors import IndefiniteError, InvariantError, OutOfRangeError, RaftstateError
+from raftstate.protocol.requests import MAX_LAG_MS_OMITTED
 from raftstate.protocol.types import Consistency, IfStale
 from raftstate.server.machine.types import SessionId
 from raftstate.server.rpc import refusals
@@ -181,8 +182,8 @@ class LibraryClient:
         value, invoke_ns = self._sim.new_value(), self._sim.now_ns
         written = await self._client.put(key, value)
         self._sim.ended(Event(process, "write", key, value, invoke_ns, self._sim.now_ns, "ok"))
-        max_lag_ms = self._sim.distances.max_lag_ms
         for consistency in get_args(Consistency):
+            max_lag_ms = self._sim.distances.max_lag_ms if consistency == "bounded" else MAX_LAG_MS_OMITTED
             pair = await self._client.get(key, consistency=consistency, max_lag_ms=max_lag_ms)
             if consistency in ("linearizable", "session") and (pair is None or pair.value != value):
                 raise Violation("session_reads", f"{pair} is read ({consistency}) after {written} was told")
@@ -322,7 +323,7 @@ class LibraryClient:
                 found = await self._client.range(
                     prefix=ALL,
                     consistency=cast(Consistency, how),
-                    max_lag_ms=max_lag_ms,
+                    max_lag_ms=max_lag_ms if how == "bounded" else MAX_LAG_MS_OMITTED,
                     if_stale=IF_STALE[process % len(IF_STALE)],
                     timeout=2.0,
                 )

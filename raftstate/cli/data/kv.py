@@ -23,6 +23,7 @@ from raftstate.cli._shared.remote import ClusterOptions, RevisionOption
 from raftstate.client import Client, RangeResult, SortBy
 from raftstate.errors import InvalidArgumentError
 from raftstate.protocol.limits import MAX_LAG_MS_DEFAULT, VALUE_BYTES_MAX
+from raftstate.protocol.requests import MAX_LAG_MS_OMITTED
 from raftstate.protocol.types import IfStale
 
 ConsistencyOption = Annotated[
@@ -84,7 +85,7 @@ def get(
             raw_argument(key),
             revision=revision,
             consistency=consistency,
-            max_lag_ms=max_lag_ms,
+            max_lag_ms=_bound(consistency, max_lag_ms),
             if_stale=if_stale,
         )
     if options.json:
@@ -179,7 +180,7 @@ def range_(
             keys_only=keys_only,
             count_only=count_only,
             consistency=consistency,
-            max_lag_ms=max_lag_ms,
+            max_lag_ms=_bound(consistency, max_lag_ms),
             if_stale=if_stale,
         )
 
@@ -251,3 +252,12 @@ def _read_value() -> bytes:
             field="value",
         )
     return raw
+
+
+def _bound(consistency: str, max_lag_ms: int) -> int:
+    """Return a read's `max_lag_ms`. If the read ignores it, warn with the names of the options."""
+    if consistency == "bounded":
+        return max_lag_ms
+    if consistency != "linearizable" and max_lag_ms != MAX_LAG_MS_DEFAULT:
+        typer.echo("raftstate: --max-lag-ms has no effect without --consistency bounded", err=True)
+    return MAX_LAG_MS_OMITTED

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from typing import Annotated
 
@@ -98,6 +99,7 @@ def list_(options: ClusterOptions) -> None:
 @app.command("keep-alive")
 def keep_alive(options: ClusterOptions, id: IdArgument) -> None:
     """Keep a lease alive until SIGINT or SIGTERM, then let it expire. Exit code 1: the lease has ended."""
+    logging.getLogger("raftstate.client").addHandler(logging.NullHandler())  # this command reports a loss
     try:
         with interrupted_once(), options.client() as client:
             lease = client.lease(id=id)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import subprocess
@@ -63,6 +64,7 @@ def lock(
         raise InvalidArgumentError(
             "with a command, stdout belongs to the command; leave out --json", field="json"
         )
+    logging.getLogger("raftstate.client").addHandler(logging.NullHandler())  # this command reports a loss
     with options.client() as client:
         held = client.lock(_readable(raw_argument(name)), ttl=ttl, timeout=wait)
         code = _run(held, command) if command else _hold(held, json=options.json)

@@ -17,7 +17,7 @@ from raftstate.client.txn import AsyncTxn
 from raftstate.errors import IndefiniteError, InvalidArgumentError, RaftstateError
 from raftstate.pb.v1 import kv_pb2
 from raftstate.protocol import limits, requests
-from raftstate.protocol.limits import MAX_LAG_MS_DEFAULT, BytesLike, HasId, Key
+from raftstate.protocol.limits import BytesLike, HasId, Key
 from raftstate.protocol.operations import Compact, Delete, Erase, Put, Range
 from raftstate.protocol.results import pair_read
 from raftstate.protocol.sealed import owner_needs_keys
@@ -301,7 +301,7 @@ class KvCalls(ValueCalls):
         *,
         revision: int | None = None,
         consistency: Consistency = "linearizable",
-        max_lag_ms: int = MAX_LAG_MS_DEFAULT,
+        max_lag_ms: int = requests.MAX_LAG_MS_OMITTED,
         if_stale: IfStale = "forward",
         timeout: Timeout = None,
     ) -> KeyValue | None:
@@ -313,7 +313,8 @@ class KvCalls(ValueCalls):
             consistency: "linearizable" includes every write acknowledged before the call. "bounded" is at
                 most `max_lag_ms` old. "local" is whatever the asked node has applied. "session" may come from
                 any node, but is never older than what this client has read or written.
-            max_lag_ms: the maximum age for a bounded read, in milliseconds.
+            max_lag_ms: the maximum age for a bounded read, in milliseconds. "local" and "session" don't
+                keep it, and warn if it is given.
             if_stale: what to do when the node can't prove that a bounded read is fresh enough. "forward" asks
                 another node. "wait" waits for this node until the timeout. "fail" raises `DeadlineError`
                 after `max_lag_ms`; the error says how old the node's data may be. If the nodes are too far
@@ -352,7 +353,7 @@ class KvCalls(ValueCalls):
         count_only: bool = False,
         skip_count: bool = False,
         consistency: Consistency = "linearizable",
-        max_lag_ms: int = MAX_LAG_MS_DEFAULT,
+        max_lag_ms: int = requests.MAX_LAG_MS_OMITTED,
         if_stale: IfStale = "forward",
         timeout: Timeout = None,
     ) -> RangeResult:
@@ -442,7 +443,7 @@ class KvCalls(ValueCalls):
         query = Range(start, end, prefix=prefix, limit=limit, revision=revision, keys_only=keys_only).query
         request = kv_pb2.RangeRequest(skip_count=True)
         query.fill(request)
-        requests.set_freshness(request, consistency, MAX_LAG_MS_DEFAULT, "forward")
+        requests.set_freshness(request, consistency, requests.MAX_LAG_MS_OMITTED, "forward")
         if timeout is not None:
             limits.check_timeout(timeout)
         return AsyncScan(self, self._in_session(request, consistency), timeout)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Generator
 from datetime import timedelta
-from typing import Any, Self
+from typing import Any, Generic, Literal, Self, cast, overload
+
+from typing_extensions import TypeVar
 
 import raftstate
 from raftstate._util.sync_wrapper import (
@@ -14,7 +16,6 @@ from raftstate._util.sync_wrapper import (
     SyncWrapper,
     UntilClosed,
     blocking,
-    opening,
 )
 from raftstate.client.coordination.holder import Holder, SyncHolder
 from raftstate.client.coordination.lock_queue import LockQueue, position
@@ -25,6 +26,8 @@ from raftstate.protocol import limits
 from raftstate.protocol.limits import BytesLike, Key
 from raftstate.protocol.operations import Put
 from raftstate.protocol.types import KeyValue, Timeout
+
+L_co = TypeVar("L_co", bound=KeyValue | None, default=KeyValue, covariant=True)
 
 
 class AsyncLeadership(Holder):
@@ -135,18 +138,25 @@ class AsyncElection:
         pairs, _ = await self._queue.read(self._client, keys_only=False)
         return pairs[0] if pairs else None
 
-    def observe(self) -> AsyncObserver:
+    @overload
+    def observe(self, *, vacancies: Literal[False] = False) -> AsyncObserver[KeyValue]: ...
+    @overload
+    def observe(self, *, vacancies: bool) -> AsyncObserver[KeyValue | None]: ...
+    def observe(self, *, vacancies: bool = False) -> AsyncObserver[KeyValue | None]:
         """Return an iterator over the leaders. It begins with the current leader's pair, if there is one, and
         then gives each new leader and each new value. It survives the loss of nodes, and runs until it is
         closed.
 
             async for leader in election.observe():
                 ...
+
+        Args:
+            vacancies: also give None when nobody leads, at the beginning and after each last candidate.
         """
-        return AsyncObserver(self._client, self._queue)
+        return AsyncObserver(self._client, self._queue, vacancies=limits.check_flag(vacancies, "vacancies"))
 
 
-class AsyncObserver(AsyncClosing):
+class AsyncObserver(AsyncClosing, Generic[L_co]):
     """An iterator over the leaders of an election. `AsyncElection.observe` makes it.
 
     If a step is cancelled or raises, call it again: no leader is missed. The iteration ends with `close`, at
@@ -156,26 +166,27 @@ class AsyncObserver(AsyncClosing):
         RaftstateError: a step raises the errors of `AsyncClient.get` and of iterating over an `AsyncWatch`.
     """
 
-    def __init__(self, client: raftstate.AsyncClient, queue: LockQueue) -> None:
+    def __init__(self, client: raftstate.AsyncClient, queue: LockQueue, *, vacancies: bool = False) -> None:
+        self._vacancies = vacancies
         self._client = client
         self._queue = queue
         self._step_lock = asyncio.Lock()
         self._watch: AsyncWatch | None = None
         self._candidates: dict[bytes, KeyValue] = {}
-        self._last_leader: KeyValue | None = None
+        self._last_leader: KeyValue | Literal["unknown"] | None = "unknown"
         self._closed = False
 
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> KeyValue:
+    async def __anext__(self) -> L_co:
         async with self._step_lock:
             while not self._closed:
                 watch = self._watch or await self._start_watch()
                 leader = min(self._candidates.values(), key=position, default=None)
-                if leader is not None and leader != self._last_leader:
+                if leader != self._last_leader and (leader is not None or self._vacancies):
                     self._last_leader = leader
-                    return leader
+                    return cast(L_co, leader)
                 try:
                     self._apply_event(await watch.next())
                 except OutOfRangeError:
@@ -226,7 +237,7 @@ class Leadership(SyncHolder[AsyncLeadership]):
         return self
 
 
-class Observer(UntilClosed[AsyncObserver], SyncIterator[KeyValue]):
+class Observer(UntilClosed[AsyncObserver[L_co]], SyncIterator[L_co]):
     """An iterator over leaders, for threads; see `AsyncObserver`. `Election.observe` makes it.
 
     `close` may be called from any thread, and ends the iteration in all threads.
@@ -246,4 +257,11 @@ class Election(SyncWrapper[AsyncElection]):
         return Leadership(self._run(candidacy._campaign()), self._run)
 
     leader = blocking(AsyncElection.leader)
-    observe = opening(AsyncElection.observe, Observer)
+
+    @overload
+    def observe(self, *, vacancies: Literal[False] = False) -> Observer[KeyValue]: ...
+    @overload
+    def observe(self, *, vacancies: bool) -> Observer[KeyValue | None]: ...
+    def observe(self, *, vacancies: bool = False) -> Observer[KeyValue | None]:
+        """Return an iterator over the leaders; see `AsyncElection.observe`."""
+        return Observer(self._async.observe(vacancies=vacancies), self._run)

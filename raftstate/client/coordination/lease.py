@@ -302,8 +302,7 @@ class AsyncLease:
         if self._is_inherited:
             raise LeaseNotFoundError(self._inherited_message())
         if self.id and self._is_overdue:
-            if self._task is not None:
-                self._end(self._overdue_message())
+            self._give_up_if_overdue()
             raise LeaseNotFoundError(self._overdue_message())
 
     async def wait_ended(self, timeout: float | timedelta | None = None) -> LeaseNotFoundError:
@@ -409,7 +408,8 @@ class AsyncLease:
         return None
 
     def _give_up_if_overdue(self) -> None:
-        if self._task is not None and self._is_overdue:
+        """Stop the renewals that would go on through an outage. With `give_up`, they stop by themselves."""
+        if self._task is not None and self._is_overdue and not self._gives_up:
             self._end(self._overdue_message())
 
     def _stop_renewing(self) -> None:
@@ -435,9 +435,13 @@ class AsyncLease:
             self._ended_event.set()
             return
         log.warning("a lease is lost", reason=message)
+        loop = task.get_loop()
         with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing renews or waits
-            task.get_loop().call_soon_threadsafe(self._stop_renewing)
-            task.get_loop().call_soon_threadsafe(self._ended_event.set)
+            loop.call_soon_threadsafe(self._stop_renewing)
+            if asyncio._get_running_loop() is loop:
+                self._ended_event.set()
+            else:
+                loop.call_soon_threadsafe(self._ended_event.set)
 
     @property
     def _is_being_revoked(self) -> bool:

@@ -92,7 +92,8 @@ class LoopThread:
         return ends
 
     def _tasks(self) -> list[asyncio.Task[Any]]:
-        return [call.task for call in list(self._calls) if call.task is not None]
+        tasks = [call.task for call in list(self._calls)]
+        return [task for task in tasks if task is not None]
 
 
 async def _log_errors(work: Coroutine[Any, Any, object]) -> None:

@@ -4,6 +4,9 @@ A mirror scans the prefix at one revision and watches it from there. To measure 
 the store's latest revision with a linearizable read. Once the copy has reached that revision, it includes
 every write acknowledged before the question. So its age is at most the time since the question, measured by
 this machine's clock alone, whichever nodes answered.
+
+The events of one revision may come in several messages. So the mirror holds them back until the watch has
+passed their revision, and asks the node for its progress to learn that soon.
 """
 
 from __future__ import annotations
@@ -12,14 +15,18 @@ import asyncio
 import contextlib
 import sys
 import time
-from collections.abc import ItemsView, Iterator, Mapping, Sequence, ValuesView
+from collections import deque
+from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from datetime import timedelta
 from typing import Self
 
 import raftstate
-from raftstate._util.sync_wrapper import AsyncClosing, UntilClosed, blocking, direct
+from raftstate._util.logs import get_logger
+from raftstate._util.sync_wrapper import AsyncClosing, UntilClosed, blocking, direct, repr_of_async
 from raftstate.client.connection.leader import backoff_s
 from raftstate.client.scan import Pages
 from raftstate.client.watch.inbox import WatchEvent
+from raftstate.client.watch.pairs import MirrorSnapshot, Pairs, Values
 from raftstate.client.watch.watch import BEHIND_S, AsyncWatch
 from raftstate.errors import (
     ClosedError,
@@ -27,10 +34,12 @@ from raftstate.errors import (
     FailedPreconditionError,
     OutOfRangeError,
     RaftstateError,
+    WaitTimeoutError,
 )
 from raftstate.protocol import limits
 from raftstate.protocol.limits import Key
 from raftstate.protocol.types import Timeout
+from raftstate.protocol.waiting import confirming, wait_for_event
 
 PERIOD_S = 0.1
 """The longest time between two questions for the latest revision."""
@@ -38,6 +47,8 @@ PERIODS = 4
 """At least this many questions fit into `max_lag_ms`, so that one slow answer does not make reads fail."""
 DRIFT = 1.12
 """Safety factor for the local clock: while it is being adjusted, it may run up to 8 % slow."""
+
+log = get_logger("raftstate.client")
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", None)
 
@@ -57,8 +68,8 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
 
     `AsyncClient.mirror` makes it. Entering `async with` waits until all pairs are copied. From then on the
     copy follows the store, even when nodes fail. Reads are local and never wait. Iterating gives the keys as
-    bytes, without the prefix. Each value is the latest that has arrived, so the changes of one transaction
-    may become visible one after the other.
+    bytes, without the prefix. All changes of a transaction become visible at once. Two reads may see two
+    revisions, so take a `snapshot` to read values that belong together.
 
     With `max_lag_ms`, reads raise `DeadlineError` when the copy may be older than that.
     """
@@ -71,8 +82,9 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
             limits.check_count(max_lag_ms, "max_lag_ms", 1, limits.LAG_MS_MAX)
         self._max_lag_ms = max_lag_ms
         self._period_s = PERIOD_S if max_lag_ms is None else min(PERIOD_S, max_lag_ms / 1_000 / PERIODS)
-        self._pairs: dict[bytes, bytes] = {}
-        self._revision = 0
+        self._pairs = Pairs({}, 0)
+        self._changed_at = 0
+        """The pairs have not changed since this revision."""
         self._current_as_of_ns: int | None = None
         """The copy includes every write acknowledged before this time."""
         self._problem: RaftstateError | None = None
@@ -80,16 +92,21 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
         self._watch: AsyncWatch | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._changed = asyncio.Event()
-        """Set when the revision or the age has changed."""
+        """Set when the revision or the age has changed, or the mirror stops following."""
         self._sync_requested = asyncio.Event()
         """Set when somebody waits for the next question."""
+
+    def __repr__(self) -> str:
+        latest = self._pairs.latest
+        state = f"staleness_ms={self.staleness_ms:.0f}" if self._is_following else "not following"
+        return f"<AsyncMirror {self._prefix!r} keys={latest.count} revision={latest.revision} {state}>"
 
     # ---- reading, from any thread
 
     @property
     def revision(self) -> int:
         """The copy includes all changes up to this revision."""
-        return self._revision
+        return self._pairs.latest.revision
 
     @property
     def staleness_ms(self) -> float:
@@ -99,29 +116,49 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
         return (now_ns() - self._current_as_of_ns) * DRIFT / 1e6
 
     def __getitem__(self, key: Key) -> bytes:
-        return self._fresh_pairs()[key.encode() if isinstance(key, str) else key]
+        if self._max_lag_ms is not None or self._current_as_of_ns is None:
+            self._fresh_pairs()
+        pairs = self._pairs
+        if isinstance(key, str):
+            key = key.encode()
+        changing = pairs.latest.values
+        if not changing or key not in changing:
+            return pairs.applied[key]
+        value = changing[key]
+        if value is None:
+            raise KeyError(key)
+        return value
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(list(self._fresh_pairs()))
+        return iter(self._fresh_pairs().list_keys())
 
     def __len__(self) -> int:
-        return len(self._fresh_pairs())
+        return self._fresh_pairs().latest.count
 
     def items(self) -> ItemsView[Key, bytes]:
         """Return a snapshot of all pairs. Later changes don't affect it."""
-        return self._fresh_pairs().copy().items()
+        return self._fresh_pairs().copy()[0].items()
 
     def values(self) -> ValuesView[bytes]:
         """Return a snapshot of all values, in the order of `items`."""
-        return self._fresh_pairs().copy().values()
+        return self._fresh_pairs().copy()[0].values()
 
-    def _fresh_pairs(self) -> dict[bytes, bytes]:
+    def snapshot(self) -> MirrorSnapshot:
+        """Return all pairs as a read-only mapping with its `revision`. This copies the table of the pairs,
+        but not their bytes. Later changes don't affect it.
+        """
+        return MirrorSnapshot(*self._fresh_pairs().copy())
+
+    def _fresh_pairs(self) -> Pairs:
         if self._current_as_of_ns is None:
             raise FailedPreconditionError(
                 "the mirror has copied nothing yet; use it as `with`, or `async with`"
             )
         max_lag_ms = self._max_lag_ms
-        if max_lag_ms is not None and (age_ms := self.staleness_ms) > max_lag_ms:
+        if max_lag_ms is None:
+            return self._pairs
+        age_ms = (now_ns() - self._current_as_of_ns) * DRIFT / 1e6  # `staleness_ms`, without its call
+        if age_ms > max_lag_ms:
             raise DeadlineError(
                 f"the mirror may be {age_ms:.0f} ms old, and max_lag_ms is {max_lag_ms}"
                 f"{self._problem_text() or ': the cluster does not answer, or too late'}; `sync` waits for it"
@@ -133,8 +170,14 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
     async def __aenter__(self) -> Self:
         await self._load()
         for work in (self._follow(), self._measure()):
-            self._tasks.append(self._client._spawn(work, "raftstate-mirror"))
+            task = self._client._spawn(work, "raftstate-mirror")
+            task.add_done_callback(lambda _: self._changed.set())
+            self._tasks.append(task)
         return self
+
+    @property
+    def _is_following(self) -> bool:
+        return bool(self._tasks) and not any(task.done() for task in self._tasks)
 
     async def close(self) -> None:
         """Stop following the store. The copy stays readable, but gets older."""
@@ -172,6 +215,52 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
                 f"the mirror was not up to date within {timeout_s:g} s{self._problem_text()}"
             ) from self._problem
 
+    async def wait_changed(
+        self, after: int | None = None, *, timeout: float | timedelta | None = None
+    ) -> int:
+        """Wait until the copy has a change that is newer than a revision. Any put or deletion under the
+        prefix counts. Several changes may end one wait.
+
+        Args:
+            after: the revision that you have seen, such as a snapshot's; None: the mirror's present one.
+            timeout: how long to wait, in seconds; None: for ever.
+
+        Returns:
+            The mirror's revision. Pass it as `after` next time, so that you miss no change.
+
+        Raises:
+            WaitTimeoutError: nothing has changed in time.
+            DeadlineError: the time is over, and the store did not answer, so something may have changed.
+            ClosedError: the mirror is not entered in this process, or it or its client was closed.
+        """
+        timeout_s, begun_at = limits.wait_s(timeout), self.revision
+        seen = begun_at if after is None else limits.check_count(after, "after", 0, limits.COUNT_MAX)
+
+        def has_changed() -> bool:
+            # The revision goes back if a database has lost commits.
+            return self._changed_at > seen or self.revision < begun_at
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not has_changed():
+                    self._require_following()
+                    self._changed.clear()
+                    await self._changed.wait()
+        if not has_changed():
+            message = f"nothing under {self._prefix!r} has changed within {timeout_s:g} s"
+            async with confirming(message):
+                await self.sync()
+            if not has_changed():
+                raise WaitTimeoutError(message)
+        return self.revision
+
+    def _require_following(self) -> None:
+        if not self._is_following or self._tasks[0].get_loop() is not asyncio.get_running_loop():
+            raise ClosedError(
+                "the mirror does not follow the store; wait inside its `with` block, in the process that"
+                " has entered it"
+            )
+
     def _problem_text(self) -> str:
         return "" if self._problem is None else f": {self._problem.message}"
 
@@ -182,7 +271,8 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
         prefix_length = len(self._prefix)
         pairs = {pair.key[prefix_length:]: pair.value async for page in Pages(scan) for pair in page}
         assert scan.revision is not None
-        self._pairs, self._revision, self._current_as_of_ns = pairs, scan.revision, asked_ns
+        self._pairs, self._changed_at = Pairs(pairs, scan.revision), scan.revision
+        self._current_as_of_ns = asked_ns
         self._changed.set()
 
     async def _follow(self) -> None:
@@ -191,29 +281,36 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
         """
         attempt = 0
         while True:
-            self._watch = self._client.watch(prefix=self._prefix, start_revision=self._revision + 1)
+            self._watch = self._client.watch(prefix=self._prefix, start_revision=self.revision + 1)
+            events: deque[WatchEvent] = deque()
             try:
                 while True:
-                    self._apply_events(await self._watch.news(self._revision), self._watch.revision)
+                    events += await self._watch.news(self.revision)
+                    self._apply_events(events, self._watch.revision)
+                    if events:
+                        self._watch.ask_for_progress()
                     attempt = 0
             except ClosedError:
                 return
             except RaftstateError as error:
                 self._problem = error
+                if not attempt and not isinstance(error, OutOfRangeError):
+                    log.warning("a mirror can't follow the store; retrying", prefix=self._prefix, error=error)
                 await asyncio.sleep(backoff_s(attempt))
                 attempt += 1
                 if isinstance(error, OutOfRangeError):
                     with contextlib.suppress(RaftstateError):  # the copy's age grows, so readers notice
                         await self._load()
 
-    def _apply_events(self, events: Sequence[WatchEvent], revision: int) -> None:
+    def _apply_events(self, events: deque[WatchEvent], revision: int) -> None:
+        """Take out and apply the events up to a revision that has arrived whole."""
         prefix_length = len(self._prefix)
-        for event in events:
-            if event.kind == "put":
-                self._pairs[event.key[prefix_length:]] = event.value
-            else:
-                self._pairs.pop(event.key[prefix_length:], None)
-        self._revision = revision
+        values: Values = {}
+        while events and events[0].kv.mod_revision <= revision:
+            event = events.popleft()
+            values[event.kv.key[prefix_length:]] = event.kv.value if event.kind == "put" else None
+            self._changed_at = event.kv.mod_revision
+        self._pairs.advance(values, revision)
         self._changed.set()
 
     async def _measure(self) -> None:
@@ -229,21 +326,14 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
                 self._problem = error
                 await asyncio.sleep(self._period_s)
                 continue
-            while self._revision < latest:
+            while self.revision < latest:
                 if self._watch is not None:
                     self._watch.ask_for_progress()
                 self._changed.clear()
-                await _within(BEHIND_S, self._changed)
+                await wait_for_event(self._changed, BEHIND_S)
             self._current_as_of_ns, self._problem = asked_ns, None
             self._changed.set()
-            await _within(self._period_s, self._sync_requested)
-
-
-async def _within(timeout_s: float, event: asyncio.Event) -> None:
-    """Wait for an event, at most this long."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
+            await wait_for_event(self._sync_requested, self._period_s)
 
 
 class Mirror(UntilClosed[AsyncMirror], Mapping[Key, bytes]):
@@ -252,8 +342,8 @@ class Mirror(UntilClosed[AsyncMirror], Mapping[Key, bytes]):
         with store.mirror(prefix="config/") as config:
             limit = config["limit"]
 
-    Any number of threads may read it. To copy it, use `dict(config.items())`. `dict(config)` looks up each
-    key on its own and fails if one is deleted meanwhile.
+    Any number of threads may read it. To copy it, use `config.snapshot()`. `dict(config)` looks up each
+    key on its own, so it can mix revisions, and fails if a key is deleted meanwhile.
     """
 
     @property
@@ -266,9 +356,14 @@ class Mirror(UntilClosed[AsyncMirror], Mapping[Key, bytes]):
         """The copy's maximum age; see `AsyncMirror.staleness_ms`."""
         return self._async.staleness_ms
 
-    __getitem__ = direct(AsyncMirror.__getitem__)
+    def __getitem__(self, key: Key) -> bytes:
+        return self._async[key]  # `direct` would take longer than the read
+
+    __repr__ = repr_of_async
     __iter__ = direct(AsyncMirror.__iter__)
     __len__ = direct(AsyncMirror.__len__)
     items = direct(AsyncMirror.items)
     values = direct(AsyncMirror.values)
+    snapshot = direct(AsyncMirror.snapshot)
     sync = blocking(AsyncMirror.sync)
+    wait_changed = blocking(AsyncMirror.wait_changed)

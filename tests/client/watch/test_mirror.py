@@ -170,3 +170,33 @@ def test_a_mirror_ends_with_its_client(url: str) -> None:
         await copy.close()
 
     asyncio.run(close_first())
+
+
+async def test_a_wait_for_a_change_ends_with_the_mirror_or_its_client(url):
+    async with raftstate.connect_async(url) as store:
+        with pytest.raises(raftstate.ClosedError, match="`with` block"):
+            await store.mirror("").wait_changed()
+        for ends_client in (False, True):
+            async with store.mirror("") as copy:
+                waiting = asyncio.create_task(copy.wait_changed())
+                await copy.sync()
+                await (store if ends_client else copy).close()
+                with pytest.raises(raftstate.ClosedError):
+                    await waiting
+
+
+async def test_a_wait_for_a_change_tells_a_silent_store_from_no_change(url, monkeypatch):
+    async with raftstate.connect_async(url) as store, store.mirror("") as copy:
+        monkeypatch.setattr(store, "_read", lambda *_: asyncio.Event().wait())
+        with pytest.raises(raftstate.DeadlineError, match="not certain") as raised:
+            await copy.wait_changed(timeout=0)
+        assert not isinstance(raised.value, raftstate.WaitTimeoutError)
+
+
+def test_the_repr_of_a_mirror_shows_no_value(url):
+    with raftstate.connect(url) as store:
+        revision = store.put("db/password", b"secret").revision
+        with store.mirror("db/") as copy:
+            assert repr(copy).startswith(f"<Mirror b'db/' keys=1 revision={revision} staleness_ms=")
+        assert repr(copy) == f"<Mirror b'db/' keys=1 revision={revision} not following>"
+        assert repr(copy.snapshot()) == f"<MirrorSnapshot keys=1 revision={revision}>"

@@ -54,8 +54,9 @@ def test_no_read_is_older_than_it_says_despite_pauses_cuts_and_wrong_clocks(tmp_
             while not ends.is_set():
                 began_ns = now_ns()
                 how: raftstate.Consistency = "bounded" if len(ages_ms) % 2 else "local"
+                bound = {"max_lag_ms": 200} if how == "bounded" else {}
                 try:
-                    pair = store.get("n", consistency=how, max_lag_ms=200, if_stale="fail")
+                    pair = store.get("n", consistency=how, if_stale="fail", **bound)
                 except (raftstate.DeadlineError, raftstate.NoLeaderError):
                     continue
                 assert pair is not None
