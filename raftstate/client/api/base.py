@@ -127,6 +127,8 @@ class BaseClient(HoldsClient):
         except asyncio.CancelledError:
             pipeline.give_up(write)
             raise
+        finally:
+            del write  # it has the error, whose traceback has this frame: that cycle would keep the value
         return result
 
     def _read(

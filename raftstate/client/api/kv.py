@@ -153,9 +153,12 @@ class KvCalls(ValueCalls):
                 pipeline.give_up(write)
             raise
         errors = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
-        if errors:
+        if not errors:
+            return [outcome for outcome in outcomes if isinstance(outcome, PutResult)]
+        try:
             raise next((error for error in errors if isinstance(error, IndefiniteError)), errors[0])
-        return [outcome for outcome in outcomes if isinstance(outcome, PutResult)]
+        finally:
+            del writes, outcomes, errors  # as in `_execute`
 
     async def delete(
         self,
