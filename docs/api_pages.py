@@ -17,6 +17,7 @@ from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple, get_args
 
+from api_tasks import ESSENTIALS, TASKS
 from text_blocks import GENERATED, escaped, prose, table
 
 import raftstate
@@ -34,18 +35,8 @@ HIDDEN = dict.fromkeys(("Compare", "Delete", "Get", "Put", "Range"), INTERNAL) |
     "WorkflowRun": {"claim"},
     **{name: {"noted"} for name in ("Event", "Message", "Transition")},
 }
-FIRST = (
-    "connect",
-    "connect_async",
-    "Client",
-    "job",
-    "JobContext",
-    "Queue",
-    "Job",
-    "Workflow",
-    "Conversation",
-)
-"""These names come first on their pages. The others follow in the order of the alphabet."""
+FIRST = ("job", "JobContext", "Queue", "Job", "Workflow", "Conversation")
+"""These names come first on their models' pages. The others follow in the order of the alphabet."""
 SHARES_CALLS_WITH = {"Together": "Client", "WorkflowRun": "Workflow"}
 """Calls that are the same in both classes are shown only for the second."""
 USUAL_TIMEOUT = "seconds for each request to the store; None: the client's."
@@ -88,6 +79,11 @@ class Entry(NamedTuple):
     heading: str
     code: str
     doc: str
+
+    @property
+    def name(self) -> str:
+        """The heading without "class" or "type"."""
+        return self.heading.removeprefix("class ").removeprefix("type ")
 
 
 class Model(NamedTuple):
@@ -138,12 +134,14 @@ def api_pages() -> dict[str, str]:
         about = f"The [manual](../../models/{model.guide}.md) shows how to use this model. {TWINS}"
         model_pages[page] = (f"API: {model.title}", about, [*calls, *_module(raftstate, names[page])])
     listed = ", ".join(f"[{model.title.lower()}]({page}.md)" for page, model in MODELS.items())
+    tasks = ", ".join(f"[{task.lower()}](#{_anchor(task)})" for task in TASKS)
     pages = {
         "client": (
             "API: Client and keys",
-            f"{TWINS} Exceptions are under [errors](../errors.md). Each model has a page with its classes and"
-            f" the client's calls for it: {listed}.",
-            list(client.values()),
+            f"This page goes by task: {tasks}. Most programs need only the [essentials](essentials.md).\n\n"
+            f"{prose(TWINS)} Exceptions are under [errors](../errors.md). Each model has a page with its"
+            f" classes and the client's calls for it: {listed}.",
+            list(_by_task(list(client.values()))),
         ),
         **model_pages,
         "integrations": (
@@ -158,12 +156,13 @@ def api_pages() -> dict[str, str]:
             list(_testing()),
         ),
     }
-    links = {
+    targets = {
         entry.heading.removeprefix("class "): f"{page}.md#{_anchor(entry.heading)}"
         for page in names
         for entry in pages[page][2]
-        if entry.heading not in ("connect", "connect_async", "idempotency_key", "job", "where")
     }
+    ambiguous = ("connect", "connect_async", "idempotency_key", "job", "where")
+    links = {name: target for name, target in targets.items() if name not in ambiguous}
     links |= {
         entry.heading.removeprefix("langgraph.Async"): f"integrations.md#{_anchor(entry.heading)}"
         for entry in pages["integrations"][2]
@@ -171,11 +170,36 @@ def api_pages() -> dict[str, str]:
     }
     return {
         f"reference/api/{page}.md": "\n\n".join(
-            [f"# {title}", GENERATED, prose(about), *(_markdown(entry, links) for entry in entries)]
+            [f"# {title}", GENERATED, *_paragraphs(about), *(_markdown(entry, links) for entry in entries)]
         )
         + "\n"
         for page, (title, about, entries) in pages.items()
-    }
+    } | {"reference/api/essentials.md": _essentials_page(targets | {"RaftstateError": "../errors.md"})}
+
+
+def _by_task(entries: list[Entry]) -> Iterator[Entry]:
+    """Yield a heading for each task, and its entries. Exit unless each entry has a task."""
+    groups: dict[str, list[Entry]] = {}
+    for entry in entries:
+        name = entry.name if entry.name.startswith("Client.") else entry.name.partition(".")[0]
+        groups.setdefault(name, []).append(entry._replace(level=3 if name == entry.name else 4))
+    mismatched = groups.keys() ^ " ".join(TASKS.values()).split()
+    if mismatched:
+        raise SystemExit(f"add to TASKS in docs/api_tasks.py, or remove: {', '.join(sorted(mismatched))}")
+    for task, names in TASKS.items():
+        yield Entry(2, task, "", "")
+        for name in names.split():
+            yield from groups.pop(name)
+
+
+def _essentials_page(targets: dict[str, str]) -> str:
+    """Return the page of the names that most programs need. `targets`: the link for each name."""
+    about = "Most programs need only these names. The [client's page](client.md) leads to all others."
+    parts = ["# API: Essentials", GENERATED, about]
+    for task, purposes in ESSENTIALS.items():
+        rows = [(f"[`{name}`]({targets[name]})", purpose) for name, purpose in purposes.items()]
+        parts += [f"## {task}", table(("name", "purpose"), rows)]
+    return "\n\n".join(parts) + "\n"
 
 
 # -- by introspection

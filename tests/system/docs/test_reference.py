@@ -27,6 +27,12 @@ def test_every_public_class_is_in_the_reference() -> None:
     assert names - set(re.findall(r"\w+", text)) == set()
 
 
+def test_each_call_of_the_client_has_one_heading() -> None:
+    text = "".join(page.read_text() for page in (ROOT / "docs/reference/api").iterdir())
+    calls = [name for name, _ in inspect.getmembers(raftstate.Client, inspect.isfunction) if name[0] != "_"]
+    assert sorted(re.findall(r"^#+ Client\.(\w+)$", text, re.MULTILINE)) == calls
+
+
 def test_the_manual_names_no_internal_module() -> None:
     for page in MANUAL:
         if page.name != "development.md":
