@@ -24,12 +24,14 @@ def cli_page() -> str:
     commands = dict(_below("raftstate", typer.main.get_command(app)))
     counts = Counter(row for command in commands.values() for row in _rows(command))
     shared = [row for row, count in counts.items() if count >= SHARED_MIN and row[0].startswith("`--")]
-    summaries = [
-        (f"[`{path.split()[1]}`](#{path.replace(' ', '-')})", _paragraphs(command.help)[0])
-        for path, command in commands.items()
-        if path.count(" ") == 1
-    ]
-    parts = ["# Commands", GENERATED, prose(ABOUT), table(("command", "what it does"), summaries)]
+    tasks: dict[str, list[tuple[str, str]]] = {}
+    for path, command in commands.items():
+        if path.count(" ") == 1:
+            link = f"[`{path.split()[1]}`](#{path.replace(' ', '-')})"
+            tasks.setdefault(command.rich_help_panel, []).append((link, _paragraphs(command.help)[0]))
+    parts = ["# Commands", GENERATED, prose(ABOUT)]
+    for task, summaries in tasks.items():
+        parts += [f"**{task}**", table(("command", "what it does"), summaries)]
     parts += ["## Common options", table(("option", "meaning"), shared)]
     for path, command in commands.items():
         parts += _section(path, command, shared)

@@ -26,51 +26,66 @@ class _Source(NamedTuple):
     """A function, or an app with subcommands."""
 
 
-_COMMANDS = {
-    "put": _Source("data.kv", "put"),
-    "get": _Source("data.kv", "get"),
-    "delete": _Source("data.kv", "delete"),
-    "range": _Source("data.kv", "range_"),
-    "scan": _Source("data.txn", "scan"),
-    "txn": _Source("data.txn", "txn"),
-    "watch": _Source("data.watch", "watch"),
-    "lease": _Source("data.lease", "app"),
-    "lock": _Source("data.lock", "lock"),
-    "workflow": _Source("models.workflow", "app"),
-    "thread": _Source("models.thread", "app"),
-    "conversation": _Source("models.conversation", "app"),
-    "agent": _Source("models.agent", "app"),
-    "queue": _Source("models.queue", "app"),
-    "session": _Source("models.session", "app"),
-    "memory": _Source("models.memory", "app"),
-    "mcp": _Source("run.mcp", "mcp"),
-    "upkeep": _Source("models.upkeep", "upkeep"),
-    "export": _Source("models.export", "export"),
-    "import": _Source("models.export", "import_"),
-    "compact": _Source("data.txn", "compact"),
-    "erase": _Source("cluster.erase", "erase"),
-    "keys": _Source("cluster.keys", "app"),
-    "status": _Source("cluster.status", "status"),
-    "member": _Source("cluster.member", "app"),
-    "user": _Source("cluster.user", "app"),
-    "role": _Source("cluster.user", "roles"),
-    "transfer-leader": _Source("cluster.leader", "transfer_leader"),
-    "defragment": _Source("cluster.erase", "defragment"),
-    "doctor": _Source("cluster.doctor", "doctor"),
-    "lag": _Source("cluster.lag", "lag"),
-    "schema": _Source("cluster.schema", "schema"),
-    "ui": _Source("run.ui", "ui"),
-    "backup": _Source("cluster.backup", "backup"),
-    "restore": _Source("cluster.restore", "restore"),
-    "check": _Source("cluster.offline", "check"),
-    "trust": _Source("cluster.offline", "trust"),
-    "recover": _Source("cluster.offline", "recover"),
-    "dev": _Source("run.dev", "dev"),
-    "serve": _Source("run.serve", "serve"),
-    "certs": _Source("cluster.certs", "app"),
-    "demo": _Source("run.demo", "demo"),
+_TASKS = {
+    "Get started": {
+        "dev": _Source("run.dev", "dev"),
+        "demo": _Source("run.demo", "demo"),
+        "status": _Source("cluster.status", "status"),
+        "ui": _Source("run.ui", "ui"),
+    },
+    "Read and write keys": {
+        "put": _Source("data.kv", "put"),
+        "get": _Source("data.kv", "get"),
+        "delete": _Source("data.kv", "delete"),
+        "range": _Source("data.kv", "range_"),
+        "scan": _Source("data.txn", "scan"),
+        "txn": _Source("data.txn", "txn"),
+        "watch": _Source("data.watch", "watch"),
+        "lease": _Source("data.lease", "app"),
+        "lock": _Source("data.lock", "lock"),
+    },
+    "Work with jobs, workflows and agents": {
+        "queue": _Source("models.queue", "app"),
+        "workflow": _Source("models.workflow", "app"),
+        "agent": _Source("models.agent", "app"),
+        "conversation": _Source("models.conversation", "app"),
+        "thread": _Source("models.thread", "app"),
+        "memory": _Source("models.memory", "app"),
+        "session": _Source("models.session", "app"),
+        "mcp": _Source("run.mcp", "mcp"),
+        "upkeep": _Source("models.upkeep", "upkeep"),
+    },
+    "Run a store": {
+        "serve": _Source("run.serve", "serve"),
+        "member": _Source("cluster.member", "app"),
+        "transfer-leader": _Source("cluster.leader", "transfer_leader"),
+        "compact": _Source("data.txn", "compact"),
+        "defragment": _Source("cluster.erase", "defragment"),
+        "schema": _Source("cluster.schema", "schema"),
+    },
+    "Back up and move data": {
+        "backup": _Source("cluster.backup", "backup"),
+        "restore": _Source("cluster.restore", "restore"),
+        "export": _Source("models.export", "export"),
+        "import": _Source("models.export", "import_"),
+    },
+    "Protect data": {
+        "certs": _Source("cluster.certs", "app"),
+        "user": _Source("cluster.user", "app"),
+        "role": _Source("cluster.user", "roles"),
+        "keys": _Source("cluster.keys", "app"),
+        "erase": _Source("cluster.erase", "erase"),
+    },
+    "Diagnose and repair": {
+        "doctor": _Source("cluster.doctor", "doctor"),
+        "lag": _Source("cluster.lag", "lag"),
+        "check": _Source("cluster.offline", "check"),
+        "trust": _Source("cluster.offline", "trust"),
+        "recover": _Source("cluster.offline", "recover"),
+    },
 }
-
+"""The commands, under the headings and in the order of the help."""
+_COMMANDS = {name: source for commands in _TASKS.values() for name, source in commands.items()}
 
 _ARGUMENT = re.compile(r"^    (\w+): (.*(?:\n {8}.*)*)", re.MULTILINE)
 """The explanation of an argument in a docstring."""
@@ -96,7 +111,11 @@ class _Commands(TyperGroup):
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         """Load a command; None: there is no such command."""
         source = _COMMANDS.get(cmd_name)
-        return None if source is None else _with_token_file(_load_command(cmd_name, source))
+        if source is None:
+            return None
+        command = _with_token_file(_load_command(cmd_name, source))
+        command.rich_help_panel = next(task for task, commands in _TASKS.items() if cmd_name in commands)
+        return command
 
 
 def _load_command(cmd_name: str, source: _Source) -> Any:

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,7 +11,7 @@ import msgspec
 import pytest
 
 import raftstate
-from raftstate.cli.app import _COMMANDS
+from raftstate.cli.app import _COMMANDS, _TASKS
 from raftstate.client import NodeStatus
 from raftstate.errors import (
     ConfigError,
@@ -67,6 +68,31 @@ def test_the_help_cuts_off_no_word(run: Run, command: str) -> None:
     shown = run(*command.split(), "--help").out.decode()
     assert "--url" in shown
     assert "…" not in shown
+
+
+@pytest.mark.gate
+def test_a_key_that_is_put_with_a_ttl_expires(run: Run, tmp_path: Path) -> None:
+    url = f"sqlite:///{tmp_path / 'state.db'}"
+    with raftstate.connect(url) as store:
+        store.put("k", b"old")
+        with store.watch("k") as watch:
+            assert run("put", "k", "v", "--ttl", "1", "--url", url).code == 0
+            events = [watch.next(timeout=30) for _ in range(2)]
+    assert [event and event.kind for event in events] == ["put", "delete"]
+
+
+@pytest.mark.parametrize(
+    ("options", "told"),
+    [("60 --lease 7", "a ttl or a lease, not both"), ("0", "ttl"), ("86401", "ttl"), ("nan", "ttl")],
+)
+def test_put_refuses_a_bad_ttl_and_one_with_a_lease(
+    run: Run, tmp_path: Path, options: str, told: str
+) -> None:
+    url = ("--url", f"sqlite:///{tmp_path / 'state.db'}")
+    run("put", "k", "old", *url)
+    code, out, err = run("put", "k", "new", "--ttl", *options.split(), *url)
+    assert (code, out, told in err.lower()) == (2, b"", True)
+    assert run("get", "k", *url).out == b"old"
 
 
 def test_a_value_is_read_from_stdin(run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -336,9 +362,12 @@ def test_a_mistyped_command_gets_a_suggestion(run: Run) -> None:
 
 
 @pytest.mark.gate
-def test_the_help_names_every_command(run: Run) -> None:
-    rows = [line.removeprefix("│ ").split(" ")[0] for line in run("--help").out.decode().splitlines()]
-    assert set(_COMMANDS) - set(rows) == set()
+def test_the_help_lists_every_command_once_under_its_task_and_begins_with_dev(run: Run) -> None:
+    panels = re.findall(r"╭─ (.+?) ─(.*?)╰", run("--help").out.decode(), re.DOTALL)
+    shown = [(title, name) for title, rows in panels for name in re.findall(r"│ (\w\S*)", rows)]
+    assert shown == [(task, name) for task, names in _TASKS.items() for name in names]
+    assert [name for _, name in shown] == list(_COMMANDS)
+    assert shown[0] == ("Get started", "dev")
 
 
 LEADER = NodeStatus(
@@ -367,7 +396,10 @@ LEADER = NodeStatus(
     disk_free_bytes=7_000_000,
     log_map_bytes=8_000_000,
     state_map_bytes=9_000_000,
-    members=(MemberStatus(2, "n2", "127.0.0.1:7102", "127.0.0.1:7002", 1, False),),
+    members=(
+        MemberStatus(1, "n1", "127.0.0.1:7101", "127.0.0.1:7001", 1, False),
+        MemberStatus(2, "n2", "127.0.0.1:7102", "127.0.0.1:7002", 1, False),
+    ),
     progress=(PeerProgress(2, 70, 71, "replicate", False, 20, 1_500, visibility_lag_ms=1_620.5),),
     alarms=("disk is [almost] full",),
 )
@@ -384,14 +416,17 @@ def test_status_names_a_slow_disk(run: Run, client: FakeClient) -> None:
 
 def test_status_shows_all_nodes_including_unreachable_ones(run: Run, client: FakeClient) -> None:
     client.nodes = [LEADER, BEHIND, GONE]
-    code, out, _ = run("status", "--url", "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
+    code, out, _ = run("status", "--all", "--url", "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
     assert code == 0
     assert [" ".join(line.split()) for line in out.decode().splitlines()] == [
-        "node endpoint role term commit applied checkpoint lag"
-        " revision compacted keys leases watches log state",
-        "n1 127.0.0.1:7001 leader 3 90 90 80 - 40 12 5 3 4 1.5 MB 2.0 MB",
-        "n2 127.0.0.1:7002 follower 3 0 70 0 1,620.5 ms 0 0 0 0 0 0.0 MB 0.0 MB",
-        "? 127.0.0.1:7003 unreachable: connection [to] n3 refused unknown",
+        "The cluster serves: n1 leads, with 2 of 2 voters; n1 has an alarm.",
+        "node endpoint role term revision lag disk",
+        "n1 127.0.0.1:7001 leader 3 40 - -",
+        "n2 127.0.0.1:7002 follower 3 0 1,620.5 ms -",
+        "? 127.0.0.1:7003 unreachable unknown",
+        "node commit applied checkpoint compacted keys leases watches log state",
+        "n1 90 90 80 12 5 3 4 1.5 MB 2.0 MB",
+        "n2 0 70 0 0 0 0 0 0.0 MB 0.0 MB",
         "node id incarnation version machine digest metrics checkpoint age disk free log max state max",
         "n1 1 4 1.2.3 3 0000000000000001 127.0.0.1:7201 0.3 s 7.0 MB 8.0 MB 9.0 MB",
         "n2 2 0 0 0000000000000000 none 0.0 s 0.0 MB 0.0 MB 0.0 MB",
@@ -399,7 +434,34 @@ def test_status_shows_all_nodes_including_unreachable_ones(run: Run, client: Fak
         "n2 replicate no 70 20 1,500 -",
         "cluster 00000000000000ff",
         "n1: disk is [almost] full",
+        "127.0.0.1:7003: connection [to] n3 refused",
     ]
+
+
+@pytest.mark.parametrize("name", ["n2", "z" * 63])
+def test_status_fits_80_columns_and_cuts_nothing_off(run: Run, client: FakeClient, name: str) -> None:
+    long = msgspec.structs.replace(BEHIND, name=name, endpoint="x" * 200 + ":1", revision=10**11, disk="hung")
+    client.nodes = [LEADER, long, GONE]
+    _, _, shown = run("status", "--url", GONE.endpoint).out.decode().partition("\n")
+    assert max(map(len, shown.splitlines())) <= 80
+    assert (shown.count("x"), shown.count("z")) == (200, name.count("z"))
+    assert "follower 3 100000000000 1,620.5 ms hung" in " ".join(shown.split())
+
+
+def test_status_says_that_nothing_answers(run: Run, client: FakeClient) -> None:
+    client.failure = NoLeaderError("m")
+    assert run("status") == (4, b"The store does not serve from here: nothing answers.\n", "raftstate: m\n")
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("scheme", ["embedded:", "sqlite:///"])
+def test_status_says_that_a_local_store_serves_once_it_exists(run: Run, tmp_path: Path, scheme: str) -> None:
+    url = ("--url", f"{scheme}{tmp_path / 'store'}")
+    assert run("status", *url).out.startswith(b"The store does not exist yet.\n")
+    run("put", "k", "v", *url)
+    lines = run("status", *url).out.decode().splitlines()
+    assert " serves: " in lines[0]
+    assert max(map(len, lines)) <= 80
 
 
 @pytest.mark.parametrize(
@@ -414,7 +476,7 @@ def test_status_shows_all_nodes_including_unreachable_ones(run: Run, client: Fak
 )
 def test_status_makes_up_no_lag(nodes: list[NodeStatus], run: Run, client: FakeClient) -> None:
     client.nodes = nodes
-    assert run("status").out.decode().splitlines()[1].split()[7] == "unknown"
+    assert run("status").out.decode().splitlines()[2].split()[5] == "unknown"
     assert json.loads(run("status", "--json").out)["nodes"][0]["visibility_lag_ms"] is None
 
 
@@ -424,7 +486,7 @@ def test_status_omits_default_endpoints_that_do_not_answer(run: Run, client: Fak
     assert "7003" not in run("status").out.decode()
     known = MemberStatus(3, "n3", "127.0.0.1:7103", GONE.endpoint, 1, False)
     client.nodes = [msgspec.structs.replace(LEADER, members=(known,)), GONE]
-    assert "127.0.0.1:7003 unreachable" in " ".join(run("status").out.decode().split())
+    assert "n3 127.0.0.1:7003 unreachable" in " ".join(run("status").out.decode().split())
 
 
 def test_status_shows_the_progress_of_a_rebuild(run: Run, client: FakeClient) -> None:
@@ -472,7 +534,7 @@ def test_status_as_json_has_every_field_and_the_lag(run: Run, client: FakeClient
     assert [node.get("lag") for node in nodes] == [0, 20, None]
     assert [node["visibility_lag_ms"] for node in nodes[:2]] == [None, 1_620.5]
     assert (nodes[0]["cluster_id"], nodes[0]["digest"]) == ("00000000000000ff", "0000000000000001")
-    assert nodes[0]["members"][0]["name"] == "n2"
+    assert nodes[0]["members"][1]["name"] == "n2"
     assert [nodes[0][name] for name in ("compacted_revision", "leases", "watches")] == [12, 3, 4]
     assert nodes[2] == {"endpoint": "127.0.0.1:7003", "error": "connection [to] n3 refused"}
 

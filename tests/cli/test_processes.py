@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import os
 import select
+import shlex
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +21,7 @@ import raftstate
 from raftstate.config.folder import write_node_file
 from raftstate.supervisor import LocalCluster
 from tests.support.commands import Run
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.gate, pytest.mark.processes]
 
@@ -129,6 +132,46 @@ def test_dev_prints_code_and_commands_that_can_be_pasted(tmp_path: Path) -> None
     assert f'with raftstate.connect("raftstate://{row[3]}") as store:' in lines
     # The command is printed as it was started here, because `raftstate` may not be on PATH.
     assert any(line.startswith(f"{sys.executable} -m raftstate put --url raftst") for line in lines)
+
+
+def test_the_commands_that_dev_prints_bring_back_a_dead_majority(run: Run, tmp_path: Path) -> None:
+    temporary = tmp_path / "a b"
+    temporary.mkdir()
+    with ExitStack() as stack:
+
+        def start(words: list[str]) -> Iterator[str]:
+            environment = {**os.environ, "TMPDIR": str(temporary)}
+            process = subprocess.Popen(words, stdout=subprocess.PIPE, text=True, env=environment)
+            stack.enter_context(process)
+            stack.callback(process.terminate)
+            assert process.stdout is not None
+            return process.stdout
+
+        def kill(name: str) -> list[str]:
+            os.kill(int(rows[name][2]), signal.SIGKILL)
+            return shlex.split(next(line for line in output if " serve --data " in line))
+
+        def wait_for_status(sentence: bytes) -> None:
+            until(lambda: sentence in run("status", "--url", rows["n3"][3]).out.splitlines()[0])
+
+        output = start([*COMMAND, "dev", "--port", "0"])
+        lines = takewhile(lambda line: not line.startswith("Ctrl-C"), output)
+        rows = {words[0]: words for words in map(str.split, lines) if words}
+        assert run("put", "k", "v", "--url", rows["n1"][3]).code == 0
+        restarts = [kill("n1"), kill("n2")]
+        wait_for_status(b"no leader and no majority, only 1 of 3 voters answers.")
+        for restart in restarts:
+            assert "serves clients" in next(start(restart))
+        # The last of dev's own nodes dies, but the restarted ones still need its temporary folder.
+        assert "serves clients" in next(start(kill("n3")))
+        wait_for_status(b"leads, with 3 of 3 voters")
+        assert run("get", "k", "--url", rows["n3"][3]).out == b"v"
+
+
+def test_dev_ends_with_its_last_node() -> None:
+    with dev("--port", "0", "--nodes", "1") as (process, first):
+        os.kill(first["nodes"][0]["pid"], signal.SIGKILL)
+        assert (next_event(process)["event"], process.wait(30)) == ("died", 1)
 
 
 @pytest.mark.slow

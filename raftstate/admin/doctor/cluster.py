@@ -107,7 +107,7 @@ async def check_reads(client: AsyncClient, nodes: Sequence[NodeStatus], timeout_
             needed = [each for each in nodes if each is node or node.leader_id in (0, each.node_id)]
             advice = (
                 progress.known_cause(needed)
-                or "check the connections between the nodes, and their round trips (raftstate status)"
+                or "check the connections between the nodes, and their round trips (raftstate status --all)"
             )
             make_finding = warning if node.role == "learner" else failed  # it may still be joining
             return make_finding("reads", f"{node.name}: {error.message}", advice)

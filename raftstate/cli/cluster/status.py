@@ -1,15 +1,17 @@
-"""status: shows the role, progress and size of each node, once or continuously."""
+"""status: says whether the store serves, and shows each node, once or continuously."""
 
 from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Annotated
 
 import msgspec
 import typer
 from rich.console import Group
+from rich.constrain import Constrain
 from rich.live import Live
 from rich.markup import escape
 from rich.table import Table
@@ -18,6 +20,7 @@ from rich.text import Text
 from raftstate.admin.doctor.cluster import without_guesses
 from raftstate.admin.doctor.progress import disk_text
 from raftstate.admin.follower_lag import follower_lags_ms, lag_text
+from raftstate.admin.looking import missing_store
 from raftstate.cli._shared.common import (
     console,
     interrupted_once,
@@ -28,15 +31,17 @@ from raftstate.cli._shared.common import (
     reader_has_gone,
 )
 from raftstate.cli._shared.remote import ClusterOptions
-from raftstate.client import NodeStatus
+from raftstate.cli.cluster.summary import summary
+from raftstate.client import Client, NodeStatus
 from raftstate.client.connection.engine import POSTGRES, engine_of
 from raftstate.errors import NoLeaderError
 
-ReadStatus = Callable[[], list[NodeStatus]]
-"""Returns the current status of the nodes."""
+Part = Text | Table | Constrain
+"""A part of the output: a line, a table, or a table of limited width."""
 
-_COUNTERS = ("term", "commit", "applied", "checkpoint")
-_CONTENTS = ("revision", "compacted", "keys", "leases", "watches")
+_WIDTH = 80
+_ELECTION_POLL_S = 0.02
+_NO_ANSWER = "The store does not serve from here: nothing answers."
 _HEX_FIELDS = ("cluster_id", "birth", "digest")
 """Not all JSON readers keep 64-bit numbers exact."""
 
@@ -45,12 +50,17 @@ def status(
     options: ClusterOptions,
     watch: bool = False,
     interval: Annotated[float, typer.Option(min=0.1, max=3_600)] = 1.0,
+    everything: Annotated[bool, typer.Option("--all")] = False,
 ) -> None:
-    """Show the role, progress and size of every node. Exit code 4: no node answers.
+    """Say whether the cluster serves, and show every node.
+
+    Exit code 4: no node answers. If one does, the code is 0, even without a leader.
 
     "lag": the time from a write's acknowledgement until the follower shows it; the highest of the last 5 s,
-    or "unknown". "compacted": the oldest revision for reads of the past and for watches. "watches": the
-    watches served by this node. The followers table compares their logs with the leader's.
+    or "unknown".
+
+    --all adds three tables. "compacted": the oldest revision for reads of the past and for watches.
+    "watches": the watches served by this node. The followers table compares their logs with the leader's.
 
     With --json, the lag is `visibility_lag_ms`: null if it is unknown, and for the leader. `lag` counts the
     committed entries that a node has not applied yet.
@@ -58,84 +68,78 @@ def status(
     Args:
         watch: Refresh until SIGINT or SIGTERM. With --json, print a line each time.
         interval: Seconds between refreshes.
+        everything: Also show the nodes' log indexes, contents, sizes, versions and replication.
     """
-    with options.reader(waits=watch) as client:
-
-        def read_status() -> list[NodeStatus]:
-            nodes = client.status()
-            return nodes if options.url else without_guesses(nodes)
-
-        if not watch:
-            nodes = read_status()
+    if watch:
+        with options.reader(waits=True) as client, suppress(KeyboardInterrupt), interrupted_once():
             if options.json:
-                print_json(_fields(nodes))
+                _repeat(lambda: _refresh_json(client, options), interval)
             else:
-                for table in _tables(nodes):
-                    print_table(table)
-                console().print(
-                    _cluster_id_line(nodes),
-                    _restricted_note(nodes),
-                    _rewrites_note(nodes),
-                    _alarms(nodes),
-                    sep="",
-                    end="",
-                )
-            return
-        try:
-            with interrupted_once():
-                if options.json:
-                    _watch_json(read_status, interval)
-                elif sys.stdout.isatty():
-                    _watch_screen(read_status, interval)
-                else:
-                    _watch_text(read_status, interval)
-        except KeyboardInterrupt:
-            return
-
-
-def _watch_json(read_status: ReadStatus, interval_s: float) -> None:
-    while True:
-        try:
-            print_json(_fields(read_status()))
-        except NoLeaderError as error:
-            print_json({"error": error.message})
-        time.sleep(interval_s)
-        if reader_has_gone():
-            raise BrokenPipeError
-
-
-def _watch_screen(read_status: ReadStatus, interval_s: float) -> None:
-    with Live(console=console(), auto_refresh=False, vertical_overflow="visible") as live:
-        while True:
-            live.update(Group(*_changing_parts(read_status)), refresh=True)
-            time.sleep(interval_s)
-
-
-def _watch_text(read_status: ReadStatus, interval_s: float) -> None:
-    while True:
-        for part in _changing_parts(read_status):
-            if isinstance(part, Table):
-                print_table(part)
-            else:
-                console().print(part)
-        time.sleep(interval_s)
-        if reader_has_gone():
-            raise BrokenPipeError
-
-
-def _changing_parts(read_status: ReadStatus) -> list[Table | Text]:
-    """Return the parts that change between refreshes."""
+                _watch(lambda: _refreshed_parts(client, options, everything), interval)
+        return
     try:
-        nodes = read_status()
+        with options.reader() as client:
+            nodes = _read(client, options)
+    except NoLeaderError:
+        if not options.json:
+            _print([Text(_NO_ANSWER, style="bold")])
+        raise
+    if options.json:
+        print_json(_fields(nodes))
+    elif missing_store(options.url):  # an empty store has answered in its place
+        _print([Text("The store does not exist yet.", style="bold"), *_parts(nodes, everything)])
+    else:
+        _print([_headline(nodes), *_parts(nodes, everything)])
+
+
+def _read(client: Client, options: ClusterOptions) -> list[NodeStatus]:
+    nodes = client.status()
+    if engine_of(client.endpoints).has("folder"):
+        # This command may have just started the embedded node, which has yet to elect itself.
+        deadline = time.monotonic() + options.timeout
+        while not (nodes[0].leader_id or nodes[0].alarms) and time.monotonic() < deadline:
+            time.sleep(_ELECTION_POLL_S)
+            nodes = client.status()
+    return nodes if options.url else without_guesses(nodes)
+
+
+def _watch(read_parts: Callable[[], list[Part]], interval_s: float) -> None:
+    if sys.stdout.isatty():
+        with Live(console=console(), auto_refresh=False, vertical_overflow="visible") as live:
+            _repeat(lambda: live.update(Group(*read_parts()), refresh=True), interval_s)
+    else:
+        _repeat(lambda: _print([*read_parts(), Text()]), interval_s)
+
+
+def _repeat(refresh: Callable[[], None], interval_s: float) -> None:
+    while True:
+        refresh()
+        time.sleep(interval_s)
+        if reader_has_gone():
+            raise BrokenPipeError
+
+
+def _refresh_json(client: Client, options: ClusterOptions) -> None:
+    try:
+        print_json(_fields(_read(client, options)))
     except NoLeaderError as error:
-        return [Text(error.message, style="bold red")]
-    return [
-        _database_table(nodes[0]) if _is_database(nodes) else _progress_table(nodes),
-        *_followers_tables(nodes),
-        _restricted_note(nodes),
-        _rewrites_note(nodes),
-        _alarms(nodes),
-    ]
+        print_json({"error": error.message})
+
+
+def _refreshed_parts(client: Client, options: ClusterOptions, everything: bool) -> list[Part]:
+    try:
+        nodes = _read(client, options)
+    except NoLeaderError as error:
+        return [Text(_NO_ANSWER, style="bold"), Text(error.message, style="bold red")]
+    return [_headline(nodes), *_parts(nodes, everything)]
+
+
+def _print(parts: list[Part]) -> None:
+    for part in parts:
+        if isinstance(part, Table):
+            print_table(part)
+        else:
+            console().print(part)
 
 
 def _fields(nodes: list[NodeStatus]) -> dict[str, object]:
@@ -156,10 +160,21 @@ def _node_fields(node: NodeStatus, commit: int, lag_ms: float | None) -> dict[st
     return fields
 
 
-def _tables(nodes: list[NodeStatus]) -> list[Table]:
+def _headline(nodes: list[NodeStatus]) -> Text:
     if _is_database(nodes):
-        return [_database_table(nodes[0])]
-    return [_progress_table(nodes), _details_table(nodes), *_followers_tables(nodes)]
+        return Text("The store serves: its database answers (no write was tried).", style="bold")
+    return Text(summary(nodes), style="bold")
+
+
+def _parts(nodes: list[NodeStatus], everything: bool) -> list[Part]:
+    """Return all that follows the first sentence."""
+    first = _database_table(nodes[0]) if _is_database(nodes) else _nodes_table(nodes)
+    for column in first.columns[:2]:  # names and addresses can have any length
+        column.no_wrap, column.overflow = False, "fold"
+    parts: list[Part] = [Constrain(first, _WIDTH)]
+    if everything and not _is_database(nodes):
+        parts += [_progress_table(nodes), _details_table(nodes), *_followers_tables(nodes)]
+    return [*parts, *_notes(nodes)]
 
 
 def _is_database(nodes: list[NodeStatus]) -> bool:
@@ -177,28 +192,39 @@ def _database_table(store: NodeStatus) -> Table:
     return table
 
 
-def _progress_table(nodes: list[NodeStatus]) -> Table:
-    """The progress and contents of each node."""
+def _nodes_table(nodes: list[NodeStatus]) -> Table:
+    """The role and health of each node."""
     lags_ms = follower_lags_ms(nodes)
-    numbers = (*_COUNTERS, "lag", *_CONTENTS, "log", "state")
-    table = new_table("node", "endpoint", "role", *numbers, right=numbers)
+    names = {member.client_address: member.name for node in nodes for member in node.members}
+    numbers = ("term", "revision", "lag")
+    table = new_table("node", "endpoint", "role", *numbers, "disk", right=numbers)
     for node in nodes:
+        endpoint = escape(node.endpoint)
         if node.error:
-            role = f"[red]unreachable[/]: {escape(node.error)}"
-            table.add_row("?", node.endpoint, role, *[""] * len(_COUNTERS), lag_text(None))
+            table.add_row(names.get(node.endpoint, "?"), endpoint, "[red]unreachable", "", "", lag_text(None))
             continue
-        counters = (node.term, node.commit_index, node.applied_index, node.durable_applied_index)
-        contents = (node.revision, node.compacted_revision, node.keys, node.leases, node.watches)
         table.add_row(
             node.name,
-            node.endpoint,
+            endpoint,
             f"[bold green]{node.role}" if node.role == "leader" else node.role,
-            *map(str, counters),
+            str(node.term),
+            str(node.revision),
             lag_text(lags_ms[node.node_id]) if node.node_id in lags_ms else "-",
-            *map(str, contents),
-            megabytes(node.log_bytes),
-            megabytes(node.state_bytes),
+            f"[bold red]{node.disk}" if disk_text(node) else node.disk or "-",
         )
+    return table
+
+
+def _progress_table(nodes: list[NodeStatus]) -> Table:
+    """The progress and contents of each node."""
+    numbers = ("commit", "applied", "checkpoint", "compacted", "keys", "leases", "watches", "log", "state")
+    table = new_table("node", *numbers, right=numbers)
+    for node in nodes:
+        if not node.error:
+            indexes = (node.commit_index, node.applied_index, node.durable_applied_index)
+            contents = (node.compacted_revision, node.keys, node.leases, node.watches)
+            sizes = (node.log_bytes, node.state_bytes)
+            table.add_row(node.name, *map(str, indexes + contents), *map(megabytes, sizes))
     return table
 
 
@@ -247,31 +273,20 @@ def _followers_tables(nodes: list[NodeStatus]) -> list[Table]:
     return [table]
 
 
-def _restricted_note(nodes: list[NodeStatus]) -> Text:
-    """Return a note if a node has withheld its numbers."""
-    if not any(node.restricted for node in nodes):
-        return Text()
-    return Text("most numbers are withheld, and shown as 0: this user lacks the right status\n")
-
-
-def _cluster_id_line(nodes: list[NodeStatus]) -> Text:
-    """Return the cluster's id in the form that clients accept."""
-    return Text(f"cluster {next(node.cluster_id for node in nodes if not node.error):016x}\n")
-
-
-def _rewrites_note(nodes: list[NodeStatus]) -> Text:
-    """Return the file rewrites that nodes are doing or still have to do."""
-    lines = []
+def _notes(nodes: list[NodeStatus]) -> Iterator[Text]:
+    """Yield the cluster's id in the form that clients accept, and a line for all that needs a look."""
+    yield Text(f"cluster {next(node.cluster_id for node in nodes if not node.error):016x}")
+    if any(node.restricted for node in nodes):
+        yield Text("most numbers are withheld, and shown as 0: this user lacks the right status")
     for node in nodes:
+        if node.error:
+            yield Text(f"{node.endpoint}: {node.error}", style="red")
         if node.rebuild:
             copied = f"{megabytes(node.rebuild_done_bytes)} of {megabytes(node.rebuild_total_bytes)}"
-            lines.append(f"{node.name}: rewriting its files ({node.rebuild}), {copied}\n")
+            yield Text(f"{node.name}: rewriting its files ({node.rebuild}), {copied}")
         if node.erased_index < node.last_erase_index:
-            lines.append(f"{node.name}: still has erased data in its files\n")
-    return Text("".join(lines))
-
-
-def _alarms(nodes: list[NodeStatus]) -> Text:
-    lines = [f"{node.name}: {alarm}\n" for node in nodes for alarm in node.alarms]
-    slow = [f"{disk_text(node)}\n" for node in nodes if node.disk == "slow"]
-    return Text.assemble(("".join(lines), "bold red"), ("".join(slow), "yellow"))
+            yield Text(f"{node.name}: still has erased data in its files")
+        for alarm in node.alarms:
+            yield Text(f"{node.name}: {alarm}", style="bold red")
+        if node.disk == "slow":
+            yield Text(disk_text(node), style="yellow")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+import socket
 import time
 from contextlib import nullcontext
 from pathlib import Path
@@ -12,12 +14,14 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
+from raftstate._util.address import split_address
 from raftstate.cli._shared.common import JsonOption, console, interrupted_once, print_json, program
 from raftstate.config.folder import CLIENT_PORT_DEFAULT
 from raftstate.protocol.limits import TIMEOUT_S_MAX
 from raftstate.supervisor import NODES_DEFAULT, START_TIMEOUT_S, Death, LocalCluster
 
 _POLL_S = 0.1
+_CONNECT_S = 1.0
 
 
 def dev(
@@ -27,7 +31,10 @@ def dev(
     timeout: Annotated[float, typer.Option(min=0.1, max=TIMEOUT_S_MAX)] = START_TIMEOUT_S,
     json: JsonOption = False,
 ) -> None:
-    """Run a local cluster in the foreground until SIGINT or SIGTERM. A node that dies is not restarted.
+    """Run a local cluster in the foreground until SIGINT or SIGTERM.
+
+    A node that dies stays down. To restart n2, run `raftstate serve --data DIR/n2` in another terminal. Stop
+    that command before this one.
 
     Args:
         nodes: 1 to 7.
@@ -94,6 +101,8 @@ def _introduce(output: Console, cluster: LocalCluster, leader: str, *, kept: boo
     if len(cluster.nodes) > 2:  # fewer are no majority without the leader
         output.print("\n[bold]Kill the leader, and write again")
         output.print(f"  kill -9 {cluster.node(leader).pid}", markup=False)
+        output.print("\n[bold]Restart it, in another terminal")
+        typer.echo(f"  {_restart_command(cluster, leader)}")  # the console would break a long line
     what = "The same --data resumes it." if kept else "Its data is removed then; --data DIR keeps it."
     output.print(f"\nCtrl-C stops the cluster. {what}")
 
@@ -101,11 +110,29 @@ def _introduce(output: Console, cluster: LocalCluster, leader: str, *, kept: boo
 def _report_deaths(cluster: LocalCluster, *, json: bool) -> None:
     """Report each node that ends. Return when none is left."""
     while True:
+        is_running = _is_running(cluster)  # asked first, so that the last death is reported, too
         for death in cluster.deaths():
             _report(cluster, death, json=json)
-        if all(node.pid is None for node in cluster.nodes):
+        if not is_running:
             return
         time.sleep(_POLL_S)
+
+
+def _is_running(cluster: LocalCluster) -> bool:
+    """Return whether any node runs. One that the user has restarted counts, because it needs its folder."""
+    return any(node.pid for node in cluster.nodes) or any(map(_is_listening, cluster.endpoints))
+
+
+def _is_listening(endpoint: str) -> bool:
+    try:
+        socket.create_connection(split_address(endpoint), _CONNECT_S).close()
+    except OSError as error:
+        return isinstance(error, TimeoutError)  # a paused node's backlog fills up
+    return True
+
+
+def _restart_command(cluster: LocalCluster, name: str) -> str:
+    return f"{program()} serve --data {shlex.quote(str(cluster.node(name).data.absolute()))}"
 
 
 def _report(cluster: LocalCluster, death: Death, *, json: bool) -> None:
@@ -113,4 +140,7 @@ def _report(cluster: LocalCluster, death: Death, *, json: bool) -> None:
         print_json({"event": "died", "name": death.name, "pid": death.pid, "cause": death.cause})
         return
     log = cluster.node(death.name).log
-    typer.echo(f"{death.name} (pid {death.pid}) ended: {death.cause}. It is not restarted; its log is {log}")
+    typer.echo(f"{death.name} (pid {death.pid}) ended: {death.cause}. Its log is {log}")
+    if _is_running(cluster):
+        typer.echo("Restart it in another terminal, and stop it there before you stop this cluster:")
+        typer.echo(f"  {_restart_command(cluster, death.name)}")
