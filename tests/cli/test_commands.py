@@ -461,7 +461,7 @@ def test_status_says_that_a_local_store_serves_once_it_exists(run: Run, tmp_path
     run("put", "k", "v", *url)
     lines = run("status", *url).out.decode().splitlines()
     assert " serves: " in lines[0]
-    assert max(map(len, lines)) <= 80
+    assert max(map(len, lines[:3])) <= 80
 
 
 @pytest.mark.parametrize(

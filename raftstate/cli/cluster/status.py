@@ -168,13 +168,20 @@ def _headline(nodes: list[NodeStatus]) -> Text:
 
 def _parts(nodes: list[NodeStatus], everything: bool) -> list[Part]:
     """Return all that follows the first sentence."""
-    first = _database_table(nodes[0]) if _is_database(nodes) else _nodes_table(nodes)
-    for column in first.columns[:2]:  # names and addresses can have any length
-        column.no_wrap, column.overflow = False, "fold"
-    parts: list[Part] = [Constrain(first, _WIDTH)]
-    if everything and not _is_database(nodes):
+    if _is_database(nodes):
+        return [_fitted(_database_table(nodes[0]), "server"), Text(nodes[0].endpoint), *_notes(nodes)]
+    parts: list[Part] = [_fitted(_nodes_table(nodes), "node", "endpoint")]
+    if everything:
         parts += [_progress_table(nodes), _details_table(nodes), *_followers_tables(nodes)]
     return [*parts, *_notes(nodes)]
+
+
+def _fitted(table: Table, *folded: str) -> Constrain:
+    """Fit a table to 80 columns. `folded`: the headings of the columns that may take several lines."""
+    for column in table.columns:
+        if column.header in folded:
+            column.no_wrap, column.overflow = False, "fold"
+    return Constrain(table, _WIDTH)
 
 
 def _is_database(nodes: list[NodeStatus]) -> bool:
@@ -184,11 +191,11 @@ def _is_database(nodes: list[NodeStatus]) -> bool:
 def _database_table(store: NodeStatus) -> Table:
     """The contents of a store in a database. Above 2,000, PostgreSQL estimates the number of keys."""
     numbers = ("revision", "compacted", "keys", "leases", "clients", "size")
-    table = new_table("store", "server", *numbers, right=numbers)
+    table = new_table("server", *numbers, right=numbers)
     clients = store.sessions if engine_of([store.endpoint]) is POSTGRES else "-"  # SQLite has no count
     counts = store.revision, store.compacted_revision, store.keys, store.leases, clients
     size = megabytes(store.log_bytes + store.state_bytes)
-    table.add_row(escape(store.endpoint), store.version, *map(str, counts), size)
+    table.add_row(store.version, *map(str, counts), size)
     return table
 
 
