@@ -9,7 +9,7 @@ TASKS = {
         " KeyValue PutResult DeleteResult RangeResult Scan Consistency IfStale SortBy"
     ),
     "Transactions": "Client.txn Txn where Compare Put Get Delete Range TxnResult",
-    "Watches and mirrors": "Client.watch Watch WatchEvent EventKind Client.mirror Mirror",
+    "Watches and mirrors": "Client.watch Watch WatchEvent EventKind Client.mirror Mirror MirrorSnapshot",
     "Leases and service discovery": (
         "Client.lease Lease Client.leases LeaseStatus Client.register Registration"
     ),
