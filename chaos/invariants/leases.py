@@ -10,6 +10,8 @@ SPARED_NS = 1_800_000_000
 """Two seconds by a clock that may run fast."""
 OVERDUE_NS = 3_600_000_000
 """Four seconds by such a clock. A lease that is overdue for so long has used up its grace."""
+OVERDUE_ALONE_NS = SPARED_NS
+"""The only member of a cluster gives each lease its two seconds once, however often it restarts."""
 
 
 class Leases:
@@ -43,9 +45,9 @@ class Leases:
         """
         self._spared[node] = now_ns, last_index, paused_ns
 
-    def ended(self, lease: int, now_ns: int, leader: int, index: int) -> None:
+    def ended(self, lease: int, now_ns: int, leader: int, index: int, *, is_alone: bool = False) -> None:
         """A node has applied the end of a lease. `leader`: the leader that appended that entry, at `index` or
-        later.
+        later. `is_alone`: it is the only member.
 
         Raises:
             Violation: the lease ended too early.
@@ -54,7 +56,8 @@ class Leases:
             return  # another node has applied it, too
         until_ns = self._until_ns.get(lease, now_ns)
         since_ns, last_index, paused_ns = self._spared.get(leader, (-SPARED_NS, 0, 0))
-        has_grace = now_ns - paused_ns - until_ns < OVERDUE_NS
+        grace_ns = OVERDUE_ALONE_NS if is_alone and not paused_ns else OVERDUE_NS
+        has_grace = now_ns - paused_ns - until_ns < grace_ns
         if has_grace and index > last_index and now_ns - since_ns < SPARED_NS:
             raise Violation(
                 "leases",

@@ -165,9 +165,21 @@ class LibraryClient:
                         f"compacted, but only those before {self._sim.compacted_revision} are",
                     )
 
+    def _redirect_if_stranded(self) -> None:
+        """A client can't find a cluster whose members were all replaced between two of its looks at them.
+        Then the operator must point one of its addresses to a new member.
+        """
+        nodes = self._sim.cluster.nodes
+        addresses = [nodes[id].addresses[1] for id in self._sim.operators.voters()]
+        known = {*self._client.endpoints, *self._client._connected().tracker._learned}
+        if addresses and known.isdisjoint(addresses):
+            self._sim.tell(f"the library knows no voter, so its first address now leads to {addresses[0]}")
+            self._wire.redirected[self._client.endpoints[0]] = addresses[0]
+
     def try_all(self) -> None:
         """Let the library write and read once more after the heal."""
         cluster = self._sim.cluster
+        self._redirect_if_stranded()
         task = cluster.loop.create_task(self._try_all())
         cluster.run_until(task.done, 4 * DEADLINE_S)
         error = task.exception()

@@ -303,7 +303,8 @@ class Simulation:
         for holder in self._holders:
             if holder.lease and node.lease_has_ended(holder.lease):
                 leader = self._leader_of.get(results[0].term, 0)
-                self.leases.ended(holder.lease, self.now_ns, leader, results[0].index)
+                is_alone = len(node.driver.applied.members) == 1
+                self.leases.ended(holder.lease, self.now_ns, leader, results[0].index, is_alone=is_alone)
 
     def confirmed(self, node: ObservedNode, age_ns: int, waited_ns: int, max_staleness_ms: int) -> None:
         """A node is about to answer a read with a bound. By its own clock, its state includes everything up

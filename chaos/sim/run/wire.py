@@ -41,6 +41,8 @@ class SimWire:
         self.random = random
         self._streams: list[_Call] = []
         self._packet_ns: int | None = None
+        self.redirected: dict[str, str] = {}
+        """Addresses of removed nodes that now lead to another address, as by a changed DNS record."""
 
     @contextmanager
     def in_one_packet(self) -> Iterator[None]:
@@ -121,7 +123,7 @@ class SimWire:
     def serving(self, address: str) -> Serving | None:
         """Return the node that serves an address; None: there is none."""
         for node in self._sim.cluster.nodes.values():
-            if node.addresses[1] == address and node.running:
+            if node.addresses[1] == self.redirected.get(address, address) and node.running:
                 return node.serving
         return None
 

@@ -27,7 +27,7 @@ from raftstate.protocol.limits import BytesLike, Key
 from raftstate.protocol.operations import Put
 from raftstate.protocol.types import KeyValue, Timeout
 
-L_co = TypeVar("L_co", bound=KeyValue | None, default=KeyValue, covariant=True)
+L = TypeVar("L", bound=KeyValue | None, default=KeyValue)
 
 
 class AsyncLeadership(Holder):
@@ -142,7 +142,7 @@ class AsyncElection:
     def observe(self, *, vacancies: Literal[False] = False) -> AsyncObserver[KeyValue]: ...
     @overload
     def observe(self, *, vacancies: bool) -> AsyncObserver[KeyValue | None]: ...
-    def observe(self, *, vacancies: bool = False) -> AsyncObserver[KeyValue | None]:
+    def observe(self, *, vacancies: bool = False) -> AsyncObserver[Any]:
         """Return an iterator over the leaders. It begins with the current leader's pair, if there is one, and
         then gives each new leader and each new value. It survives the loss of nodes, and runs until it is
         closed.
@@ -156,7 +156,7 @@ class AsyncElection:
         return AsyncObserver(self._client, self._queue, vacancies=limits.check_flag(vacancies, "vacancies"))
 
 
-class AsyncObserver(AsyncClosing, Generic[L_co]):
+class AsyncObserver(AsyncClosing, Generic[L]):
     """An iterator over the leaders of an election. `AsyncElection.observe` makes it.
 
     If a step is cancelled or raises, call it again: no leader is missed. The iteration ends with `close`, at
@@ -179,14 +179,14 @@ class AsyncObserver(AsyncClosing, Generic[L_co]):
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> L_co:
+    async def __anext__(self) -> L:
         async with self._step_lock:
             while not self._closed:
                 watch = self._watch or await self._start_watch()
                 leader = min(self._candidates.values(), key=position, default=None)
                 if leader != self._last_leader and (leader is not None or self._vacancies):
                     self._last_leader = leader
-                    return cast(L_co, leader)
+                    return cast(L, leader)
                 try:
                     self._apply_event(await watch.next())
                 except OutOfRangeError:
@@ -237,7 +237,7 @@ class Leadership(SyncHolder[AsyncLeadership]):
         return self
 
 
-class Observer(UntilClosed[AsyncObserver[L_co]], SyncIterator[L_co]):
+class Observer(UntilClosed[AsyncObserver[L]], SyncIterator[L]):
     """An iterator over leaders, for threads; see `AsyncObserver`. `Election.observe` makes it.
 
     `close` may be called from any thread, and ends the iteration in all threads.
@@ -262,6 +262,6 @@ class Election(SyncWrapper[AsyncElection]):
     def observe(self, *, vacancies: Literal[False] = False) -> Observer[KeyValue]: ...
     @overload
     def observe(self, *, vacancies: bool) -> Observer[KeyValue | None]: ...
-    def observe(self, *, vacancies: bool = False) -> Observer[KeyValue | None]:
+    def observe(self, *, vacancies: bool = False) -> Observer[Any]:
         """Return an iterator over the leaders; see `AsyncElection.observe`."""
         return Observer(self._async.observe(vacancies=vacancies), self._run)

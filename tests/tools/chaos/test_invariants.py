@@ -307,6 +307,16 @@ def test_a_new_leader_may_end_a_lease_that_has_used_up_its_grace_but_a_pause_use
         leases.ended(3, 10_100 * MS, 2, 8)
 
 
+def test_a_lone_member_owes_a_lease_its_grace_once() -> None:
+    leases = Leases(drift=0.0)
+    for lease, sent_ms in ((1, 6_000), (2, 7_000)):
+        leases.renewed(lease, sent_ms * MS, 2_000)
+    leases.spare(1, 10_000 * MS, last_index=7)
+    leases.ended(1, 10_100 * MS, 1, 8, is_alone=True)
+    with pytest.raises(Violation, match="leader 1 ends lease 2 100 ms after"):
+        leases.ended(2, 10_100 * MS, 1, 8, is_alone=True)
+
+
 def test_a_vote_is_on_disk_before_it_is_sent() -> None:
     promises = DurablePromises()
     promises.voted(1, 2, 5, 5, 2)
