@@ -39,7 +39,9 @@ nav:
   - concepts.md
   - client.md
   - choosing.md
+  - replication.md
   - coming-from.md
+  - coming-from-etcd.md
   - upgrading.md
   - Models:
       - models/which.md
@@ -60,6 +62,8 @@ nav:
       - models/together.md
   - Keys:
       - keys/reads.md
+      - keys/revisions.md
+      - keys/consistency.md
       - keys/transactions.md
       - keys/watches.md
       - keys/leases.md
@@ -93,6 +97,7 @@ nav:
       - operations/ui.md
       - operations/troubleshooting.md
   - Reference:
+      - reference/api/essentials.md
       - reference/api/client.md
       - reference/api/jobs.md
       - reference/api/workflows.md
