@@ -101,7 +101,10 @@ class OverwriteCheck:
             stamp = _Stamp(salt, copied, found.st_mtime_ns, self._digest())
             if self._phase() != (salt, copied):  # a checkpoint has run meanwhile
                 return
-            self._is_overwritten = stamp.contradicts(self._stamp) or stamp.contradicts(shared)
+            later = stamp._replace(mtime_ns=os.fstat(self.database).st_mtime_ns)
+            self._is_overwritten = later.contradicts(self._stamp) or later.contradicts(shared)
+            if later != stamp and not self._is_overwritten:  # its time and hash may not belong together
+                return
             self._stamp = stamp
             if self._is_overwritten:  # programs that start later must not use this WAL, either
                 self._share(stamp._replace(copied=_OVERWRITTEN))

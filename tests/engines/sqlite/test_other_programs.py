@@ -17,6 +17,7 @@ from raftstate import Keyring
 from raftstate.admin.doctor.sqlite import diagnose
 from raftstate.engines.sqlite import litestream
 from raftstate.engines.sqlite.commands import Machine
+from raftstate.engines.sqlite.overwrites import OverwriteCheck
 from raftstate.engines.sqlite.snapshot import Snapshot
 from tests.support.sqlite_file import put_elsewhere, sql
 from tests.support.waiting import until
@@ -122,6 +123,27 @@ def copy(url, path):
         store.put("newer", b"")
     os.utime(older, (0, 0))
     return older
+
+
+@on_linux
+@pytest.mark.parametrize("is_hashed", [True, False])
+def test_an_overwrite_in_the_middle_of_a_check_is_noticed(url, path, copy, monkeypatch, is_hashed):
+    digest = OverwriteCheck._digest
+
+    def overtaken(check):
+        monkeypatch.setattr(OverwriteCheck, "_digest", digest)
+        old = digest(check)
+        shutil.copy2(copy, path)
+        return digest(check) if is_hashed else old
+
+    with raftstate.connect(url, timeout=60) as store:
+        store.get("a")
+        monkeypatch.setattr(OverwriteCheck, "_digest", overtaken)
+        before = path.stat()
+        os.truncate(path, 0)  # `cp` begins so, and the kernel sets the size before the time
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+        with pytest.raises(raftstate.WrongClusterError, match="was overwritten"):
+            store.get("a")
 
 
 @on_linux
