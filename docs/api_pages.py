@@ -348,7 +348,8 @@ def _signature(name: str, function: Any) -> str:
         stars = {each.VAR_POSITIONAL: "*", each.VAR_KEYWORD: "**"}.get(each.kind, "")
         if each.kind is each.KEYWORD_ONLY and not any(text.startswith("*") for text in parameters):
             parameters.append("*")
-        is_plain = isinstance(each.default, int | float | str | bytes | None) or each.default == ()
+        is_plain = type(each.default) in (type(None), bool, int, float, str, bytes) or each.default == ()
+        is_plain = is_plain or repr(each.default).isdigit()
         default = "" if each.default is each.empty else f" = {each.default!r}" if is_plain else " = ..."
         parameters.append(f"{stars}{each.name}{_annotation(': ', each.annotation)}{default}")
     returned = function.__annotations__.get("return", signature.return_annotation)

@@ -55,7 +55,7 @@ def _targets(page: Path) -> Iterator[Path]:
 
 def _uri(file: Path) -> str:
     """Return the path of a file's page or image, relative to docs/."""
-    if file.is_relative_to(DOCS) and file.suffix in (".md", ".png"):
+    if file.is_relative_to(DOCS) and file.suffix in (".md", ".png", ".svg"):
         return file.relative_to(DOCS).as_posix()
     return f"{FOLDER}/{file.relative_to(ROOT).as_posix().removesuffix('.md')}.md"
 

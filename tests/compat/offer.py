@@ -354,8 +354,8 @@ def _signature(function: Any) -> str:
         if parameter.name == "self":
             continue
         if parameter.default is not inspect.Parameter.empty:
-            plain = type(parameter.default) in (float, str, bytes, tuple, types.NoneType)
-            plain = plain or isinstance(parameter.default, int)
+            plain = type(parameter.default) in (bool, int, float, str, bytes, tuple, types.NoneType)
+            plain = plain or (isinstance(parameter.default, int) and repr(parameter.default).isdigit())
             plain = plain and sys.executable not in str(parameter.default)
             parameter = parameter.replace(default=parameter.default if plain else ...)
         parameters.append(parameter.replace(annotation=inspect.Parameter.empty))

@@ -9,10 +9,11 @@ from dataclasses import dataclass, field
 from raftstate.client import AsyncClient, Put, where
 from raftstate.encryption.key_rows import KEYS, SWEPT
 from raftstate.encryption.sealing import ID, is_sealed
-from raftstate.errors import NeededKeyMissingError
+from raftstate.errors import InvalidArgumentError, NeededKeyMissingError
 from raftstate.models.base.change import batches
 from raftstate.models.base.store import Row
 from raftstate.protocol import wrapped_keys
+from raftstate.protocol.limits import KEY_BYTES_MAX
 
 KEYS_AT_ONCE, BYTES_AT_ONCE = 500, 8 << 20
 
@@ -72,7 +73,18 @@ class RowWriter:
     async def write_each(self, rows: Iterable[Row]) -> None:
         """Write rows one by one, in their order."""
         for batch in batches(rows, KEYS_AT_ONCE, BYTES_AT_ONCE, value_bytes):
+            for row in batch:
+                self._check_key(row.key)
             await asyncio.gather(*(self.write_together([row], row.key) for row in batch))
+
+    def _check_key(self, key: bytes) -> None:
+        """Other clients of an etcd can write longer keys than ours."""
+        if len(key) > KEY_BYTES_MAX:
+            raise InvalidArgumentError(
+                f"the key {key[:60]!r}... has {len(key)} bytes, and the limit is {KEY_BYTES_MAX}. Rename it,"
+                f" and run this again. Keys copied so far: {self.done.written:,}",
+                field="key",
+            )
 
     async def write_together(self, rows: list[Row], key: bytes) -> None:
         """Write rows in one commit. Without `overwrite`, do so only if the key is missing."""

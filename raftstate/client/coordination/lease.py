@@ -196,6 +196,11 @@ class AsyncLease:
         granted = await self._client._execute(GrantLease(self._wanted_id, self._ttl_ms), timeout, first=True)
         self._id, self._pid = granted.id, os.getpid()
         self._note_renewed(granted, sent_s)
+        # A grant that has waited for a leader may leave too little time for the first renewal.
+        life_s, _ = self._schedule()
+        timeout_s = self._client._timeout_s(timeout) - (self._now_s() - sent_s)
+        if life_s < self._renewal_interval_s() and timeout_s > 0:
+            await self._try_renew(timeout_s)
         return self
 
     async def renew(self, *, timeout: Timeout = None) -> None:

@@ -125,3 +125,12 @@ def test_a_repr_shows_no_secret(url, options, shown):
     assert repr(store.register("k", b"secret")) == "<Registration b'k' ttl=10s not registered>"
     with pytest.raises(raftstate.FailedPreconditionError, match="call its grant"):
         store.lease(5).check()
+
+
+@pytest.mark.parametrize("give_up", [False, True])
+async def test_a_lease_whose_grant_has_waited_out_an_outage_is_not_lost_on_arrival(store, give_up):
+    clock = Clock()
+    granting = asyncio.create_task(AsyncLease(store, 2_000, 0, clock, give_up=give_up).grant(timeout=60))
+    await asyncio.sleep(0)
+    clock.now_s += 3
+    (await granting).check()
