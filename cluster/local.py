@@ -107,6 +107,10 @@ class LocalServices:
             self.close()
             raise
 
+    def wait_for_leader(self) -> str:
+        """Wait for a leader that answers reads, and return its name."""
+        return self._cluster.wait_for_leader()
+
     def _put_proxies(self, proxies: Proxies) -> None:
         upstream = {member.name: member.peer_address for member in self._cluster.members}
         for node in self._cluster.nodes:

@@ -16,6 +16,7 @@ import msgspec
 
 from chaos import recorded
 from chaos.arguments import positive_float, why_not_written
+from chaos.discovery import command as discovery
 from chaos.folder import command as shared_folder
 from chaos.history import write_history
 from chaos.live.freshness import NodeReads
@@ -43,7 +44,7 @@ hour.
 """
 HELP = "run real nodes under faults, and judge what their clients saw; exit 0: valid, 1: not, 2: unknown"
 LIST_HELP = "list the scenarios"
-_WITH_NOTES = {"folder": shared_folder, "models": models}
+_WITH_NOTES = {"folder": shared_folder, "models": models, "discovery": discovery}
 """These scenarios have a store, a load and a verdict of their own."""
 ABOUT: dict[str, str] = {name: each.help for name, each in SCENARIOS.items()} | {
     name: each.HELP for name, each in _WITH_NOTES.items()
@@ -96,8 +97,9 @@ def _why_not_this_cluster(options: argparse.Namespace) -> str:
     for_clusters = options.ledger or options.cluster != "local" or options.nodes != NODES_DEFAULT
     if options.scenario == "folder" and for_clusters:
         return "the scenario folder has no cluster: leave out --cluster, --nodes and --ledger"
-    if options.scenario == "models" and for_clusters:
-        return "the scenario models runs three local nodes: leave out --cluster, --nodes and --ledger"
+    if options.scenario in _WITH_NOTES and for_clusters:
+        return (f"the scenario {options.scenario} runs three local nodes:"
+" leave out --cluster, --nodes and --ledger")
     if options.scenario == "disks" and options.nodes < NODES_DEFAULT:
         return "the scenario disks needs a majority beside an ill node: give --nodes 3 or more"
     return ""

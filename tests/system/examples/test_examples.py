@@ -59,6 +59,16 @@ PRINTED = {
         "billing of case-7: invoice, unsure, hand over, approved",
         "the browser shows each message once: True",
     ],
+    "discovery.py": [
+        "killed the cluster's leader",
+        "registered: web-1, web-2, web-3, each with 3 to 4 workers",
+        "the majority is gone for two TTLs",
+        "the mirror still lists 3 services",
+        "campaigns again",
+        "killed the scheduler",
+        "each with 5 to 6 workers",
+        "none after its successor: True",
+    ],
     "grow.py": [
         "n2 has caught up, and votes",
         "n3 has caught up, and votes",

@@ -1,0 +1,205 @@
+"""Runs the members on three nodes, makes outages, and reads every revision of the store at the end."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import msgspec
+
+import raftstate
+from chaos.discovery.member import ELECTION, MIRRORED, SERVICES, TIMEOUT_S, TTL_S, WRITER, Refused, View, digest
+from chaos.discovery.verdict import RECOVERY_S_MAX, Look, Outage, Run, Write
+from chaos.live.released import ROOT
+from cluster.interface import around, between
+from cluster.local import LocalServices
+
+MEMBERS, SERVICES_EACH = 5, 10
+FAULTS = (
+    "pause the elected member",
+    "kill a majority",
+    "cut all links",
+    "kill all nodes",
+    "pause a majority",
+    "cut off the leader",
+)
+_OUTAGE_S_MAX = 3 * TTL_S
+_POLL_S = 0.1
+
+
+class _Members:
+    """The processes by their numbers, and the process of each live service."""
+
+    def __init__(self, url: str, folder: Path, errors: list[str]) -> None:
+        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        self.services: dict[str, int] = {}
+        self._url = url
+        self._folder = folder
+        self._errors = errors
+        self._numbers, self._service_numbers = itertools.count(), itertools.count()
+
+    def start(self) -> None:
+        number = next(self._numbers)
+        arguments = self._url, str(number), str(self._folder / f"{number}.jsonl")
+        command = [sys.executable, "-m", "chaos.discovery.member", *arguments]
+        with (self._folder / "members.log").open("ab") as log:
+            process = subprocess.Popen(command, bufsize=0, stdin=subprocess.PIPE, stderr=log, cwd=ROOT)
+        self.processes[number] = process
+        for _ in range(SERVICES_EACH):
+            self._start_service(number)
+
+    def replace_service(self, name: str) -> None:
+        number = self.services.pop(name)
+        self._send(number, name)
+        self._start_service(number)
+
+    def kill(self, number: int) -> None:
+        with self.processes.pop(number) as process:
+            process.kill()
+        if process.returncode != -signal.SIGKILL:
+            self._errors.append(f"member {number} ended with exit code {process.returncode}")
+        self.services = {name: member for name, member in self.services.items() if member != number}
+
+    def close(self) -> None:
+        for number in list(self.processes):
+            self.kill(number)
+
+    def _start_service(self, number: int) -> None:
+        name = f"{number}-{next(self._service_numbers)}"
+        self.services[name] = number
+        self._send(number, name)
+
+    def _send(self, number: int, name: str) -> None:
+        pipe = self.processes[number].stdin
+        assert pipe is not None
+        pipe.write(f"{name}\n".encode())
+
+
+def play(folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None]) -> Run:
+    """Play the faults in turns until time is up, and the first two in any case."""
+    run = Run(seed)
+    with closing(LocalServices(folder / "nodes")) as cluster:
+        cluster.start()
+        url = "raftstate://" + ",".join(cluster.endpoints.values())
+        with raftstate.connect(url, timeout=TIMEOUT_S) as store:
+            first_revision = store.put("begun", b"").revision
+            with closing(_Members(url, folder, run.errors)) as members:
+                stage = _Stage(cluster, store, members, random.Random(seed))
+                try:
+                    for outage in stage.outages(seconds):
+                        run.outages.append(outage)
+                        tell(f"{outage.fault}, for {outage.length_s:g} s")
+                except (raftstate.RaftstateError, TimeoutError, BrokenPipeError) as error:
+                    run.errors.append(f"the run broke off: {error!r}")
+            _read_revisions(store, first_revision, run)
+    # The part after the last newline is empty, or was being written at a kill.
+    lines = (line for file in folder.glob("*.jsonl") for line in file.read_bytes().split(b"\n")[:-1])
+    run.notes = list(map(msgspec.json.Decoder(View | Refused).decode, lines))
+    return run
+
+
+class _Stage:
+    """Makes the outages, and reads the registry after each."""
+
+    def __init__(
+        self, cluster: LocalServices, store: raftstate.Client, members: _Members, draw: random.Random
+    ) -> None:
+        self._cluster = cluster
+        self._store = store
+        self._members = members
+        self._draw = draw
+
+    def outages(self, seconds: float) -> Iterator[Outage]:
+        members, draw = self._members, self._draw
+        for _ in range(MEMBERS):
+            members.start()
+        if all(look.missing for look in self._looks(2 * TIMEOUT_S)):
+            raise TimeoutError("the services did not register at the start")
+        end_s = time.monotonic() + seconds
+        for count, fault in enumerate(itertools.cycle(FAULTS)):
+            # The first two exercise every check: leases expire in one, and must outlast the other.
+            is_required = count < 2
+            if not is_required and time.monotonic() > end_s:
+                return
+            length_s = _OUTAGE_S_MAX if is_required else round(draw.uniform(TTL_S / 2, _OUTAGE_S_MAX), 1)
+            with self._fault(fault):
+                time.sleep(length_s / 2)
+                for name in draw.sample(list(members.services), 3):
+                    members.replace_service(name)
+                if count % 2:
+                    members.kill(draw.choice(list(members.processes)))
+                    members.start()
+                time.sleep(length_s / 2)
+            yield Outage(fault, length_s, list(members.processes), list(self._looks(RECOVERY_S_MAX)))
+
+    @contextmanager
+    def _fault(self, fault: str) -> Iterator[None]:
+        cluster, names = self._cluster, list(self._cluster.names)
+        nodes = self._draw.sample(names, 2) if fault.endswith("a majority") else names
+        match fault:
+            case "pause the elected member":
+                process = self._members.processes[self._elected()]
+                process.send_signal(signal.SIGSTOP)
+                yield
+                process.send_signal(signal.SIGCONT)
+            case "kill a majority" | "kill all nodes":
+                for name in nodes:
+                    cluster.kill(name)
+                yield
+                with ThreadPoolExecutor() as pool:  # together, so that the heal is one moment
+                    list(pool.map(cluster.restart, nodes))
+            case "pause a majority":
+                for name in nodes:
+                    cluster.pause(name)
+                yield
+                for name in nodes:
+                    cluster.resume(name)
+            case "cut all links":
+                cluster.cut(between(names, names))
+                yield
+                cluster.heal()
+            case "cut off the leader":
+                cluster.cut(around(cluster.wait_for_leader(), names))
+                yield
+                cluster.heal()
+
+    def _elected(self) -> int:
+        """Wait until the elected member has written, and return its number."""
+        for _ in self._looks(TIMEOUT_S):
+            leader, writer = self._store.election(ELECTION).leader(), self._store.get(WRITER)
+            if leader is not None and writer is not None and int(writer.value) == leader.create_revision:
+                return int(leader.value)
+        raise TimeoutError("no elected member writes")
+
+    def _looks(self, seconds: float) -> Iterator[Look]:
+        """Compare the registry with the live services again and again, until the time has passed."""
+        began_s, after_s, live = time.monotonic(), 0.0, set(self._members.services)
+        while after_s < seconds:
+            page = self._store.range(prefix=SERVICES)
+            after_s = round(time.monotonic() - began_s, 2)
+            listed = {pair.value.decode() for pair in page}
+            yield Look(after_s, page.revision, sorted(live - listed), sorted(listed - live))
+            time.sleep(_POLL_S)
+
+
+def _read_revisions(store: raftstate.Client, first_revision: int, run: Run) -> None:
+    """Add the store's history to a run. This takes no watch, because the mirrors would share its faults."""
+    created: set[tuple[bytes, int]] = set()
+    for revision in range(first_revision, store.range(prefix=MIRRORED).revision + 1):
+        pairs = list(store.range(prefix=MIRRORED, revision=revision))
+        run.digests[revision] = digest((pair.key.removeprefix(MIRRORED), pair.value) for pair in pairs)
+        leader = min((pair.create_revision for pair in pairs if pair.key.startswith(ELECTION)), default=0)
+        for pair in pairs:
+            if pair.key == WRITER and pair.mod_revision == revision:
+                run.writes.append(Write(revision, int(pair.value), leader))
+            elif pair.key.startswith(SERVICES):
+                created.add((pair.key, pair.create_revision))
+    run.restored = len(created) - len({key for key, _ in created})
