@@ -24,7 +24,6 @@ import msgspec
 
 import raftstate
 from raftstate import Delete, Put
-from raftstate.models.base.outages import OUTAGES
 
 MIRRORED = b"app/"
 SERVICES, SETTINGS, ELECTION = MIRRORED + b"services/", MIRRORED + b"settings/", MIRRORED + b"election"
@@ -33,6 +32,12 @@ WRITER = SETTINGS + b"writer"
 TTL_S, TIMEOUT_S = 3.0, 30.0
 _SETTINGS_COUNT = 100
 _WRITE_PAUSE_S, _VIEW_PAUSE_S = 0.1, 0.003
+_PASSING_ERRORS = (
+    raftstate.NoLeaderError,
+    raftstate.DeadlineError,
+    raftstate.IndefiniteError,
+    raftstate.LockLostError,
+)
 
 log = logging.getLogger(__name__)
 
@@ -72,7 +77,7 @@ def _changes(token: int) -> Iterator[list[Put | Delete]]:
 def _tolerating_outages() -> Iterator[None]:
     try:
         yield
-    except (*OUTAGES, raftstate.LockLostError) as error:
+    except _PASSING_ERRORS as error:
         log.info("going on after %r", error)
 
 
@@ -126,8 +131,9 @@ class Member:
             while True:
                 with _tolerating_outages(), election.campaign(b"%d" % self._number) as leadership:
                     token, fence = leadership.token, leadership.held()
-                    changes = _changes(token)
-                    while store.txn().when(fence).then(*next(changes)).commit().succeeded:
+                    for changes in _changes(token):
+                        if not store.txn().when(fence).then(*changes).commit().succeeded:
+                            break
                         time.sleep(_WRITE_PAUSE_S)
                     self._note(Refused(self._number, token))
 
@@ -158,9 +164,10 @@ class Member:
                     # `async with` would cancel a former leader before its late write.
                     leadership = await election.campaign(b"%d" % self._number)
                     token, fence = leadership.token, leadership.held()
-                    changes = _changes(token)
                     try:
-                        while (await store.txn().when(fence).then(*next(changes)).commit()).succeeded:
+                        for changes in _changes(token):
+                            if not (await store.txn().when(fence).then(*changes).commit()).succeeded:
+                                break
                             await asyncio.sleep(_WRITE_PAUSE_S)
                         self._note(Refused(self._number, token))
                     finally:

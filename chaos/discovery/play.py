@@ -16,7 +16,17 @@ from pathlib import Path
 import msgspec
 
 import raftstate
-from chaos.discovery.member import ELECTION, MIRRORED, SERVICES, TIMEOUT_S, TTL_S, WRITER, Refused, View, digest
+from chaos.discovery.member import (
+    ELECTION,
+    MIRRORED,
+    SERVICES,
+    TIMEOUT_S,
+    TTL_S,
+    WRITER,
+    Refused,
+    View,
+    digest,
+)
 from chaos.discovery.verdict import RECOVERY_S_MAX, Look, Outage, Run, Write
 from chaos.live.released import ROOT
 from cluster.interface import around, between

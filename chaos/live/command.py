@@ -98,8 +98,10 @@ def _why_not_this_cluster(options: argparse.Namespace) -> str:
     if options.scenario == "folder" and for_clusters:
         return "the scenario folder has no cluster: leave out --cluster, --nodes and --ledger"
     if options.scenario in _WITH_NOTES and for_clusters:
-        return (f"the scenario {options.scenario} runs three local nodes:"
-" leave out --cluster, --nodes and --ledger")
+        return (
+            f"the scenario {options.scenario} runs three local nodes:"
+            " leave out --cluster, --nodes and --ledger"
+        )
     if options.scenario == "disks" and options.nodes < NODES_DEFAULT:
         return "the scenario disks needs a majority beside an ill node: give --nodes 3 or more"
     return ""
