@@ -10,6 +10,7 @@ The services print their clients' warnings, so you see what they notice.
 from __future__ import annotations
 
 import logging
+import os
 import subprocess
 import sys
 import tempfile
@@ -114,7 +115,8 @@ def main(folder: Path) -> None:
         configure(store, 0, 1)
         services: Services = {}
         for name in ("web-1", "web-2", "web-3"):
-            process = subprocess.Popen([sys.executable, __file__, cluster.url, name])
+            command = [sys.executable, __file__, cluster.url, name]
+            process = subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True)
             services[name.encode()] = cleanup.enter_context(process)
             cleanup.callback(process.kill)
         say("started three nodes and three services")
@@ -122,13 +124,20 @@ def main(folder: Path) -> None:
         store.delete("plan")  # marks the end for the watch
         tokens = [int(event.value) for event in takewhile(lambda event: event.kind == "put", plans)]
     in_turns = tokens == sorted(tokens) and tokens[0] < tokens[-1]
-    say(f"{len(set(tokens))} schedulers wrote {len(tokens)} plans, none after its successor:", in_turns)
+    say(f"{len(tokens)} plans were written, and none by a scheduler after its successor:", in_turns)
     sys.exit(not in_turns)
+
+
+def end_with_parent() -> None:
+    """End a service when the program that started it has gone, even by a kill."""
+    os.read(sys.stdin.fileno(), 1)
+    os._exit(1)
 
 
 if __name__ == "__main__":
     if sys.argv[1:]:
         url, service = sys.argv[1:]
+        threading.Thread(target=end_with_parent, daemon=True).start()
         logging.basicConfig(stream=sys.stdout, format=f"    {service}: %(message)s")
         with raftstate.connect(url, timeout=TIMEOUT_S) as client:
             serve(client, service)

@@ -67,7 +67,7 @@ PRINTED = {
         "campaigns again",
         "killed the scheduler",
         "each with 5 to 6 workers",
-        "none after its successor: True",
+        "none by a scheduler after its successor: True",
     ],
     "grow.py": [
         "n2 has caught up, and votes",
