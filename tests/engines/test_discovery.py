@@ -181,3 +181,14 @@ def test_a_refused_value_is_freed_with_its_error(store, case):
         until(lambda: references[0]() is None)
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize("url", WITH_MIRRORS, indirect=True)
+def test_a_mirror_learns_without_asking_that_a_small_change_is_whole(store, monkeypatch):
+    with store.mirror("m/") as mirror:
+        store.put("m/a", b"")
+        mirror.sync(30)
+        monkeypatch.setattr(stream.Watcher, "ask_for_progress", lambda _: None)
+        for _ in range(100):  # the regular progress notes would take minutes for these
+            mirror.wait_changed(store.put("m/a", b"").revision - 1)
+        assert mirror.revision == store.get("m/a").mod_revision

@@ -10,11 +10,13 @@ clock only names the slots. A client asks the store how long another's lease has
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import math
 import random
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from copy import copy
 from dataclasses import dataclass, field
 from itertools import count, islice
 from typing import NamedTuple
@@ -76,6 +78,7 @@ class ExpiringPuts:
     def __init__(self) -> None:
         self._slots: dict[tuple[asyncio.AbstractEventLoop, float, float], _Slot] = {}
         self._booted_s = time.time() - boot_s()
+        self._succeeded_s = -math.inf
 
     async def put(
         self,
@@ -85,26 +88,38 @@ class ExpiringPuts:
         timeout: Timeout,
     ) -> PutResult:
         """Call `send` with a lease that lives for at least `ttl_s`, and with the rest of the timeout."""
-        timeout_s = client._timeout_s(timeout)
-        deadline_s = boot_s() + timeout_s
+        timeout_s, called_s = client._timeout_s(timeout), boot_s()
+        connections = client._connected()
+
+        def left_s() -> float:
+            # As for other writes, the client's timeout restarts while the queue moves.
+            begun_s = max(called_s, self._succeeded_s) if timeout is None else called_s
+            return begun_s + timeout_s - boot_s()
 
         def rest() -> float | None:
-            return None if timeout is None else max(0.001, deadline_s - boot_s())
+            return None if timeout is None else max(0.001, left_s())
 
-        while True:
-            slot = self._slot(client, ttl_s)
-            finding = self._take_place(client, slot)
+        while left_s() > 0:
+            if not await _acquire(connections.expiring_puts, left_s()):
+                continue
             try:
-                lease_id = await _usable_lease(client, finding, rest)
+                slot = self._slot(client, ttl_s)
+                finding = self._take_place(client, slot)
+                if not finding.done():
+                    await asyncio.wait([finding], timeout=left_s())
+                lease_id = await _usable_lease(client, finding, rest())
                 if lease_id is not None:
-                    return await send(lease_id, rest())
+                    result = await send(lease_id, rest())
+                    self._succeeded_s = boot_s()
+                    return result
             except RaftstateError as error:
                 if not isinstance(error, LeaseNotFoundError) and error.field != "lease":
                     raise
                 if slot.lease is finding:  # it has ended, or is full
                     slot.lease = None
-            if boot_s() >= deadline_s:
-                raise client._connected().pipeline.unsent_error(timeout_s)
+            finally:
+                connections.expiring_puts.release()
+        raise connections.pipeline.unsent_error(timeout_s)
 
     def _now_s(self) -> float:
         """Return the wall clock's time, without its jumps."""
@@ -162,20 +177,26 @@ class ExpiringPuts:
         return _Lease(lease_id, status.ttl_ms) if lasts and abs(spare_s) <= slot.length_s else None
 
 
-async def _usable_lease(
-    client: BaseClient, finding: asyncio.Task[_Lease], rest: Callable[[], float | None]
-) -> int | None:
-    """Wait for a lease, and return its id; None: the store did not answer in time."""
-    if not finding.done():
-        await asyncio.wait([finding], timeout=rest())
+async def _acquire(semaphore: asyncio.Semaphore, timeout_s: float) -> bool:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            return await semaphore.acquire()
+    return False
+
+
+async def _usable_lease(client: BaseClient, finding: asyncio.Task[_Lease], timeout: Timeout) -> int | None:
+    """Return the id of the lease that a task has found; None: the store did not answer in time."""
     if not finding.done():
         return None
     if finding.cancelled():
         raise ClosedError("the client was closed")
     try:
+        error = finding.exception()
+        if isinstance(error, RaftstateError):
+            raise copy(error)  # the slot keeps the original, whose traceback must not get the caller's value
         lease = finding.result()
         if lease.ttl_ms == LEASE_TTL_MS_MAX:  # the longest lease may end before its slot
-            await client._execute(RenewLease(lease.id), rest())
+            await client._execute(RenewLease(lease.id), timeout)
     except _NO_ANSWER:
         return None
     return lease.id

@@ -35,6 +35,9 @@ rare, and the end of the lock's lease is noticed without a watch.
 WAITING_WATCHES_MAX = 100
 """How many watches a client uses to wait for locks."""
 
+EXPIRING_PUTS_MAX = 500
+"""Further puts with a TTL wait without a lease. In a longer queue, leases would end before their puts."""
+
 
 class Connections:
     """The transport, the leader tracker, the pipeline of writes, the watches and the background tasks."""
@@ -52,6 +55,7 @@ class Connections:
         self.pipeline = Pipeline(self.transport, self.tracker)
         self.reads = Reads(self.transport, self.tracker)
         self.watcher = Watcher(self.transport, self.tracker)
+        self.expiring_puts = asyncio.Semaphore(EXPIRING_PUTS_MAX)
         self.holder_watches = asyncio.Semaphore(HOLDERS_WATCHED_MAX)
         self.waiter_watches = asyncio.Semaphore(WAITING_WATCHES_MAX)
         self._background: set[asyncio.Task[Any]] = set()

@@ -248,6 +248,10 @@ class AsyncLease:
         except LeaseNotFoundError as error:
             self._end(error.message)
             raise
+        except BaseException:
+            if self._waiters and self._is_being_revoked:
+                self._end(self._overdue_message())
+            raise
         self._revoked = True
         self._end(f"lease {self._id} was revoked")
         return deleted
@@ -311,8 +315,8 @@ class AsyncLease:
             raise LeaseNotFoundError(self._overdue_message())
 
     async def wait_ended(self, timeout: float | timedelta | None = None) -> LeaseNotFoundError:
-        """Wait until this object learns that the lease has ended. If it is kept alive, wait only until it may
-        have ended. Once this has returned, the lease is never renewed again.
+        """Wait until this object learns that the lease has ended. If it is kept alive or a revoke was sent,
+        wait only until it may have ended. Once this has returned, the lease is never renewed again.
 
         Args:
             timeout: how long to wait, in seconds; None: for ever.
@@ -327,6 +331,8 @@ class AsyncLease:
         if self._is_inherited:
             return LeaseNotFoundError(self._inherited_message())
         self._give_up_if_overdue()
+        if self._is_being_revoked:
+            self._end(self._overdue_message())
         self._waiters += 1
         try:
             await wait_for_event(self._ended_event, timeout_s)

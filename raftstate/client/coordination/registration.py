@@ -47,6 +47,8 @@ class AsyncRegistration(AsyncClosing):
         self._lease: AsyncLease | None = None
         """None: outside the block."""
         self._has_key = False
+        self._put_at = 0
+        """The revision of its last put."""
         self._task: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
@@ -120,7 +122,8 @@ class AsyncRegistration(AsyncClosing):
                     log.warning("a registered key can't be put back yet", key=self._key, error=error)
 
     async def _restore(self) -> None:
-        """Put the key back if it is missing."""
+        """Put the key back if it is missing, or if a database has lost its last put."""
+        put_at = self._put_at
         page = await self._client.range(self._key, self._key + b"\0", keys_only=True)
         had_key = self._has_key
         self._has_key = any(pair.lease == self._entered_lease().id for pair in page)
@@ -128,6 +131,9 @@ class AsyncRegistration(AsyncClosing):
             log.warning(f"a registered key was {'overwritten' if page.kvs else 'lost'}", key=self._key)
         if not page.kvs and await self._put(self._value, None, where(self._key).missing()):
             log.info("a registered key is back", key=self._key)
+        elif self._has_key and page.kvs and page.kvs[0].mod_revision < put_at:
+            log.warning("a registered key has lost its last value", key=self._key)
+            await self._put(self._value, None, where(self._key).mod_revision == page.kvs[0].mod_revision)
 
     async def _put(self, value: bytes, timeout: Timeout, *conditions: Compare) -> bool:
         """Put the key, under a new lease if the old one has ended. Return whether the conditions held."""
@@ -140,7 +146,8 @@ class AsyncRegistration(AsyncClosing):
             except LeaseNotFoundError as error:
                 lease._end(error.message)
             else:
-                self._has_key |= result.succeeded
+                if result.succeeded:
+                    self._has_key, self._put_at = True, result.revision
                 return result.succeeded
 
     async def _live_lease(self, timeout: Timeout) -> AsyncLease:

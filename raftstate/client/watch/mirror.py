@@ -6,7 +6,7 @@ every write acknowledged before the question. So its age is at most the time sin
 this machine's clock alone, whichever nodes answered.
 
 The events of one revision may come in several messages. So the mirror holds them back until the watch has
-passed their revision, and asks the node for its progress to learn that soon.
+passed their revision, and asks the node for its progress if that has not come with them.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from raftstate.errors import (
     OutOfRangeError,
     RaftstateError,
     WaitTimeoutError,
+    WrongClusterError,
 )
 from raftstate.protocol import limits
 from raftstate.protocol.limits import Key
@@ -85,6 +86,9 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
         self._pairs = Pairs({}, 0)
         self._changed_at = 0
         """The pairs have not changed since this revision."""
+        self._replaced_at = 0
+        """The revision of the previous copy. If a database has lost commits, it is above the present one."""
+        self._needs_load = False
         self._current_as_of_ns: int | None = None
         """The copy includes every write acknowledged before this time."""
         self._problem: RaftstateError | None = None
@@ -233,12 +237,12 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
             DeadlineError: the time is over, and the store did not answer, so something may have changed.
             ClosedError: the mirror is not entered in this process, or it or its client was closed.
         """
-        timeout_s, begun_at = limits.wait_s(timeout), self.revision
-        seen = begun_at if after is None else limits.check_count(after, "after", 0, limits.COUNT_MAX)
+        timeout_s, pairs = limits.wait_s(timeout), self._pairs
+        seen = self.revision if after is None else limits.check_count(after, "after", 0, limits.COUNT_MAX)
 
         def has_changed() -> bool:
-            # The revision goes back if a database has lost commits.
-            return self._changed_at > seen or self.revision < begun_at
+            is_replaced = self._pairs is not pairs or self.revision < seen
+            return self._changed_at > seen or (is_replaced and seen <= self._replaced_at)
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
@@ -248,7 +252,7 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
                     await self._changed.wait()
         if not has_changed():
             message = f"nothing under {self._prefix!r} has changed within {timeout_s:g} s"
-            async with confirming(message):
+            async with confirming(message + self._problem_text()):
                 await self.sync()
             if not has_changed():
                 raise WaitTimeoutError(message)
@@ -271,19 +275,22 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
         prefix_length = len(self._prefix)
         pairs = {pair.key[prefix_length:]: pair.value async for page in Pages(scan) for pair in page}
         assert scan.revision is not None
+        self._replaced_at, self._needs_load = self.revision, False
         self._pairs, self._changed_at = Pairs(pairs, scan.revision), scan.revision
         self._current_as_of_ns = asked_ns
         self._changed.set()
 
     async def _follow(self) -> None:
-        """Apply the changes that the watch delivers. If compaction removed some before they arrived, copy
-        everything again.
+        """Apply the changes that the watch delivers. If compaction removed some before they arrived, or a
+        database has lost commits, copy everything again.
         """
         attempt = 0
         while True:
-            self._watch = self._client.watch(prefix=self._prefix, start_revision=self.revision + 1)
-            events: deque[WatchEvent] = deque()
             try:
+                if self._needs_load:
+                    await self._load()
+                self._watch = self._client.watch(prefix=self._prefix, start_revision=self.revision + 1)
+                events: deque[WatchEvent] = deque()
                 while True:
                     events += await self._watch.news(self.revision)
                     self._apply_events(events, self._watch.revision)
@@ -294,13 +301,11 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
                 return
             except RaftstateError as error:
                 self._problem = error
+                self._needs_load |= isinstance(error, OutOfRangeError | WrongClusterError)
                 if not attempt and not isinstance(error, OutOfRangeError):
                     log.warning("a mirror can't follow the store; retrying", prefix=self._prefix, error=error)
                 await asyncio.sleep(backoff_s(attempt))
                 attempt += 1
-                if isinstance(error, OutOfRangeError):
-                    with contextlib.suppress(RaftstateError):  # the copy's age grows, so readers notice
-                        await self._load()
 
     def _apply_events(self, events: deque[WatchEvent], revision: int) -> None:
         """Take out and apply the events up to a revision that has arrived whole."""
@@ -317,7 +322,7 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
         """Ask for the latest revision again and again, and note when the copy has reached it."""
         while True:
             self._sync_requested.clear()
-            asked_ns = now_ns()
+            asked_ns, pairs = now_ns(), self._pairs
             try:
                 latest = await self._client._latest_revision(self._prefix)
             except ClosedError:
@@ -326,11 +331,13 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
                 self._problem = error
                 await asyncio.sleep(self._period_s)
                 continue
-            while self.revision < latest:
+            while self._pairs is pairs and (self._needs_load or self.revision < latest):
                 if self._watch is not None:
                     self._watch.ask_for_progress()
                 self._changed.clear()
                 await wait_for_event(self._changed, BEHIND_S)
+            if self._pairs is not pairs:  # the new copy has its own age
+                continue
             self._current_as_of_ns, self._problem = asked_ns, None
             self._changed.set()
             await wait_for_event(self._sync_requested, self._period_s)

@@ -69,6 +69,8 @@ class LogWatches(ABC, Generic[H]):
         self._fetched_at = self._progress_at = 0.0
         self._revision = 0
         self._serves_lagging = False
+        self._notes_with_events = False
+        """As on a node, events come with a progress note once the client has asked for one."""
 
     async def write(self, message: watch_pb2.WatchRequest) -> None:
         """Create or end a watch, or ask for progress."""
@@ -81,7 +83,7 @@ class LogWatches(ABC, Generic[H]):
             start = min(create.start_revision, REVISION_MAX) << POSITION_BITS
             self._watches[create.watch_id] = _Watch(create, end_of(create.key, create.range_end), start)
         else:
-            self._progress_at = 0.0
+            self._progress_at, self._notes_with_events = 0.0, True
         self._wake.set()
 
     async def read(self) -> watch_pb2.WatchResponse:
@@ -139,7 +141,7 @@ class LogWatches(ABC, Generic[H]):
                 if events := _events(watch, new_ids, pairs):
                     response.events.add(watch_ids=[id], events=events)
                 watch.next = max(watch.next, reply.next)
-                if sends_progress and is_current:
+                if is_current and (sends_progress or (events and self._notes_with_events)):
                     response.progress.append(id)
         if sends_progress and not is_current:
             self._progress_at = 0.0

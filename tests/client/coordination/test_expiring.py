@@ -2,12 +2,15 @@
 
 import asyncio
 import random
+import weakref
 
 import pytest
 
 import raftstate
 from raftstate.client.api import expiring
+from raftstate.pb.v1 import common_pb2
 from tests.client.coordination.test_lease import NO_LEADER, leases_of
+from tests.client.fake_cluster import refuse
 
 DAY_S = 86_400
 
@@ -92,3 +95,45 @@ async def test_bad_arguments_take_no_lease(cluster, store, options):
     with pytest.raises(raftstate.InvalidArgumentError):
         await store.put("k", b"", **options)
     assert leases_of(cluster) == 0
+
+
+@pytest.mark.usefixtures("offsets_s")
+async def test_a_burst_that_outlasts_the_ttl_sends_each_put_once(cluster, store, monkeypatch):
+    monkeypatch.setattr("raftstate.client.connection.connections.EXPIRING_PUTS_MAX", 4)
+    put, queue, sent = store._put, asyncio.Lock(), []
+
+    async def slow_put(operation, timeout):
+        async with queue:
+            cluster.advance(100)
+            sent.append(operation)
+            return await put(operation, timeout)
+
+    monkeypatch.setattr(store, "_put", slow_put)
+    await asyncio.gather(*(store.put(f"k{number}", b"", ttl=1, timeout=60) for number in range(40)))
+    assert len(sent) == 40
+    assert await left_s(store, "k39") >= 0.6
+
+
+async def test_all_puts_of_a_burst_time_out_together(cluster, monkeypatch):
+    monkeypatch.setattr("raftstate.client.connection.connections.EXPIRING_PUTS_MAX", 1)
+    cluster.faults.extend([NO_LEADER] * 10_000)
+    async with raftstate.connect_async(cluster.url, timeout=0.05) as store:
+        patient = asyncio.create_task(store.put("a", b"", ttl=60, timeout=600))
+        errors = await asyncio.gather(
+            *(store.put("b", b"", ttl=60) for _ in range(9)), return_exceptions=True
+        )
+        assert all("not sent" in error.message for error in errors)
+        patient.cancel()
+
+
+async def test_a_refused_grant_keeps_no_value(cluster, store):
+    class Upload(bytearray):
+        pass
+
+    upload = Upload(9)
+    reference = weakref.ref(upload)
+    cluster.faults.extend([refuse(common_pb2.ERROR_CODE_PERMISSION_DENIED)] * 10)
+    with pytest.raises(raftstate.PermissionDeniedError):
+        await store.put("k", upload, ttl=60)
+    del upload
+    assert reference() is None

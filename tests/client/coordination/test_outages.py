@@ -134,3 +134,14 @@ async def test_a_lease_whose_grant_has_waited_out_an_outage_is_not_lost_on_arriv
     await asyncio.sleep(0)
     clock.now_s += 3
     (await granting).check()
+
+
+@pytest.mark.parametrize("waits_first", [True, False])
+async def test_a_failed_revoke_ends_the_wait_for_a_loss(cluster, store, waits_first):
+    lease = await store.lease(600).__aenter__()
+    waiting = asyncio.create_task(lease.wait_ended()) if waits_first else lease.wait_ended()
+    await asyncio.sleep(0)
+    cluster.faults.append(refuse(common_pb2.ERROR_CODE_PERMISSION_DENIED))
+    with pytest.raises(raftstate.PermissionDeniedError):
+        await lease.close()
+    assert "a revoke was sent" in (await waiting).message

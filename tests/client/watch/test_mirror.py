@@ -121,6 +121,8 @@ async def test_the_error_of_a_mirror_that_is_refused_says_why(
         monkeypatch.setattr(store, "_read", refuse)
         with pytest.raises(raftstate.DeadlineError, match="user app lacks the right r"):
             await copy.sync(timeout=0.1)
+        with pytest.raises(raftstate.DeadlineError, match="user app lacks the right r"):
+            await copy.wait_changed(timeout=0)
 
 
 def test_a_deletion_does_not_break_a_running_loop_over_a_mirror(url: str) -> None:

@@ -198,3 +198,28 @@ def test_a_backup_that_fails_during_a_restore_makes_no_store(
     monkeypatch.setattr("raftstate.cli.cluster.backup._run_backups", lose_store)
     assert run("backup", str(tmp_path / "backup"), "--url", url).code
     assert postgres.sql("select to_regnamespace(%s)", schema) == [(None,)]
+
+
+def test_a_mirror_and_a_registration_recover_from_lost_commits():
+    with (
+        PostgresServer() as primary,
+        raftstate.connect(f"{primary.new_url()}&lost_commits=reconnect", timeout=60) as store,
+        store.register("s", b"starting", ttl=600) as registration,
+        store.mirror("c/") as mirror,
+        PostgresServer(primary) as standby,
+    ):
+        standby.stop()
+        registration.update(b"ready")
+        store.put_many([("c/lost", b"")] * 20)
+        mirror.sync()
+        seen = mirror.revision
+        primary.kill()
+        standby.port = primary.port
+        standby.start()
+        standby.promote()
+        until(lambda: not mirror)
+        assert mirror.wait_changed(seen) < seen
+        store.put("c/new", b"")
+        mirror.sync()
+        assert mirror.snapshot() == {b"new": b""}
+        until(lambda: store.get("s").value == b"ready")

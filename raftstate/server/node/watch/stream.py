@@ -25,6 +25,7 @@ class Watches(Stream):
         super().__init__(hub.memory)
         self._hub = hub
         self._progress_requested = False
+        self._notes_with_events = False
         hub.open(self)
 
     async def create(self, spec: WatchSpec, *, timeout_s: float) -> None:
@@ -72,8 +73,11 @@ class Watches(Stream):
         self.end_watch(WatchEnd(watch_id, error))
 
     def request_progress(self) -> None:
-        """Make the next news list every watch that is up to date."""
-        self._progress_requested = True
+        """Make the next news list every watch that is up to date.
+
+        From now on, events come with a note, too. So a mirror needn't ask whether a revision is whole.
+        """
+        self._progress_requested = self._notes_with_events = True
         self._wake.set()
 
     async def next(self) -> WatchNews:
@@ -138,6 +142,8 @@ class Watches(Stream):
     def _take(self) -> WatchNews:
         """Return all pending news, and release its events."""
         groups, now_ns = self._hub.groups, self._hub.clock.monotonic_ns()
+        if self._notes_with_events:
+            self._due_notes.update((group, None) for group in self.pending if group.kind.progress_notify)
         events = self._hand_out(now_ns)
         progress: list[int] = []
         for group in self._notes():
