@@ -86,6 +86,8 @@ class Pairs:
         change = self.latest
         pairs = self.applied.copy()
         last = self.latest
+        if change is last and not change.values:
+            return pairs, last.revision
         # The copy may hold parts of any change from `change` to `last`.
         _apply(change.values, pairs)
         while change is not last and change.next is not None:

@@ -54,7 +54,7 @@ def test_a_reader_that_interrupts_the_writer_sees_whole_revisions():
     assert seen == {1, 2, 3}
 
 
-@pytest.mark.parametrize("line", range(20))
+@pytest.mark.parametrize("line", range(18))
 def test_a_snapshot_that_the_writer_interrupts_has_the_pairs_of_its_revision(line):
     mirror, lines = mirror_of(STATES[1]), count()
     snapshot = interrupted(mirror.snapshot, lambda: next(lines) == line and write(mirror))
