@@ -14,13 +14,13 @@ import re
 import sys
 import time
 import typing
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
 from functools import partial, update_wrapper
 from types import FunctionType, TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
-from raftstate.errors import ClosedError, DeadlineError
+from raftstate.errors import ClosedError, DeadlineError, RaftstateError
 
 A_co = TypeVar("A_co", covariant=True)
 A = TypeVar("A")
@@ -55,6 +55,31 @@ class SyncWrapper(Generic[A_co]):
     def __init__(self, inner: A_co, run: Run) -> None:
         self._async = inner
         self._run = run
+
+
+def acquire_or_undo(
+    run: Run, acquire: Callable[[], Awaitable[object]], undo: Callable[[], Awaitable[object]]
+) -> None:
+    """Run `acquire`. If a signal handler raises too late to cancel it, run `undo`, because no block will."""
+    is_acquired = False
+
+    async def begin() -> None:
+        nonlocal is_acquired
+        await acquire()
+        is_acquired = True
+
+    async def end() -> None:
+        if is_acquired:  # the loop has got the cancel before this, so it can't change any more
+            await undo()
+
+    try:
+        run(begin())
+    except RaftstateError:
+        raise
+    except BaseException:
+        with suppress(RaftstateError):  # the interrupt matters more, and a lease ends by itself
+            run(end())
+        raise
 
 
 def repr_of_async(wrapper: SyncWrapper[object]) -> str:
@@ -249,7 +274,7 @@ class UntilClosed(SyncWrapper[C_co]):
     """An object for threads that follows the store until it or its client is closed."""
 
     def __enter__(self) -> Self:
-        self._run(self._async.__aenter__())
+        acquire_or_undo(self._run, self._async.__aenter__, self._async.close)
         return self
 
     def __exit__(

@@ -5,9 +5,11 @@ import gc
 import warnings
 import weakref
 
+import anyio
 import pytest
 
 import raftstate
+from raftstate._util.loop_calls import Call
 from raftstate.client.coordination import registration
 from raftstate.client.watch import stream
 from raftstate.protocol import waiting
@@ -192,3 +194,50 @@ def test_a_mirror_learns_without_asking_that_a_small_change_is_whole(store, monk
         for _ in range(100):  # the regular progress notes would take minutes for these
             mirror.wait_changed(store.put("m/a", b"").revision - 1)
         assert mirror.revision == store.get("m/a").mod_revision
+
+
+HELD = {
+    "registration": lambda store: store.register("k", b"", ttl=600),
+    "lock": lambda store: store.lock("k", ttl=600),
+    "leadership": lambda store: store.election("k", ttl=600).campaign(b""),
+    "lease": lambda store: store.lease(600),
+}
+
+
+@pytest.mark.parametrize("url", WITH_MIRRORS[:1], indirect=True)
+@pytest.mark.parametrize("kind", HELD)
+def test_an_interrupt_just_after_the_entry_leaves_nothing_held(store, monkeypatch, kind):
+    result = Call.result
+
+    def interrupted(call):
+        monkeypatch.setattr(Call, "result", result)
+        result(call)
+        raise KeyboardInterrupt
+
+    before = len(store.leases())
+    monkeypatch.setattr(Call, "result", interrupted)
+    with pytest.raises(KeyboardInterrupt), HELD[kind](store):
+        pass
+    assert len(store.leases()) == before
+
+
+async def test_a_registration_deletes_its_key_although_anyio_keeps_cancelling(url, connect_options):
+    async with raftstate.connect_async(url, **connect_options) as store:
+        with anyio.CancelScope() as scope:
+            async with store.register("s", b"", ttl=600):
+                scope.cancel()
+                await anyio.sleep_forever()
+    async with raftstate.connect_async(url, **connect_options) as store:
+        assert await store.get("s") is None
+
+
+def test_a_registration_repeats_an_update_whose_outcome_is_unknown(store, monkeypatch):
+    async def unanswered(*_):
+        monkeypatch.delattr(registered._async, "_put")
+        raise raftstate.IndefiniteError("no answer")
+
+    with store.register("s", b"ready", ttl=600) as registered:
+        registered._async._put = unanswered
+        with pytest.raises(raftstate.IndefiniteError):
+            registered.update(b"draining")
+        until(lambda: store.get("s").value == b"draining")

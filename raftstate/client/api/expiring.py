@@ -97,7 +97,8 @@ class ExpiringPuts:
             return begun_s + timeout_s - boot_s()
 
         def rest() -> float | None:
-            return None if timeout is None else max(0.001, left_s())
+            # None gives the write a whole timeout that restarts, so only a put that hasn't waited gets that.
+            return None if timeout is None and left_s() > 0.9 * timeout_s else max(0.001, left_s())
 
         while left_s() > 0:
             if not await _acquire(connections.expiring_puts, left_s()):

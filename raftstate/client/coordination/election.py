@@ -15,6 +15,7 @@ from raftstate._util.sync_wrapper import (
     SyncIterator,
     SyncWrapper,
     UntilClosed,
+    acquire_or_undo,
     blocking,
 )
 from raftstate.client.coordination.holder import Holder, SyncHolder
@@ -254,7 +255,8 @@ class Election(SyncWrapper[AsyncElection]):
     def campaign(self, value: BytesLike, *, timeout: float | timedelta | None = None) -> Leadership:
         """Wait for the leadership and return it; see `AsyncElection.campaign`."""
         candidacy = self._async.campaign(value, timeout=timeout)
-        return Leadership(self._run(candidacy._campaign()), self._run)
+        acquire_or_undo(self._run, candidacy._campaign, candidacy.resign)
+        return Leadership(candidacy, self._run)
 
     leader = blocking(AsyncElection.leader)
 

@@ -22,7 +22,7 @@ from typing import Self
 
 import raftstate
 from raftstate._util.logs import get_logger
-from raftstate._util.sync_wrapper import SyncWrapper, blocking, direct, repr_of_async
+from raftstate._util.sync_wrapper import SyncWrapper, acquire_or_undo, blocking, direct, repr_of_async
 from raftstate.client.connection.leader import backoff_s
 from raftstate.client.connection.methods import TIME_TO_LIVE
 from raftstate.errors import (
@@ -290,7 +290,7 @@ class AsyncLease:
         self._stop_renewing()
         if not self._id or self._revoked:
             return
-        if self._end_reason:
+        if self._end_reason and not self._is_being_revoked:
             raise self._error()
         await self.revoke()
 
@@ -489,7 +489,7 @@ class Lease(SyncWrapper[AsyncLease]):
         return self._async.ttl_s
 
     def __enter__(self) -> Self:
-        self._run(self._async.__aenter__())
+        acquire_or_undo(self._run, self._async.__aenter__, self._async.close)
         return self
 
     def __exit__(

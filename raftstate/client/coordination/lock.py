@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Self
 
 import raftstate
-from raftstate._util.sync_wrapper import blocking
+from raftstate._util.sync_wrapper import acquire_or_undo, blocking
 from raftstate.client.coordination.holder import Holder, SyncHolder
 from raftstate.client.coordination.lock_queue import LockQueue
 from raftstate.protocol.limits import Key
@@ -89,7 +89,7 @@ class Lock(SyncHolder[AsyncLock]):
 
     def acquire(self, timeout: float | timedelta | None = None) -> Self:
         """Wait for the lock; see `AsyncLock.acquire`."""
-        self._run(self._async.acquire(timeout))
+        acquire_or_undo(self._run, lambda: self._async.acquire(timeout), self._async.release)
         return self
 
     release = blocking(AsyncLock.release)

@@ -10,7 +10,13 @@ from raftstate._util.logs import get_logger
 from raftstate._util.sync_wrapper import AsyncClosing, UntilClosed, blocking, repr_of_async
 from raftstate.client.coordination.lease import AsyncLease, boot_s
 from raftstate.client.coordination.lock_queue import withdraw
-from raftstate.errors import ClosedError, FailedPreconditionError, LeaseNotFoundError, RaftstateError
+from raftstate.errors import (
+    ClosedError,
+    FailedPreconditionError,
+    IndefiniteError,
+    LeaseNotFoundError,
+    RaftstateError,
+)
 from raftstate.models.base.outages import OUTAGES
 from raftstate.protocol import limits
 from raftstate.protocol.compare import Compare, where
@@ -48,7 +54,7 @@ class AsyncRegistration(AsyncClosing):
         """None: outside the block."""
         self._has_key = False
         self._put_at = 0
-        """The revision of its last put."""
+        """A key that is older than this revision lacks the latest value."""
         self._task: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
@@ -84,10 +90,15 @@ class AsyncRegistration(AsyncClosing):
 
         Raises:
             FailedPreconditionError: the registration is not entered.
+            IndefiniteError: the outcome is unknown. The registration puts the new value when it can.
             RaftstateError: otherwise as `AsyncClient.put`. The registration goes on with its earlier value.
         """
         encoded = limits.encode_value(value)
-        await self._put(encoded, timeout)
+        try:
+            await self._put(encoded, timeout)
+        except (IndefiniteError, asyncio.CancelledError):
+            self._value, self._put_at = encoded, self._put_at + 1
+            raise
         self._value = encoded
 
     async def close(self) -> None:
@@ -98,11 +109,22 @@ class AsyncRegistration(AsyncClosing):
         if self._task is not None:
             self._task.cancel()
         try:
+            deleting = self._client._spawn(self._delete(lease), "raftstate-unregister", finishes=True)
+        except ClosedError as error:
+            self._warn_not_deleted(error)
+        else:
+            await asyncio.wait([deleting])  # it goes on if this task is cancelled
+
+    async def _delete(self, lease: AsyncLease) -> None:
+        try:
             await lease.revoke()
         except LeaseNotFoundError:
             return  # the key has gone with its lease
         except RaftstateError as error:
-            log.warning("a registered key was not deleted, and will expire", key=self._key, error=error)
+            self._warn_not_deleted(error)
+
+    def _warn_not_deleted(self, error: RaftstateError) -> None:
+        log.warning("a registered key was not deleted, and will expire", key=self._key, error=error)
 
     async def _keep_registered(self) -> None:
         poll_s = min(self._ttl_ms / 1_000 / 3, POLL_S_MAX)
@@ -122,7 +144,7 @@ class AsyncRegistration(AsyncClosing):
                     log.warning("a registered key can't be put back yet", key=self._key, error=error)
 
     async def _restore(self) -> None:
-        """Put the key back if it is missing, or if a database has lost its last put."""
+        """Put the key back if it is missing, or lacks its latest value."""
         put_at = self._put_at
         page = await self._client.range(self._key, self._key + b"\0", keys_only=True)
         had_key = self._has_key
@@ -132,7 +154,7 @@ class AsyncRegistration(AsyncClosing):
         if not page.kvs and await self._put(self._value, None, where(self._key).missing()):
             log.info("a registered key is back", key=self._key)
         elif self._has_key and page.kvs and page.kvs[0].mod_revision < put_at:
-            log.warning("a registered key has lost its last value", key=self._key)
+            log.warning("a registered key lacks its latest value", key=self._key)
             await self._put(self._value, None, where(self._key).mod_revision == page.kvs[0].mod_revision)
 
     async def _put(self, value: bytes, timeout: Timeout, *conditions: Compare) -> bool:

@@ -315,6 +315,8 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
             event = events.popleft()
             values[event.kv.key[prefix_length:]] = event.kv.value if event.kind == "put" else None
             self._changed_at = event.kv.mod_revision
+        if self._changed_at <= self._replaced_at < revision:
+            self._changed_at = self._replaced_at + 1  # for programs that have last seen a lost revision
         self._pairs.advance(values, revision)
         self._changed.set()
 

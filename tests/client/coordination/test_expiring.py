@@ -9,7 +9,7 @@ import pytest
 import raftstate
 from raftstate.client.api import expiring
 from raftstate.pb.v1 import common_pb2
-from tests.client.coordination.test_lease import NO_LEADER, leases_of
+from tests.client.coordination.test_lease import NO_LEADER, Clock, leases_of
 from tests.client.fake_cluster import refuse
 
 DAY_S = 86_400
@@ -137,3 +137,17 @@ async def test_a_refused_grant_keeps_no_value(cluster, store):
         await store.put("k", upload, ttl=60)
     del upload
     assert reference() is None
+
+
+async def test_the_wait_for_a_lease_counts_against_the_timeout(store, monkeypatch):
+    clock, timeouts = Clock(), []
+    monkeypatch.setattr(expiring, "boot_s", clock)
+
+    async def send(lease_id, timeout):
+        timeouts.append(timeout)
+
+    putting = asyncio.create_task(store._expiring.put(store, send, 3_600, None))
+    await asyncio.sleep(0)
+    clock.now_s += store.timeout_s - 1
+    await putting
+    assert timeouts == [pytest.approx(1)]

@@ -145,3 +145,5 @@ async def test_a_failed_revoke_ends_the_wait_for_a_loss(cluster, store, waits_fi
     with pytest.raises(raftstate.PermissionDeniedError):
         await lease.close()
     assert "a revoke was sent" in (await waiting).message
+    await lease.close()
+    assert not await store.leases()

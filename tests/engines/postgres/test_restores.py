@@ -219,6 +219,9 @@ def test_a_mirror_and_a_registration_recover_from_lost_commits():
         standby.promote()
         until(lambda: not mirror)
         assert mirror.wait_changed(seen) < seen
+        store.put_many([("other", b"")] * 30)
+        mirror.sync()
+        assert mirror.wait_changed(seen, timeout=0) > seen
         store.put("c/new", b"")
         mirror.sync()
         assert mirror.snapshot() == {b"new": b""}
