@@ -27,6 +27,7 @@ class Progress:
 
     def __init__(self, term: int, write_s: float = 0.0, elections_max: int = ELECTIONS_MAX) -> None:
         self._term, self._elections_max = term, elections_max
+        self.write_s = write_s
         self.wait_s_max = WAIT_S_MAX + SLOW_WRITES_MAX * write_s
         self._since_ns: dict[str, int] = {}
 

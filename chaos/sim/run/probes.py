@@ -21,6 +21,10 @@ FIRST_PROCESS = 500
 ROUNDS_PER_S = 1.5
 """Of all probes together. Few calls keep minutes of simulated time cheap."""
 RETRY_S = 0.1
+ACCESSES_PER_CALL = 6
+"""A write may wait for the log and the state, each of them busy with earlier work. The manual tells users of
+slow disks to give it that time.
+"""
 
 
 class Probe:
@@ -45,6 +49,7 @@ class Probe:
 
     async def work(self, progress: Progress, until_ns: int) -> None:
         """Make calls until the given time, and report how long each one waits."""
+        self._client.timeout_s = max(self._client.timeout_s, ACCESSES_PER_CALL * progress.write_s)
         while self._sim.now_ns < until_ns:
             await self._demand(progress, "write", self._write)
             await asyncio.gather(

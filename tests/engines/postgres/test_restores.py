@@ -226,3 +226,4 @@ def test_a_mirror_and_a_registration_recover_from_lost_commits():
         mirror.sync()
         assert mirror.snapshot() == {b"new": b""}
         until(lambda: store.get("s").value == b"ready")
+        registration.close()  # before its server stops
