@@ -187,9 +187,17 @@ def test_a_refused_value_is_freed_with_its_error(store, case):
 
 @pytest.mark.parametrize("url", WITH_MIRRORS, indirect=True)
 def test_a_mirror_learns_without_asking_that_a_small_change_is_whole(store, monkeypatch):
+    enqueue, sent = stream.Watcher._enqueue, []
+
+    def recording(watcher, request):
+        sent.append(request.WhichOneof("request"))
+        enqueue(watcher, request)
+
+    monkeypatch.setattr(stream.Watcher, "_enqueue", recording)
     with store.mirror("m/") as mirror:
-        store.put("m/a", b"")
-        mirror.sync(30)
+        while "progress" not in sent:  # it has to ask once
+            store.put("m/a", b"")
+            mirror.sync(30)
         monkeypatch.setattr(stream.Watcher, "ask_for_progress", lambda _: None)
         for _ in range(100):  # the regular progress notes would take minutes for these
             mirror.wait_changed(store.put("m/a", b"").revision - 1)
