@@ -41,7 +41,7 @@ ESSENTIALS = {
     "Keys": {
         "Client.put": "Store a value. With `ttl=`, the key expires.",
         "Client.get": "Read a key's value and revisions, or None if there is no such key.",
-        "Client.range": "Read the keys with a prefix, at one revision.",
+        "Client.range": "Read one page of the keys with a prefix. `scan` reads all pages.",
         "Client.delete": "Delete a key, or all keys with a prefix.",
     },
     "Transactions": {
