@@ -11,6 +11,8 @@ where clients take turns. Three measurements say how much the log may have:
   pace at which it is applied, so that it doesn't reach the nodes all at once.
 - The **contention**: the share of the cost in which this node did not run. If CPUs are short, entries are
   slow for that reason, and more of them would only wait longer. So the log gets less, down to one batch.
+  The next large batch also waits for a moment. A follower with readers has more work than its leader, and
+  falls behind if it only gets an equal share of busy CPUs.
 
 The transit time must not include waiting behind other work, or a long queue would allow a longer one. So only
 entries with little work before them can raise it. If a full log has had none for a while, it is drained to
@@ -43,6 +45,10 @@ TRANSIT_FACTOR = 2
 CONTENTION_OWN, CONTENTION_NS = 0.1, 200_000_000
 """A node's own threads explain some contention. The rest, multiplied by this time, is taken off the limit. So
 nodes that are near and share their CPUs get one batch at a time, unless a sole client writes.
+"""
+CPU_SHARE, CONTENTION_FULL = 1 / 3, 0.1
+"""If CPUs are short, the leader pauses after a batch, so that applying takes about this share of a CPU. Its
+own wait for the CPU counts towards the pause. Below `CONTENTION_FULL`, the pause shrinks with the contention.
 """
 OPERATIONS_MIN = 64
 """The smallest batch. Below it, the fixed cost of an entry is most of its time."""
@@ -86,6 +92,8 @@ class Admission:
         self._is_draining = self._is_pausing = False
         self._busy_until_ns = 0
         """When all admitted work would be applied, if it had no transit."""
+        self._pause_until_ns = 0
+        """Only small requests enter before this time: see `CPU_SHARE`."""
 
     @property
     def batch_operations(self) -> int:
@@ -103,6 +111,9 @@ class Admission:
         """Return whether a request may enter the log now, behind the work `ahead`. If so, count it."""
         if not self._has_followers():
             return ahead < OPERATIONS_ALONE
+        if now_ns < self._pause_until_ns and not self._is_little(work):
+            self._pause(self._pause_until_ns - now_ns)
+            return False
         ahead_ns = self.apply_ns(ahead)
         busy_ns = min(max(0, self._busy_until_ns - now_ns), ahead_ns)
         if self._is_little(ahead):
@@ -126,10 +137,13 @@ class Admission:
     def _transit_ns(self) -> int:
         return min(self._transits_ns, default=0)
 
-    def _limit_ns(self) -> float:
+    def _contention(self) -> float:
         is_sole = self._batch_ns == SOLE_BATCH_NS
-        contention = 0.0 if is_sole else max(0.0, self._waited_ns / self._spent_ns - CONTENTION_OWN)
-        return LOG_BATCHES * self._batch_ns + TRANSIT_FACTOR * self._transit_ns() - contention * CONTENTION_NS
+        return 0.0 if is_sole else max(0.0, self._waited_ns / self._spent_ns - CONTENTION_OWN)
+
+    def _limit_ns(self) -> float:
+        limit_ns = LOG_BATCHES * self._batch_ns + TRANSIT_FACTOR * self._transit_ns()
+        return limit_ns - self._contention() * CONTENTION_NS
 
     def _pause(self, pause_ns: float) -> None:
         def end() -> None:
@@ -147,7 +161,7 @@ class Admission:
         if self._drain_at_ns is None:
             self._drain_at_ns = now_ns + max(DRAIN_NS_MIN, DRAIN_EVERY * self._transit_ns())
 
-    def note_apply(self, time: ApplyTime, work: int) -> None:
+    def note_apply(self, time: ApplyTime, work: int, now_ns: int) -> None:
         """Note how long a transaction took. A small one shows only the fixed cost, and is left out."""
         if work < OPERATIONS_MIN // 2:
             return
@@ -156,3 +170,5 @@ class Admission:
         self._waited_ns = self._waited_ns * kept + time.waited_ns
         self._work = self._work * kept + work
         self._cost_ns = min(self._spent_ns / self._work, BATCH_NS / OPERATIONS_MIN)
+        pause_ns = min(time.took_ns - time.waited_ns, BATCH_NS) / CPU_SHARE - time.took_ns
+        self._pause_until_ns = now_ns + int(pause_ns * min(1.0, self._contention() / CONTENTION_FULL))

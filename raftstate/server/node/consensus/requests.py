@@ -414,7 +414,7 @@ class Requests:
                 self.tally.commit_seconds.observe_ns(self._took_ns)
                 self.admission.note_commit(self._took_ns - applying.took_ns, requests[0].work_ahead, now_ns)
                 work += sum([request.work for request in requests])
-        self.admission.note_apply(applying, work)
+        self.admission.note_apply(applying, work, now_ns)
         self.batch_operations = self.admission.batch_operations
 
     def replied(self, sender: int, reply: ForwardReply) -> None:

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from raftstate.server.node.service import WatchEnd, WatchEvent, WatchSpec
 from raftstate.server.node.watch.scan import Held, Position, SliceLimits
 
-_ON_LOOP = SliceLimits(changes=256, size_bytes=1 << 20, matches=2_048)
+_ON_LOOP = SliceLimits(changes=1_024, size_bytes=1 << 20, matches=2_048)
 _ON_THREAD = SliceLimits(changes=1_000, size_bytes=1 << 20, matches=4_096)
 
 
@@ -49,7 +49,7 @@ class WatchLimits:
     """Groups that one slice of old changes serves."""
     on_loop: SliceLimits = _ON_LOOP
     """The most that one pass on the event loop reads, first of new changes and then of old ones. Each takes
-    about 2 ms."""
+    some milliseconds. A pass must read as many changes as a busy follower applies between two passes."""
     on_thread: SliceLimits = _ON_THREAD
     """The most that the thread for reads reads at a time. It can't serve other reads for these few
     milliseconds."""

@@ -167,16 +167,34 @@ def test_a_leader_that_waits_for_the_cpu_takes_one_batch_at_a_time(waited_ms, ad
     admission = new_admission()
     for _ in range(20):
         admission.note_commit(12 * MS, 0, 0)
-        admission.note_apply(ApplyTime(6 * MS, waited_ms * MS), 200)
-    assert admission.admit(200, 0, 0)
-    assert admission.admit(200, 200, 0) is admits
+        admission.note_apply(ApplyTime(6 * MS, waited_ms * MS), 200, 0)
+    assert admission.admit(200, 0, 100 * MS)
+    assert admission.admit(200, 200, 100 * MS) is admits
+
+
+@pytest.mark.parametrize(
+    ("waited_ms", "last_waited_ms", "pause_ms"), [(0, 0, 0), (0.5, 0, 0), (2, 2, 6), (2, 0, 12), (4, 4, 0)]
+)
+def test_a_leader_that_shares_its_cpus_leaves_time_to_the_followers(waited_ms, last_waited_ms, pause_ms):
+    clock, resumed = ManualClock(), []
+    admission = Admission(clock, lambda: True, lambda: resumed.append(True))
+    for each_ms in [waited_ms] * 100 + [last_waited_ms]:
+        admission.note_apply(ApplyTime(6 * MS, int(each_ms * MS)), 200, 0)
+    assert admission.admit(1, 0, 0), "a small write never waits for the pause"
+    if pause_ms:
+        assert not admission.admit(200, 0, 0)
+        clock.advance((pause_ms - 0.5) / 1e3)
+        assert not resumed
+        clock.advance(0.001)
+        assert resumed
+    assert admission.admit(200, 0, pause_ms * MS)
 
 
 def test_a_sole_client_keeps_the_disks_busy_although_cpus_are_short():
     admission = new_admission()
     for second in range(20):
         admission.note_client("bulk", second * 1_000 * MS)
-        admission.note_apply(ApplyTime(6 * MS, 3 * MS), 200)
+        admission.note_apply(ApplyTime(6 * MS, 3 * MS), 200, 0)
     assert admission.admit(512, 0, 0)
     assert admission.admit(512, 512, 0)
 
@@ -185,9 +203,9 @@ def test_lone_writes_leave_the_batch_as_it_is_and_a_stall_leaves_a_minimum():
     admission = new_admission()
     batch = admission.batch_operations
     for _ in range(100):
-        admission.note_apply(ApplyTime(MS, 0), 1)
+        admission.note_apply(ApplyTime(MS, 0), 1, 0)
     assert admission.batch_operations == batch
-    admission.note_apply(ApplyTime(60_000 * MS, 0), batch)
+    admission.note_apply(ApplyTime(60_000 * MS, 0), batch, 0)
     assert admission.batch_operations == OPERATIONS_MIN
 
 

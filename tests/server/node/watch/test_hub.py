@@ -79,10 +79,10 @@ async def test_watches_get_through_a_bulk_of_changes_without_a_pause() -> None:
     stream = rig.open()
     await created(stream, spec(1, b"k"))
     rig.settle()
-    for _ in range(3):
-        rig.write(*(put(serial, b"bulk", b"") for serial in range(1, 257)))
+    for _ in range(7):
+        rig.write(*(put(serial, b"bulk", b"") for serial in range(1, 513)))
     rig.put(b"k")
-    for _ in range(4):
+    for _ in range(4):  # a follower that catches up applies two full batches in each turn
         rig.clock.turn()
     assert len(events_of(poll(stream))[1]) == 1
 
