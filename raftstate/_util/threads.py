@@ -53,6 +53,11 @@ def on_own_thread() -> bool:
     return getattr(_here, "is_own", False)
 
 
+def in_place_of_thread() -> bool:
+    """Return whether the current thread runs a job of `Workers`, because no thread could be started."""
+    return getattr(_here, "is_in_place", False)
+
+
 class _Job:
     def __init__(self, function: Callable[[], Any]) -> None:
         self.future: Future[Any] = Future()
@@ -108,7 +113,11 @@ class Workers(Executor):
         if self._threads:
             self._jobs.put(job)
         else:
-            job.run()
+            before, _here.is_in_place = in_place_of_thread(), True
+            try:
+                job.run()
+            finally:
+                _here.is_in_place = before
         return job.future
 
     def call(self, function: Callable[..., T], *args: Any) -> asyncio.Future[T]:

@@ -24,6 +24,7 @@ if the disk is very slow, or hangs at that moment:
 - `stat`, `statvfs` and the listing of the data directory. A local file system answers them from memory.
 - Single pages that a thread reads with the GIL: the branches of a count, and the last page of about one
   large value in 256, which py-lmdb misses.
+- All work, if no thread can be started for it.
 - The node's start, stop and halt, and the pages of the program itself.
 """
 
@@ -32,6 +33,8 @@ from __future__ import annotations
 import resource
 import threading
 from time import monotonic
+
+from raftstate._util.threads import in_place_of_thread
 
 STEP_S = 0.001
 """How often a transaction looks for page faults. That takes a system call."""
@@ -103,5 +106,5 @@ class WaitBudget:
     def exhaust(self) -> None:
         """Send the work to threads for a while. On the event loop, this raises `ColdError`."""
         self._cold_until_s = monotonic() + COLD_S
-        if threading.get_ident() == self._loop_thread:
+        if threading.get_ident() == self._loop_thread and not in_place_of_thread():
             raise ColdError

@@ -142,6 +142,19 @@ async def test_cold_entries_are_applied_once_on_the_thread(rig: Rig, disk: Disk)
     assert 0 < disk.loop_faults < FEW
 
 
+async def test_cold_work_stays_on_the_loop_if_no_thread_can_be_started(
+    rig: Rig, disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(_thread: threading.Thread) -> None:
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    disk.is_cold, before = True, rig.machine.revision
+    await get_all(rig)
+    await rig.write(puts(*KEYS))
+    assert rig.machine.revision == before + len(KEYS)
+
+
 async def test_a_slow_checkpoint_moves_commits_to_the_thread(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
