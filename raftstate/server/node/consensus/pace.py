@@ -6,6 +6,7 @@ nodes tell each other how far they are, in fields that the core doesn't use and 
     heartbeat   `reject_hint`: the leader's applied index; 0: no report
     its answer  `commit`: the follower's applied index (see `lag`)
                 `vote`: the longest of its last log writes (us), at least 1; 0: no report
+                `reject`: it would decline leadership because of its health
 
 A follower that stays far behind its leader is *stuck*, and sends its clients away. A leader hands over to a
 voter that is clearly faster (`leadership`). Safety never depends on these figures.
@@ -42,6 +43,7 @@ takes twice as long if it waits behind a compaction.
 class _Report(NamedTuple):
     applied_index: int
     log_write_ns: int
+    may_lead: bool
     ticked_ns: int
 
 
@@ -89,6 +91,7 @@ class Pace:
             message.reject_hint = self._driver.applied_index
         elif message.type is MessageType.HEARTBEAT_RESP:
             message.vote = max(1, self._driver.disk.log.longest_ns // 1_000)
+            message.reject = not self._driver.health.may_lead or self.is_apply_stalled
 
     def received(self, message: Message) -> None:
         """Learn from a heartbeat or the answer to one, after the core has handled it."""
@@ -98,7 +101,8 @@ class Pace:
             applied = message.commit
             if not message.vote and self._driver.disk.verdict != "ok":
                 applied = self._driver.committed_index  # an older release gets the benefit of the doubt
-            self._reports[message.from_] = _Report(applied, message.vote * 1_000, self._driver.ticked_ns)
+            report = _Report(applied, message.vote * 1_000, not message.reject, self._driver.ticked_ns)
+            self._reports[message.from_] = report
         else:
             return
         self._applied_elsewhere = max(self._applied_elsewhere, applied)
@@ -109,9 +113,21 @@ class Pace:
         since_ns = driver.ticked_ns - driver.timing.election_timeout_ms * 1_000_000
         return {peer for peer, report in self._reports.items() if report.ticked_ns >= since_ns}
 
+    def may_lead(self, peer: int) -> bool:
+        """On a leader: return whether a peer is healthy enough to take over, as far as it has said."""
+        report = self._reports.get(peer)
+        return report is None or report.may_lead
+
     def is_faster(self, peer: int, log_stalled_ns: int) -> bool:
-        """On a leader: return whether an answering peer has long done what this node is stalled on."""
+        """On a leader: return whether an answering peer has long done what this node is stalled on.
+
+        A peer that would decline counts only if this node gets nothing done. Otherwise one slow leader after
+        another would step down for it before its first commit.
+        """
         report = self._reports[peer]
+        hangs = self._is_far_behind and (self.is_apply_stalled or self._driver.disk.verdict == "hung")
+        if not report.may_lead and not hangs:
+            return False
         if self.is_apply_stalled:
             return report.applied_index > self._driver.applied_index
         has_more = self._raft.tracker.progress[peer].match >= self._raft.raft_log.unstable.offset

@@ -125,6 +125,29 @@ def test_a_slow_leader_hands_over_to_the_fast_follower(fast: int) -> None:
     assert (cluster.leader(), leader.driver.raw.raft.term) == (others[fast], term + 1)
 
 
+def test_a_slow_leader_stays_if_the_only_fast_voter_may_not_lead() -> None:
+    cluster, leader, (fast, slow) = started()
+    term = leader.driver.raw.raft.term
+    fast.driver.health.limit("disk", "little room", may_lead=False, as_last_resort=True)
+    for node in (leader, slow):
+        node.log_throttle.set(2.5)
+    written = cluster.put(leader.id, "k", timeout_s=30)
+    write_for(cluster, leader, 6)
+    assert (cluster.leader(), leader.driver.raw.raft.term) == (leader, term)
+    assert was_applied(written)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("hung", ["log_throttle", "page_throttle"])
+def test_a_hung_leader_makes_way_for_voters_that_lead_only_as_a_last_resort(hung: str) -> None:
+    cluster, leader, others = started()
+    for node in others:
+        node.driver.health.limit("disk", "little room", may_lead=False, as_last_resort=True)
+    getattr(leader, hung).set(HUNG)
+    cluster.put(leader.id, "k")
+    cluster.run_until(lambda: cluster.leader() in others, 30)
+
+
 @pytest.mark.case(148)
 def test_a_leader_whose_disk_the_majority_needs_stays_and_confirms_reads() -> None:
     cluster, leader, (dead, _) = started()
