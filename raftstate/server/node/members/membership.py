@@ -91,7 +91,7 @@ class _Pending:
     successors: dict[int, int] = field(default_factory=dict)
     """If it removes this leader: the voters that were offered leadership, and the last index at that time."""
     skips_handover: bool = False
-    """Whether one of them was too slow to catch up. This leader then proposes its own demotion."""
+    """Whether a healthy one was too slow to catch up. This leader then proposes its own demotion."""
     has_demoted: bool = False
     """Whether it is a removal whose first step is done."""
 
@@ -181,6 +181,9 @@ class Membership(DriverPart):
         now_ns = self._clock.monotonic_ns()
         deadline_ns = now_ns + min(timeout_ns, WAIT_NS_MAX)
         hold_until_ns = min(deadline_ns, now_ns + self._driver.requests.hold_ns_max)
+        if self._driver.applied.conf_state.voters_outgoing and not self._proposed:
+            # A removal of several learners is answered before it ends, which takes another commit.
+            hold_until_ns = max(hold_until_ns, (now_ns + deadline_ns) // 2)
         knows_users = self._driver.knows_users if forwarded is None else forwarded.knows_users
         waiting = _Pending(request, deadline_ns, hold_until_ns, reply, forwarded is not None, knows_users)
         self._held.append(waiting)
@@ -294,7 +297,8 @@ class Membership(DriverPart):
         self, waiting: _Pending, view: View, leaving: tuple[int, ...], change: ConfChangeV2
     ) -> Fault | None:
         """Offer leadership to the next voter that stays. Return the refusal in case that none takes it."""
-        if any(view.match.get(id, index) < index for id, index in waiting.successors.items()):
+        behind = [id for id, index in waiting.successors.items() if view.match.get(id, index) < index]
+        if any(map(self._driver.pace.may_lead, behind)):
             waiting.skips_handover, waiting.probe_index = True, None
             return self._probe(waiting, view, change)  # its disk may have hung since the first probe
         untried = view.healthy.intersection(view.conf_state.voters) - {*leaving, *waiting.successors}

@@ -203,11 +203,14 @@ def test_a_leader_keeps_its_vote_if_its_successor_s_disk_hangs_after_the_probe()
     assert f"n{hung.id} answers, but does not store" in outcomes[0].fault.message
 
 
-def test_a_leader_stays_if_nobody_takes_over() -> None:
+@pytest.mark.parametrize("delay_s", [0, 0.6])
+def test_a_leader_stays_if_nobody_takes_over(delay_s: float) -> None:
     cluster = MemberCluster(2, 1)
     leader = cluster.elect()
-    follower_of(cluster).driver.health.limit("disk", "full", may_lead=False)
+    follower_of(cluster).driver.health.limit("state", "wrong", may_lead=False, as_last_resort=True)
     cluster.run_for(0.2)
+    if delay_s:
+        slow_and_busy(cluster, delay_s)
     refusal = cluster.refusal(leader.id, RemoveMembers([f"n{leader.id}"]))
     assert "none of the voters that would stay has taken leadership over" in refusal.fault.message
     assert cluster.voters() == (1, 2)
@@ -242,6 +245,20 @@ def test_the_leader_answers_a_removed_node_before_it_ends_their_link(count: int)
     leader.membership._on_changed = end_link
     changed = cluster.changed(leaving[0], RemoveMembers([f"n{id}" for id in leaving]))
     assert {member.id for member in changed.members} == {*cluster.ids} - {*leaving}
+
+
+@pytest.mark.gate
+def test_the_next_change_waits_for_the_end_of_an_answered_removal_on_slow_disks() -> None:
+    cluster = MemberCluster(5, 1)
+    leader = cluster.elect()
+    cluster.run_for(0.2)
+    names = [f"n{id}" for id in cluster.ids if id != leader.id]
+    for node in cluster.nodes.values():
+        node.log_throttle.set(2)
+    for leaving in (names[:2], names[2:3]):
+        outcomes = cluster.change(leader.id, RemoveMembers(leaving), timeout_s=60)
+        cluster.run_until(outcomes.__len__, 61)
+        assert not isinstance(outcomes[0], Rejected)
 
 
 @pytest.mark.case(143)
