@@ -4,7 +4,7 @@ A node with a hung disk still answers heartbeats, and no fixed time tells a slow
 nodes tell each other how far they are, in fields that the core doesn't use and that older releases ignore:
 
     heartbeat   `reject_hint`: the leader's applied index; 0: no report
-    its answer  `commit`: the follower's applied index (see `lag`)
+    its answer  `commit`, `reject_hint`: the follower's applied index and its time for applying (see `lag`)
                 `vote`: the longest of its last log writes (us), at least 1; 0: no report
                 `reject`: it would decline leadership because of its health
 
@@ -14,7 +14,7 @@ voter that is clearly faster (`leadership`). Safety never depends on these figur
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftstate._util.logs import get_logger
@@ -34,6 +34,8 @@ that time, so that its clients don't come and go.
 """
 APPLY_STALL_NS = 2_500_000_000
 """A node should not lead if another one has applied an entry this long ago that waits in its own log."""
+APPLY_HUNG_NS = 15_000_000_000
+"""A leader that applies nothing for this long makes way even for nodes with a slow log or an alarm."""
 FASTER_FACTOR = 3
 """A disk must be this many times as fast as the leader's to be worth an election. On equal disks, a write
 takes twice as long if it waits behind a compaction.
@@ -45,6 +47,17 @@ class _Report(NamedTuple):
     log_write_ns: int
     may_lead: bool
     ticked_ns: int
+
+
+class _Peak:
+    """The longest of a peer's recent times for applying. Each counts for as long again as it took."""
+
+    def __init__(self) -> None:
+        self.took_ns = self._until_ns = 0
+
+    def note(self, now_ns: int, took_ns: int) -> None:
+        if took_ns >= self.took_ns or now_ns >= self._until_ns:
+            self.took_ns, self._until_ns = took_ns, now_ns + took_ns
 
 
 class _Delay:
@@ -74,6 +87,11 @@ class Pace:
         self._driver = driver
         self._raft = driver.raw.raft
         self._reports: dict[int, _Report] = {}
+        self._applying: dict[int, _Peak] = defaultdict(_Peak)
+        self._progress = 0, driver.world.clock.monotonic_ns()
+        """(the applied index, when it last moved or no other node was further)."""
+        self._apply_wait_ns = 0
+        """How long applying has been behind another node, at least."""
         self._applied_elsewhere = 0
         """The highest index that another node is known to have applied."""
         heartbeat_ns = driver.timing.heartbeat_ms * 1_000_000
@@ -103,6 +121,7 @@ class Pace:
                 applied = self._driver.committed_index  # an older release gets the benefit of the doubt
             report = _Report(applied, message.vote * 1_000, not message.reject, self._driver.ticked_ns)
             self._reports[message.from_] = report
+            self._applying[message.from_].note(report.ticked_ns, message.reject_hint * 1_000)
         else:
             return
         self._applied_elsewhere = max(self._applied_elsewhere, applied)
@@ -125,13 +144,17 @@ class Pace:
         another would step down for it before its first commit.
         """
         report = self._reports[peer]
-        hangs = self._is_far_behind and (self.is_apply_stalled or self._driver.disk.verdict == "hung")
-        if not report.may_lead and not hangs:
+        disk_hangs = self._is_far_behind and self._driver.disk.verdict == "hung"
+        apply_hangs = self._apply_wait_ns > APPLY_HUNG_NS
+        if not (report.may_lead or disk_hangs or apply_hangs):
             return False
         if self.is_apply_stalled:
-            return report.applied_index > self._driver.applied_index
+            # If all nodes have long transactions, they take turns at being ahead.
+            write_ns = self._applying[peer].took_ns + (0 if apply_hangs else report.log_write_ns)
+            is_quicker = FASTER_FACTOR * write_ns < self._apply_wait_ns
+            return is_quicker and report.applied_index > self._driver.applied_index
         has_more = self._raft.tracker.progress[peer].match >= self._raft.raft_log.unstable.offset
-        if self._is_far_behind and self._driver.disk.verdict == "hung":
+        if disk_hangs:
             return has_more  # however long the peer's last writes took, they have ended
         return has_more and FASTER_FACTOR * report.log_write_ns < log_stalled_ns
 
@@ -142,6 +165,9 @@ class Pace:
         applicable = min(self._applied_elsewhere, raft_log.committed, raft_log.unstable.offset - 1)
         unapplied_ns = self._unapplied.measure_ns(now_ns, applicable, applied)
         self.is_apply_stalled = unapplied_ns > self._unapplied.limit_ns
+        if applied != self._progress[0] or applicable <= applied:
+            self._progress = applied, now_ns
+        self._apply_wait_ns = max(unapplied_ns, now_ns - self._progress[1])
         target = self._applied_elsewhere if self._can_be_stuck() else 0
         limit_ns = self._behind.limit_ns // 2 if self.why_stuck else self._behind.limit_ns
         self._is_far_behind = self._behind.measure_ns(now_ns, target, applied) > limit_ns

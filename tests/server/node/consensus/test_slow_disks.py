@@ -183,6 +183,34 @@ def test_a_long_apply_on_all_nodes_is_no_alarm() -> None:
     assert {node.driver.health.alarms for node in cluster.nodes.values()} == {()}
 
 
+@pytest.mark.gate
+@pytest.mark.parametrize("delay_s", [2, 4])
+def test_a_leader_stays_if_all_nodes_apply_slowly_until_only_it_hangs(delay_s: float) -> None:
+    cluster, leader, others = started(5, log_margin=50)
+    term = leader.driver.raw.raft.term
+    for node in cluster.nodes.values():
+        node.page_throttle.set(delay_s)
+    write_for(cluster, leader, 40)
+    assert (cluster.leader(), leader.driver.raw.raft.term) == (leader, term)
+    leader.page_throttle.set(HUNG)
+    write_for(cluster, leader, int(15 * delay_s))
+    assert cluster.leader() in others
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("flaw", ["slow log", "little room"])
+def test_a_leader_that_applies_slowly_stays_if_the_other_voter_is_no_better(flaw: str) -> None:
+    cluster, leader, (other,) = started(2, log_margin=50)
+    term = leader.driver.raw.raft.term
+    leader.page_throttle.set(4)
+    if flaw == "slow log":
+        other.log_throttle.set(4)
+    else:
+        other.driver.health.limit("disk", flaw, may_lead=False, as_last_resort=True)
+    write_for(cluster, leader, 40)
+    assert (cluster.leader(), leader.driver.raw.raft.term) == (leader, term)
+
+
 @pytest.mark.parametrize("file", ["log", "state"])
 def test_a_node_with_a_hung_disk_is_live_but_not_ready_until_it_recovers(file: str) -> None:
     cluster, leader, (ill, well) = started(log_margin=100)
