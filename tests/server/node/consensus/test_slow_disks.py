@@ -125,6 +125,29 @@ def test_a_slow_leader_hands_over_to_the_fast_follower(fast: int) -> None:
     assert (cluster.leader(), leader.driver.raw.raft.term) == (others[fast], term + 1)
 
 
+def test_a_slow_leader_stays_if_the_only_fast_voter_may_not_lead() -> None:
+    cluster, leader, (fast, slow) = started()
+    term = leader.driver.raw.raft.term
+    fast.driver.health.limit("disk", "little room", may_lead=False, as_last_resort=True)
+    for node in (leader, slow):
+        node.log_throttle.set(2.5)
+    written = cluster.put(leader.id, "k", timeout_s=30)
+    write_for(cluster, leader, 6)
+    assert (cluster.leader(), leader.driver.raw.raft.term) == (leader, term)
+    assert was_applied(written)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("hung", ["log_throttle", "page_throttle"])
+def test_a_hung_leader_makes_way_for_voters_that_lead_only_as_a_last_resort(hung: str) -> None:
+    cluster, leader, others = started()
+    for node in others:
+        node.driver.health.limit("disk", "little room", may_lead=False, as_last_resort=True)
+    getattr(leader, hung).set(HUNG)
+    cluster.put(leader.id, "k")
+    cluster.run_until(lambda: cluster.leader() in others, 30)
+
+
 @pytest.mark.case(148)
 def test_a_leader_whose_disk_the_majority_needs_stays_and_confirms_reads() -> None:
     cluster, leader, (dead, _) = started()
@@ -158,6 +181,34 @@ def test_a_long_apply_on_all_nodes_is_no_alarm() -> None:
     write_for(cluster, leader, 7)
     assert cluster.leader() is leader
     assert {node.driver.health.alarms for node in cluster.nodes.values()} == {()}
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("delay_s", [2, 4])
+def test_a_leader_stays_if_all_nodes_apply_slowly_until_only_it_hangs(delay_s: float) -> None:
+    cluster, leader, others = started(5, log_margin=50)
+    term = leader.driver.raw.raft.term
+    for node in cluster.nodes.values():
+        node.page_throttle.set(delay_s)
+    write_for(cluster, leader, 40)
+    assert (cluster.leader(), leader.driver.raw.raft.term) == (leader, term)
+    leader.page_throttle.set(HUNG)
+    write_for(cluster, leader, int(15 * delay_s))
+    assert cluster.leader() in others
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("flaw", ["slow log", "little room"])
+def test_a_leader_that_applies_slowly_stays_if_the_other_voter_is_no_better(flaw: str) -> None:
+    cluster, leader, (other,) = started(2, log_margin=50)
+    term = leader.driver.raw.raft.term
+    leader.page_throttle.set(4)
+    if flaw == "slow log":
+        other.log_throttle.set(4)
+    else:
+        other.driver.health.limit("disk", flaw, may_lead=False, as_last_resort=True)
+    write_for(cluster, leader, 40)
+    assert (cluster.leader(), leader.driver.raw.raft.term) == (leader, term)
 
 
 @pytest.mark.parametrize("file", ["log", "state"])
