@@ -94,6 +94,10 @@ class Admission:
         """When all admitted work would be applied, if it had no transit."""
         self._pause_until_ns = 0
         """Only small requests enter before this time: see `CPU_SHARE`."""
+        self._is_batch_waiting = False
+        """Whether the pause holds a request back. Then it isn't prolonged, or steady small writes and
+        renewals would shut that request out.
+        """
 
     @property
     def batch_operations(self) -> int:
@@ -112,6 +116,7 @@ class Admission:
         if not self._has_followers():
             return ahead < OPERATIONS_ALONE
         if now_ns < self._pause_until_ns and not self._is_little(work):
+            self._is_batch_waiting = True
             self._pause(self._pause_until_ns - now_ns)
             return False
         ahead_ns = self.apply_ns(ahead)
@@ -124,6 +129,8 @@ class Admission:
         elif busy_ns >= LOG_BATCHES * self._batch_ns:
             self._pause(busy_ns - LOG_BATCHES * self._batch_ns)
             return False
+        if not self._is_little(work):
+            self._is_batch_waiting = False
         self._busy_until_ns = now_ns + int(busy_ns + self.apply_ns(work))
         return True
 
@@ -170,5 +177,7 @@ class Admission:
         self._waited_ns = self._waited_ns * kept + time.waited_ns
         self._work = self._work * kept + work
         self._cost_ns = min(self._spent_ns / self._work, BATCH_NS / OPERATIONS_MIN)
+        if self._is_batch_waiting:
+            return
         pause_ns = min(time.took_ns - time.waited_ns, BATCH_NS) / CPU_SHARE - time.took_ns
         self._pause_until_ns = now_ns + int(pause_ns * min(1.0, self._contention() / CONTENTION_FULL))

@@ -190,6 +190,21 @@ def test_a_leader_that_shares_its_cpus_leaves_time_to_the_followers(waited_ms, l
     assert admission.admit(200, 0, pause_ms * MS)
 
 
+@pytest.mark.parametrize("work", [40, 100])
+def test_small_writes_and_renewals_do_not_prolong_a_pause(work):
+    admission = new_admission()
+    applying = ApplyTime(work * 60_000, work * 15_000)
+    for _ in range(200):
+        admission.note_apply(applying, work, 0)
+    admitted = []
+    for count in range(3):
+        now_ns = count * 2 * applying.took_ns  # applying blocks the event loop for half of the time
+        admission.note_apply(applying, work, now_ns)
+        assert admission.admit(1, 0, now_ns)
+        admitted.append(admission.admit(200, 1, now_ns))
+    assert admitted == [False, True, False]
+
+
 def test_a_sole_client_keeps_the_disks_busy_although_cpus_are_short():
     admission = new_admission()
     for second in range(20):
