@@ -4,6 +4,9 @@ This is self-clocked fair queuing (Golestani, 1994). A request's *tag* is its co
 client's previous request, and the lowest tag goes first. A client without waiting requests starts from the
 tag that was taken last. So each client gets an equal share, and a small write passes another's bulk. The
 requests of one client stay in order, except that renewals of leases pass everything.
+
+An equal share is too little for a large request among many lone writers: it would wait one round of them for
+each of its operations. So now and then, the oldest request goes first.
 """
 
 from __future__ import annotations
@@ -27,6 +30,10 @@ that is full of uploads refuses further uploads, but still takes small writes.
 """
 WAIT_FRACTION_MAX = 0.8
 """A request is refused at once if it would wait for more than this fraction of its timeout."""
+OVERDUE_NS = 100_000_000
+"""The oldest request goes first if it has waited this long. Only one does in this time, so that small writes
+still pass a long queue.
+"""
 RENEWALS_BYTES_MAX = 16 << 10
 """Larger batches are not searched for renewals of leases. Some hundreds of renewals fit."""
 URGENT = "urgent"
@@ -61,6 +68,7 @@ class Backlog:
         self._by_tag: list[tuple[int, int, Request]] = []
         self._sequence = count()
         self._tag = 0
+        self._promote_at_ns = 0
         self.size_bytes = 0
         """The total size of the requests."""
 
@@ -84,6 +92,19 @@ class Backlog:
         queue.size_bytes += request.size_bytes
         self.size_bytes += request.size_bytes
         heapq.heappush(self._by_tag, (queue.last_tag, next(self._sequence), request))
+
+    def promote_overdue(self, now_ns: int) -> None:
+        """Move the oldest request to the front if that is due: see `OVERDUE_NS`."""
+        if now_ns < self._promote_at_ns or not self._by_tag:
+            return
+        oldest = min(self._by_tag, key=lambda entry: entry[1])
+        tag, sequence, request = oldest
+        if now_ns - request.arrived_ns < OVERDUE_NS:
+            self._promote_at_ns = request.arrived_ns + OVERDUE_NS
+            return
+        self._promote_at_ns = now_ns + OVERDUE_NS
+        self._by_tag[self._by_tag.index(oldest)] = min(tag, self._tag), sequence, request
+        heapq.heapify(self._by_tag)
 
     def first(self) -> Request | None:
         """Return the open request whose turn is next; None: there is none."""

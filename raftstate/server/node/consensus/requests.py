@@ -291,6 +291,7 @@ class Requests:
         work = sum([each.work for each in sent if each.client is not URGENT])
         taken: list[Request] = []
         now_ns = self._now_ns()
+        self.held.promote_overdue(now_ns)
         while (request := self.held.first()) is not None:
             if request.deadline_ns - now_ns < min(2 * self._took_ns, now_ns - request.arrived_ns):
                 self._refuse_late(request)

@@ -63,6 +63,32 @@ def test_two_bulk_writers_get_equal_shares_whatever_their_batches():
     assert 40 <= sum(map(len, small)) <= 55
 
 
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_many_lone_writers_do_not_starve_a_large_write(role):
+    cluster, node = crowded(role)
+    lone, item = [], Batch(puts(1).SerializeToString())
+
+    def write(client):
+        node.driver.submit(item, 1, 5 * 10**9, lambda outcome: (lone.append(outcome), write(client)), client)
+
+    for client in range(30):
+        write(client)
+    began_ns, large = cluster.time.now_ns, submit(node, "large", puts(500))
+    cluster.run_until(lambda: large)
+    assert isinstance(large[0], Executed)
+    assert cluster.time.now_ns - began_ns < 3 * backlog.OVERDUE_NS
+    assert len(lone) > 30, "small writes go first until then"
+
+
+def test_overdue_bulk_writers_leave_most_turns_to_a_small_write():
+    cluster, leader = crowded("leader")
+    bulk = [submit(leader, client, puts(10)) for client in range(3) for _ in range(100)]
+    cluster.run_for(2 * backlog.OVERDUE_NS / 1e9)
+    done, small = sum(map(len, bulk)), submit(leader, "other", puts(1))
+    cluster.run_until(lambda: small)
+    assert sum(map(len, bulk)) <= done + 4 < len(bulk)
+
+
 def test_a_full_node_refuses_the_bulk_and_takes_the_small_write_of_another(monkeypatch):
     monkeypatch.setattr(backlog, "HELD_BYTES_MAX", 1_000)
     monkeypatch.setattr(backlog, "SMALL_QUEUE_BYTES_MAX", 500)
