@@ -66,7 +66,8 @@ def _paragraphs(text: str | None) -> list[str]:
 
 
 def _usage(argument: Any) -> str:
-    name = (argument.metavar or argument.name.upper()) + ("..." if argument.nargs == -1 else "")
+    name = (argument.metavar or argument.name.upper()).removesuffix("...")
+    name += "..." if argument.nargs == -1 else ""
     return name if argument.required else f"[{name}]"
 
 

@@ -227,7 +227,7 @@ def _judge_members(nodes: Sequence[NodeStatus], nodes_up: Sequence[NodeStatus]) 
     silent = [node.endpoint for node in nodes if node.error]
     if silent and not missing:
         advice = "name the members' client ports, and take removed nodes out of the URL"
-        yield warning("endpoints", f"{', '.join(silent)} does not answer", advice)
+        yield warning("endpoints", f"no answer from {', '.join(silent)}", advice)
 
 
 def _judge_leader(nodes_up: Sequence[NodeStatus]) -> Finding:

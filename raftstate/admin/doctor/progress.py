@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from raftstate.admin.doctor.finding import Finding, failed, ok, warning
+from raftstate.admin.doctor.finding import Finding, failed, note, ok, warning
 from raftstate.admin.follower_lag import LAG_MS_MAX, follower_lags_ms, highest_lag_ms, lag_text
 from raftstate.client import NodeStatus
 
@@ -64,6 +64,8 @@ def judge_lag(nodes_up: Sequence[NodeStatus]) -> Finding:
     highest_ms = highest_lag_ms(nodes_up)
     if highest_ms is not None:
         return ok("lag", f"at most {lag_text(highest_ms)}")
+    if not any(node.role == "leader" for node in nodes_up):
+        return note("lag", "unknown, because no leader answers")
     most = max(commit - node.applied_index for node in nodes_up)
     return ok("lag", f"the nodes that answer are at most {most:,} entries behind")
 

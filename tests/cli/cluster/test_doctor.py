@@ -255,6 +255,11 @@ def test_a_follower_is_judged_by_time_also_beside_a_dead_one(
     assert "disk" not in finding.advice
 
 
+def test_without_a_leader_the_lag_is_unknown() -> None:
+    finding = judged(node(2), node(3))["lag"]
+    assert (finding.verdict, finding.found) == (Verdict.NOTE, "unknown, because no leader answers")
+
+
 @pytest.mark.parametrize(("disk", "verdict"), [("slow", WARNING), ("hung", FAILED)])
 def test_an_ill_disk_is_named_as_the_cause(disk: str, verdict: Verdict) -> None:
     ill = node(2, disk=disk, disk_wait_ms=6_000)

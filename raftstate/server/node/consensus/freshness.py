@@ -252,7 +252,7 @@ class Freshness:
     def _describe_too_old(self, staleness_ms_max: int) -> str:
         newest = self.newest()
         bound_us = None if newest is None else self.bound_us(newest)
-        age = "of unknown age" if bound_us is None else f"up to {bound_us / 1_000:,.0f} ms old"
+        age = "of unknown age" if bound_us is None else f"up to {ceil(bound_us / 1_000):,} ms old"
         return f"the state of this node is {age}, and at most {staleness_ms_max:,} ms are allowed"
 
     def _ask(self, timeout_ns: int, done: Callable[[Confirmed | Rejected], object]) -> None:

@@ -203,7 +203,7 @@ async def test_a_bounded_read_without_a_leader_fails_and_says_how_old_the_state_
     await world.confirmed()
     world.pass_ms(990 + KEPT_NS / MS)
     error = await refused()
-    assert "this node is up to 2,240 ms old, and at most 50 ms are allowed: nobody leads" in error.message
+    assert "this node is up to 2,241 ms old, and at most 50 ms are allowed: nobody leads" in error.message
     assert error.field == "max_staleness_ms"
 
 
@@ -252,7 +252,7 @@ async def test_a_bounded_read_fails_if_the_answer_comes_after_its_deadline() -> 
     world.pass_ms(10)
     await world.answer()
     with pytest.raises(
-        DeadlineError, match=r"up to 11 ms old, and at most 5 ms are allowed: the leader answers"
+        DeadlineError, match=r"up to 12 ms old, and at most 5 ms are allowed: the leader answers"
     ):
         await reading
 
