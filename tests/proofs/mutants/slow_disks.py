@@ -1,4 +1,4 @@
-"""Mutants of the cases 145 to 152: elections, leaders and followers with slow or hung disks."""
+"""Mutants of elections, leaders and followers with slow or hung disks."""
 
 from __future__ import annotations
 
@@ -110,5 +110,31 @@ MUTANTS = (
             "waiting.skips_handover = True",
         ),
         caught_by="test_a_leader_keeps_its_vote_if_its_successor_s_disk_hangs_after_the_probe",
+    ),
+    Mutant(
+        164,
+        "a slow leader steps down for a voter that would decline",
+        Edit(
+            "raftstate/server/node/consensus/pace.py",
+            "if not (report.may_lead or disk_hangs or apply_hangs):",
+            "if False:",
+        ),
+        caught_by="test_a_slow_leader_stays_if_the_only_fast_voter_may_not_lead",
+    ),
+    Mutant(
+        165,
+        "a leader that applies slowly hands over to any voter that is ahead",
+        Edit("raftstate/server/node/consensus/pace.py", "return is_quicker and report", "return report"),
+        caught_by="test_a_leader_stays_if_all_nodes_apply_slowly_until_only_it_hangs",
+    ),
+    Mutant(
+        166,
+        "a node that can't apply stands for election as early as any last resort",
+        Edit(
+            "raftstate/server/node/consensus/leadership.py",
+            "APPLY_STALLED_FACTOR = 4",
+            "APPLY_STALLED_FACTOR = 1",
+        ),
+        caught_by="test_a_node_that_can_t_apply_lets_voters_with_slow_logs_win_the_election",
     ),
 )

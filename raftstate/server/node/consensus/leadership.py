@@ -36,6 +36,10 @@ LAST_RESORT_ELECTION_TIMEOUTS = 10
 """After this many election timeouts without a leader, nodes with a minor problem (see `Health`) stand for
 election, too.
 """
+APPLY_STALLED_FACTOR = 4
+"""A node whose applying is stalled waits this many times as long. It could only hand over again, and its fast
+log would win against slower nodes each time. But it may be the only one with all committed entries.
+"""
 PAUSE_ELECTION_TIMEOUTS = 2
 """If an unhealthy leader has offered leadership to all others without success, it pauses the offers for this
 many election timeouts, because it takes no writes while it hands over. A node that was just starting may
@@ -137,9 +141,10 @@ class Leadership:
         if self._driver.health.may_lead and not self._driver.pace.is_apply_stalled:
             return True
         # If all disks are full, a leader at least makes reads possible. Healthier nodes had their chance.
+        wait_ns = self._last_resort_ns * (APPLY_STALLED_FACTOR if self._driver.pace.is_apply_stalled else 1)
         return (
             self._driver.health.may_lead_as_last_resort
-            and self._clock.monotonic_ns() - self.leader_heard_ns > self._last_resort_ns
+            and self._clock.monotonic_ns() - self.leader_heard_ns > wait_ns
         )
 
     def check(self) -> bool:

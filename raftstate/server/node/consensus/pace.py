@@ -50,14 +50,16 @@ class _Report(NamedTuple):
 
 
 class _Peak:
-    """The longest of a peer's recent times for applying. Each counts for as long again as it took."""
+    """The longest of a peer's recent times for applying. Each counts for as long again as it took, but at
+    most for `STUCK_NS`, so that an earlier long transaction doesn't keep a hung leader.
+    """
 
     def __init__(self) -> None:
         self.took_ns = self._until_ns = 0
 
     def note(self, now_ns: int, took_ns: int) -> None:
         if took_ns >= self.took_ns or now_ns >= self._until_ns:
-            self.took_ns, self._until_ns = took_ns, now_ns + took_ns
+            self.took_ns, self._until_ns = took_ns, now_ns + min(took_ns, STUCK_NS)
 
 
 class _Delay:

@@ -125,6 +125,7 @@ def test_a_slow_leader_hands_over_to_the_fast_follower(fast: int) -> None:
     assert (cluster.leader(), leader.driver.raw.raft.term) == (others[fast], term + 1)
 
 
+@pytest.mark.case(164)
 def test_a_slow_leader_stays_if_the_only_fast_voter_may_not_lead() -> None:
     cluster, leader, (fast, slow) = started()
     term = leader.driver.raw.raft.term
@@ -161,8 +162,16 @@ def test_a_leader_whose_disk_the_majority_needs_stays_and_confirms_reads() -> No
 
 
 @pytest.mark.case(149)
-def test_a_leader_that_can_t_apply_hands_over() -> None:
+@pytest.mark.parametrize("earlier_apply_s", [0, 20])
+def test_a_leader_that_can_t_apply_hands_over(earlier_apply_s: float) -> None:
     cluster, leader, others = started()
+    for node in cluster.nodes.values():
+        node.page_throttle.set(HUNG)
+    cluster.put(leader.id, "k")
+    cluster.run_for(earlier_apply_s)
+    for node in cluster.nodes.values():
+        node.page_throttle.set(0)
+    cluster.run_for(0.3)
     leader.page_throttle.set(HUNG)
     written = cluster.put(leader.id, "k", timeout_s=60)
     cluster.run_for(6)
@@ -171,6 +180,31 @@ def test_a_leader_that_can_t_apply_hands_over() -> None:
     assert not written[0].applied_never
     assert "applying takes long" in why_not_ready(leader)
     assert "disk" not in why_not_ready(leader)
+
+
+@pytest.mark.gate
+@pytest.mark.case(166)
+def test_a_node_that_can_t_apply_lets_voters_with_slow_logs_win_the_election() -> None:
+    cluster, leader, (hung, other) = started(log_margin=100)
+    hung.page_throttle.set(HUNG)
+    write_for(cluster, leader, 4)
+    for node in (leader, other):
+        node.log_throttle.set(4)
+    write_for(cluster, leader, 10)
+    cluster.crash(leader.id)
+    leader.start()
+    cluster.run_until(cluster.leader, 60)
+    assert cluster.leader() is not hung
+
+
+@pytest.mark.gate
+def test_a_node_that_can_t_apply_is_elected_if_only_it_has_the_whole_log() -> None:
+    cluster, leader, (hung, behind) = started(log_margin=100)
+    hung.page_throttle.set(HUNG)
+    cluster.cut.add((leader.id, behind.id))
+    write_for(cluster, leader, 4)
+    cluster.crash(leader.id)
+    cluster.run_until(lambda: cluster.leader() is behind, 60)
 
 
 @pytest.mark.case(151)
@@ -184,6 +218,7 @@ def test_a_long_apply_on_all_nodes_is_no_alarm() -> None:
 
 
 @pytest.mark.gate
+@pytest.mark.case(165)
 @pytest.mark.parametrize("delay_s", [2, 4])
 def test_a_leader_stays_if_all_nodes_apply_slowly_until_only_it_hangs(delay_s: float) -> None:
     cluster, leader, others = started(5, log_margin=50)
