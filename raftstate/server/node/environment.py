@@ -229,6 +229,9 @@ class Applier(Protocol):
     def apply_now(self) -> None:
         """Apply postponed entries at once, because somebody is waiting for them now."""
 
+    def between_transactions(self, job: Callable[[], None]) -> None:
+        """Run a job as soon as no thread uses the machine."""
+
     def replace(
         self, adopt: Callable[[], None], done: Done, *, catch_up: Callable[[], None] | None = None
     ) -> None:

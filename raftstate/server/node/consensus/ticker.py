@@ -31,6 +31,7 @@ class Ticker:
         self._clock = driver.world.clock
         self._tick_ns = driver.timing.heartbeat_ms * 1_000_000
         self._tick_due_ns = self._stamp_due_ns = driver.ticked_ns
+        self._is_check_queued = False
 
     def start(self) -> None:
         """Set the timers."""
@@ -98,9 +99,20 @@ class Ticker:
             return
         if not driver.world.applier.is_busy:
             driver.guard(driver.upkeep.check, now_ns, driver.applied_index)
+        elif not self._is_check_queued:
+            self._is_check_queued = True
+            driver.world.applier.between_transactions(self._make_up_for_check)
         if now_ns >= self._stamp_due_ns:
             self._stamp_due_ns = now_ns + STAMP_NS
             self._send_stamp()
+
+    def _make_up_for_check(self) -> None:
+        """A cold sweep may use the machine at nearly every tick, and an idle leader applies no entries."""
+        self._is_check_queued = False
+        driver = self._driver
+        if driver.running and self._raw.raft.state is Role.LEADER and not driver.world.applier.is_busy:
+            driver.guard(driver.upkeep.applied, self._clock.monotonic_ns(), driver.applied_index)
+            driver.turn()
 
     def _send_stamp(self) -> None:
         if self._driver.applied.needs_lease_clock:

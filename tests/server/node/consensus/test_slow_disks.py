@@ -12,7 +12,9 @@ from chaos.sim.world.throttle import HUNG
 from raftstate.admin.doctor.cluster import check_reads
 from raftstate.client import AsyncClient
 from raftstate.server.machine.reader import Reader
+from raftstate.server.machine.types import CompactTo
 from raftstate.server.metrics import probes
+from raftstate.server.node.files.applier import StateApplier
 from raftstate.server.node.peers.messages import PeerBody, Rejected
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import Message, MessageType
@@ -285,6 +287,25 @@ def test_a_long_snapshot_is_not_blamed_on_the_disk() -> None:
     cluster.run_until(lambda: behind.driver.health.alarms)
     assert why_not_ready(behind).endswith("it catches up from a snapshot; wait for that")
     assert behind.driver.disk.verdict == "ok"
+
+
+def test_an_idle_leader_ends_leases_between_the_slices_of_a_cold_sweep(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster, leader, _others = started()
+    for _ in range(20):
+        cluster.put(leader.id, "k")
+    cluster.grant(leader.id, [7], 3_000)
+    cluster.run_for(0.1)
+    for pause in ("PAUSE_S", "PAUSE_BUSY_S", "PAUSE_S_MIN"):  # so that no tick falls between two slices
+        monkeypatch.setattr(f"raftstate.server.node.files.sweep.{pause}", 0)
+    applier = leader.driver.world.applier
+    assert isinstance(applier, StateApplier)
+    applier._sweep._is_cold, applier._sweep._changes = True, 1
+    leader.page_throttle.set(0.5)
+    leader.driver.requests.propose_own([CompactTo(leader.machine.revision)])
+    cluster.run_until(lambda: not leader.machine.lease_count, 30)
+    assert leader.machine.sweep_pending
 
 
 @pytest.mark.case(152)
