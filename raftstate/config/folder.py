@@ -195,6 +195,11 @@ def check_unused(folder: Path, own: Collection[str]) -> None:
     if not folder.exists():
         return
     foreign = sorted({entry.name for entry in entries(folder)} - {*own})
+    if "CURRENT" in foreign and (folder.parent / "node.toml").exists():
+        raise FailedPreconditionError(
+            f"{folder} is not empty: it has the data of the node in {folder.parent}; to run that node, use"
+            f" `raftstate serve --data {folder.parent}`"
+        )
     if foreign:
         shown = ", ".join(foreign[:_FOREIGN_FILES_SHOWN])
         if len(foreign) > _FOREIGN_FILES_SHOWN:

@@ -371,6 +371,15 @@ def test_a_directory_with_other_files_is_refused(tmp_path: Path) -> None:
     assert [path.name for path in (tmp_path / "c").iterdir()] == ["thesis.txt"]
 
 
+def test_the_data_inside_a_node_s_folder_is_not_taken_for_rubbish(tmp_path: Path) -> None:
+    (tmp_path / "c").mkdir()
+    (tmp_path / "c" / "CURRENT").touch()
+    (tmp_path / "node.toml").touch()
+    with pytest.raises(FailedPreconditionError) as refused:
+        cluster(tmp_path)
+    assert refused.value.message.endswith(f"use `raftstate serve --data {tmp_path}`")
+
+
 def test_an_existing_cluster_keeps_its_size_and_ports(tmp_path: Path) -> None:
     cluster(tmp_path, nodes=3, port=17_001)
     with pytest.raises(ConfigError, match="holds a cluster of 3 nodes, not 5"):

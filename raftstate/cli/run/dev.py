@@ -34,7 +34,7 @@ def dev(
     """Run a local cluster in the foreground until SIGINT or SIGTERM.
 
     A node that dies stays down. To restart n2, run `raftstate serve --data DIR/n2` in another terminal. Stop
-    that command before this one.
+    `serve` before you stop `dev`. If all nodes have died, `dev` exits with 1.
 
     Args:
         nodes: 1 to 7.
