@@ -11,6 +11,7 @@ import pytest
 import raftstate
 from raftstate._util.loop_calls import Call
 from raftstate.client.coordination import registration
+from raftstate.client.txn import AsyncTxn
 from raftstate.client.watch import stream
 from raftstate.protocol import waiting
 from tests.models.test_engines import engines  # noqa: F401 - a fixture
@@ -239,13 +240,62 @@ async def test_a_registration_deletes_its_key_although_anyio_keeps_cancelling(ur
         assert await store.get("s") is None
 
 
-def test_a_registration_repeats_an_update_whose_outcome_is_unknown(store, monkeypatch):
-    async def unanswered(*_):
-        monkeypatch.delattr(registered._async, "_put")
+def intercept_next_commit(monkeypatch, instead):
+    """Call `instead` with the coroutine function of the next commit."""
+    commit = AsyncTxn.commit
+
+    def intercepted(txn, **options):
+        monkeypatch.setattr(AsyncTxn, "commit", commit)
+        return instead(lambda: commit(txn, **options))
+
+    monkeypatch.setattr(AsyncTxn, "commit", intercepted)
+
+
+async def update_without_answer(monkeypatch, registered, value, *, is_applied=False):
+    async def unanswered(commit):
+        if is_applied:
+            await commit()
         raise raftstate.IndefiniteError("no answer")
 
-    with store.register("s", b"ready", ttl=600) as registered:
-        registered._async._put = unanswered
-        with pytest.raises(raftstate.IndefiniteError):
-            registered.update(b"draining")
-        until(lambda: store.get("s").value == b"draining")
+    intercept_next_commit(monkeypatch, unanswered)
+    with pytest.raises(raftstate.IndefiniteError):
+        await registered.update(value)
+
+
+@pytest.mark.parametrize("when", ["alone", "after another", "while the key is put back", "before another"])
+async def test_a_registration_repeats_an_update_whose_outcome_is_unknown(
+    url, connect_options, monkeypatch, when
+):
+    monkeypatch.setattr(registration, "POLL_S_MAX", 600)
+
+    async def update_then_commit(commit):
+        await update_without_answer(monkeypatch, registered, b"last")
+        return await commit()
+
+    async def commit_then_look(commit):
+        result = await commit()
+        await registered._restore()
+        assert (await store.get("s")).value == b"last"
+        return result
+
+    async with (
+        raftstate.connect_async(url, **connect_options) as store,
+        store.register("s", b"first", ttl=600) as registered,
+    ):
+        await store.put("other", b"")
+        if when == "while the key is put back":
+            await store.delete("s")
+            intercept_next_commit(monkeypatch, update_then_commit)
+            await registered._restore()
+        elif when == "before another":
+            await update_without_answer(monkeypatch, registered, b"second")
+            intercept_next_commit(monkeypatch, commit_then_look)
+            await registered.update(b"last")
+        else:
+            if when == "after another":
+                await update_without_answer(monkeypatch, registered, b"second", is_applied=True)
+            await update_without_answer(monkeypatch, registered, b"last")
+        await registered._restore()
+        repaired = await store.get("s")
+        await registered._restore()
+        assert (repaired.value, await store.get("s")) == (b"last", repaired)

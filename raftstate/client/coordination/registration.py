@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import Self
 
 import raftstate
@@ -53,8 +54,10 @@ class AsyncRegistration(AsyncClosing):
         self._lease: AsyncLease | None = None
         """None: outside the block."""
         self._has_key = False
-        self._put_at = 0
-        """A key that is older than this revision lacks the latest value."""
+        self._put_at: float = 0
+        """A key that is older than this revision may lack the latest value. Infinite: any key may."""
+        self._updates = 0
+        """The number of running calls of `update`."""
         self._task: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
@@ -94,12 +97,14 @@ class AsyncRegistration(AsyncClosing):
             RaftstateError: otherwise as `AsyncClient.put`. The registration goes on with its earlier value.
         """
         encoded = limits.encode_value(value)
+        self._updates += 1
         try:
-            await self._put(encoded, timeout)
+            self._value, self._put_at = encoded, await self._put(encoded, timeout)
         except (IndefiniteError, asyncio.CancelledError):
-            self._value, self._put_at = encoded, self._put_at + 1
+            self._value, self._put_at = encoded, math.inf
             raise
-        self._value = encoded
+        finally:
+            self._updates -= 1
 
     async def close(self) -> None:
         """Delete the key. In a forked child, this leaves the parent's key alone."""
@@ -144,21 +149,33 @@ class AsyncRegistration(AsyncClosing):
                     log.warning("a registered key can't be put back yet", key=self._key, error=error)
 
     async def _restore(self) -> None:
-        """Put the key back if it is missing, or lacks its latest value."""
+        """Put the key back if it is missing, or may lack its latest value."""
         put_at = self._put_at
         page = await self._client.range(self._key, self._key + b"\0", keys_only=True)
         had_key = self._has_key
         self._has_key = any(pair.lease == self._entered_lease().id for pair in page)
         if had_key and not self._has_key:
             log.warning(f"a registered key was {'overwritten' if page.kvs else 'lost'}", key=self._key)
-        if not page.kvs and await self._put(self._value, None, where(self._key).missing()):
+        # If an update runs or has just ended, the key may be newer than `_value`, or than this page.
+        is_settled = not self._updates and put_at == self._put_at
+        if not page.kvs and await self._put_again(where(self._key).missing()):
             log.info("a registered key is back", key=self._key)
-        elif self._has_key and page.kvs and page.kvs[0].mod_revision < put_at:
-            log.warning("a registered key lacks its latest value", key=self._key)
-            await self._put(self._value, None, where(self._key).mod_revision == page.kvs[0].mod_revision)
+        elif is_settled and self._has_key and page.kvs and page.kvs[0].mod_revision < put_at:
+            log.warning("a registered key may lack its latest value", key=self._key)
+            await self._put_again(where(self._key).mod_revision == page.kvs[0].mod_revision)
 
-    async def _put(self, value: bytes, timeout: Timeout, *conditions: Compare) -> bool:
-        """Put the key, under a new lease if the old one has ended. Return whether the conditions held."""
+    async def _put_again(self, condition: Compare) -> bool:
+        """Put the latest value. Return whether the condition held."""
+        value = self._value
+        revision = await self._put(value, None, condition)
+        if revision and value == self._value:  # else an update has come in between
+            self._put_at = revision
+        return revision > 0
+
+    async def _put(self, value: bytes, timeout: Timeout, *conditions: Compare) -> int:
+        """Put the key, under a new lease if the old one has ended. Return the revision; 0: a condition did
+        not hold.
+        """
         deadline_s = boot_s() + self._client._timeout_s(timeout)
         while True:
             lease = await self._live_lease(_left_s(deadline_s))
@@ -168,9 +185,8 @@ class AsyncRegistration(AsyncClosing):
             except LeaseNotFoundError as error:
                 lease._end(error.message)
             else:
-                if result.succeeded:
-                    self._has_key, self._put_at = True, result.revision
-                return result.succeeded
+                self._has_key |= result.succeeded
+                return result.revision if result.succeeded else 0
 
     async def _live_lease(self, timeout: Timeout) -> AsyncLease:
         """Return the lease, or a new one if it has ended."""
