@@ -107,6 +107,8 @@ class AsyncLease:
         self._lives_until_s: float | None = None
         self._end_reason = ""
         self._revoked = False
+        self._is_not_found = False
+        """Whether the store has said that it has ended. Its id may belong to another lease by now."""
         self._revoke_sent_s = float("-inf")
         self._ended_event = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -219,7 +221,7 @@ class AsyncLease:
         try:
             renewed = await self._client._execute(RenewLease(self.id), timeout, first=True)
         except LeaseNotFoundError as error:
-            self._end(error.message)
+            self._note_not_found(error)
             raise
         self._note_renewed(renewed, sent_s)
 
@@ -246,7 +248,7 @@ class AsyncLease:
         try:
             deleted = await self._client._execute(revoke, timeout, first=True)
         except LeaseNotFoundError as error:
-            self._end(error.message)
+            self._note_not_found(error)
             raise
         except BaseException:
             if self._waiters and self._is_being_revoked:
@@ -274,7 +276,7 @@ class AsyncLease:
         try:
             reply = await self._client._read(TIME_TO_LIVE, request, timeout)
         except LeaseNotFoundError as error:
-            self._end(error.message)
+            self._note_not_found(error)
             raise
         return lease_status(reply, reply.keys)
 
@@ -290,7 +292,7 @@ class AsyncLease:
         self._stop_renewing()
         if not self._id or self._revoked:
             return
-        if self._end_reason and not self._is_being_revoked:
+        if self._is_not_found or (self._end_reason and not self._is_being_revoked):
             raise self._error()
         await self.revoke()
 
@@ -311,7 +313,8 @@ class AsyncLease:
         if self._is_inherited:
             raise LeaseNotFoundError(self._inherited_message())
         if self.id and self._is_overdue:
-            self._give_up_if_overdue()
+            if not self._gives_up:
+                self._give_up()  # even if the loop's thread has just renewed it
             raise LeaseNotFoundError(self._overdue_message())
 
     async def wait_ended(self, timeout: float | timedelta | None = None) -> LeaseNotFoundError:
@@ -420,7 +423,12 @@ class AsyncLease:
 
     def _give_up_if_overdue(self) -> None:
         """Stop the renewals that would go on through an outage. With `give_up`, they stop by themselves."""
-        if self._task is not None and self._is_overdue and not self._gives_up:
+        if self._is_overdue and not self._gives_up:
+            self._give_up()
+
+    def _give_up(self) -> None:
+        """Stop the renewals for good, because the program is told that the lease may have ended."""
+        if self._task is not None and not self._is_inherited:
             self._end(self._overdue_message())
 
     def _stop_renewing(self) -> None:
@@ -436,6 +444,10 @@ class AsyncLease:
             return  # unclear whether the renewal or the revocation came first
         self._renewed_s = max(self._renewed_s, sent_s)
         self._lives_until_s = self._renewed_s + granted.ttl_ms / 1_000 * (1 - _DRIFT)
+
+    def _note_not_found(self, error: LeaseNotFoundError) -> None:
+        self._is_not_found = True
+        self._end(error.message)
 
     def _end(self, message: str) -> None:
         """Take the lease as ended. While it is kept alive, any thread may call this."""

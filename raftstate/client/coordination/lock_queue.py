@@ -288,6 +288,8 @@ class Turn:
 
     async def wait_lost(self, timeout_s: float | None) -> LockLostError | None:
         """Wait until a held turn is over; see `Holder.wait_lost`."""
+        if self.lease._is_overdue:
+            self.lease._give_up()  # so that the late answer to a renewal can't bring the turn back
         if self.is_lost:
             self._report_end()
         else:

@@ -147,3 +147,36 @@ async def test_a_failed_revoke_ends_the_wait_for_a_loss(cluster, store, waits_fi
     assert "a revoke was sent" in (await waiting).message
     await lease.close()
     assert not await store.leases()
+
+
+async def test_closing_an_ended_lease_spares_a_new_one_with_its_id(store):
+    ended = await store.lease(600, id=7).grant()
+    await store.lease(id=7).revoke()
+    with pytest.raises(LeaseNotFoundError):
+        await ended.revoke()
+    await store.lease(600, id=7).grant()
+    with pytest.raises(LeaseNotFoundError):
+        await ended.close()
+    assert [lease.id for lease in await store.leases()] == [7]
+
+
+async def test_a_check_is_final_although_a_renewal_arrives_in_the_middle_of_it(store):
+    late_s = []
+    lease = await AsyncLease(store, 600_000, 0, lambda: late_s.pop() if late_s else 0.0).__aenter__()
+    late_s.append(601)  # overdue at the first look only, as if the loop's thread had just renewed it
+    for _ in range(2):
+        with pytest.raises(LeaseNotFoundError, match="may have ended"):
+            lease.check()
+    await until_async(lambda: not _keepers())
+
+
+async def test_a_lock_stays_lost_after_its_waiter_was_told(store):
+    lock = await store.lock("a", ttl=600).acquire()
+    lease = lock._turn.lease
+    now_s = lease._now_s
+    lease._now_s = lambda: now_s() + 601
+    assert isinstance(await lock.wait_lost(0), LockLostError)
+    lease._now_s = now_s  # as if the answer to a renewal had waited for a blocked loop
+    with pytest.raises(LockLostError):
+        lock.check()
+    await until_async(lambda: not _keepers())
