@@ -107,6 +107,7 @@ class LeaderTracker:
         self.term = 0
         self._transport = transport
         self._home = random.choice(endpoints)
+        self._failed_homes: set[str] = set()
         self._last_outcome: dict[str, str] = {}
         self._round: asyncio.Task[str | None] | None = None
         self._ask_s = _ASK_S_MIN
@@ -181,6 +182,18 @@ class LeaderTracker:
             after = others.index(address) + 1 if address in others else 0
             others = (*others[after:], *others[:after])
             self._home = next((other for other in others if other not in self._foreign), others[0])
+            self._look_for_other_homes(address)
+
+    def _look_for_other_homes(self, failed: str) -> None:
+        """Once all endpoints have failed, ask the other members. Only a search for the leader would find them
+        otherwise, and watches and local reads need no leader.
+        """
+        self._failed_homes.add(failed)
+        is_open = self._is_discovered and self._refresh_due != math.inf
+        if is_open and self._failed_homes.issuperset(self.endpoints):
+            self._failed_homes.clear()
+            if not self._reached.issuperset(self._learned):
+                self._begin_round()
 
     def learn_members(self, members: Iterable[cluster_pb2.Member], header: common_pb2.ResponseHeader) -> None:
         """Learn the members' addresses from a reply, unless they are known from a later state."""
@@ -221,12 +234,16 @@ class LeaderTracker:
         Concurrent callers share a round. Raises `WrongClusterError` if the user's addresses belong to several
         clusters before this client has chosen one, or all to other clusters than this client's.
         """
+        return await asyncio.shield(self._begin_round())
+
+    def _begin_round(self) -> asyncio.Task[str | None]:
+        """Return the round that is under way, or a new one."""
         # A finished round may still be stored here. Waiting for it would not let any other task run, not even
         # the one that removes it, and its result may be outdated.
         if self._round is None or self._round.done():
             self._round = asyncio.create_task(self._ask_all())
             self._round.add_done_callback(self._round_done)
-        return await asyncio.shield(self._round)
+        return self._round
 
     async def find(self, deadline: float, timeout_s: float) -> str:
         """Return the leader's address. Keep asking until `deadline` (of the loop's clock).

@@ -126,6 +126,16 @@ async def test_a_client_continues_after_all_nodes_that_it_was_given_were_replace
         assert len(await store.members()) == 3
 
 
+async def test_a_client_that_needs_no_leader_also_finds_the_other_members(cluster: FakeCluster) -> None:
+    async with raftstate.connect_async(cluster.nodes[0].address, timeout=10) as store:
+        assert await store.get("k", consistency="local") is None  # now it knows the others
+        cluster.move_leader(2)
+        await cluster.nodes[0].stop()
+        async with raftstate.connect_async(cluster.nodes[2].address, timeout=10) as writer:
+            await writer.put("k", b"1")
+        assert (await store.get("k", consistency="local")).value == b"1"
+
+
 async def test_members_that_have_left_are_no_longer_asked(cluster: FakeCluster, store: AsyncClient) -> None:
     await store.put("k", b"1")
     connections = store._connected()
