@@ -252,11 +252,14 @@ class AsyncTogether(ModelCalls):
         value: BytesLike,
         *,
         lease: int | HasId = 0,
+        ttl: float | timedelta | None = None,
         needs: Key | None = None,
         owner: str | None = None,
         timeout: Timeout = None,
     ) -> PutResult:
-        """Store a value under a key; see `AsyncClient.put`."""
+        """Store a value under a key; see `AsyncClient.put`. A `ttl` is refused, because it needs a lease."""
+        if ttl is not None:
+            _refuse("put a key with a ttl")
         put = Put(key, value, lease=lease, needs=needs, owner=owner)
         done = await self.txn().then(put).commit(timeout=timeout)
         return PutResult(done.revision)

@@ -261,6 +261,8 @@ def test_threads_have_it_too_and_what_can_t_be_a_part_is_refused(url: str) -> No
         assert client.queue("q").job("a").data == b"v"
         with pytest.raises(raftstate.FailedPreconditionError, match="can't claim"):
             client.together(claim)
+        with pytest.raises(raftstate.FailedPreconditionError, match="can't put a key with a ttl"):
+            client.together(lambda t: t.put("k", b"", ttl=5))
         with pytest.raises(raftstate.InvalidArgumentError, match="at most 1,024 compares and operations"):
             client.together(too_much)
         with pytest.raises(raftstate.InvalidArgumentError, match="got a coroutine function"):
