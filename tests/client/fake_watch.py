@@ -71,6 +71,7 @@ class FakeWatches:
     compacted: int = 0
     closed: bool = False
     nodes: list[FakeNode] = field(default_factory=list)
+    members: list[cluster_pb2.Member] = field(default_factory=list)
     mutex: Any = field(default_factory=threading.RLock)
 
     def __post_init__(self) -> None:
@@ -78,6 +79,15 @@ class FakeWatches:
         self.tracker = LeaderTracker(tuple(node.address for node in self.nodes), self)
         self.tracker._home = self.nodes[0].address
         self.watcher: Watcher | None = None
+
+    def connect_to_first_only(self) -> None:
+        """Give the client only the first node's address. That node leads, so the client asks no other."""
+        self.nodes[0].leads = True
+        self.members = [
+            cluster_pb2.Member(id=number, client_address=node.address)
+            for number, node in enumerate(self.nodes, 1)
+        ]
+        self.tracker = LeaderTracker((self.nodes[0].address,), self)
 
     # ---- the client's side
 
@@ -109,7 +119,10 @@ class FakeWatches:
         if not node.answers:
             raise unavailable(address, "no answer")
         return cluster_pb2.StatusResponse(
-            header=node.header(), role=cluster_pb2.ROLE_FOLLOWER, leader_id=node.leader_id
+            header=node.header(),
+            role=cluster_pb2.ROLE_LEADER if node.leads else cluster_pb2.ROLE_FOLLOWER,
+            leader_id=node.leader_id,
+            members=self.members,
         )
 
     def stream(self, address: str, method: Method[Any, Any]) -> FakeStream:
@@ -159,6 +172,7 @@ class FakeNode:
         self.down = False
         self.silent = False
         self.stranger = False
+        self.leads = False
         self.leader_id = 1
         self.asked = 0
         self.refusals: deque[common_pb2.Error] = deque()

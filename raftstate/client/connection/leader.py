@@ -189,11 +189,15 @@ class LeaderTracker:
         otherwise, and watches and local reads need no leader.
         """
         self._failed_homes.add(failed)
-        is_open = self._is_discovered and self._refresh_due != math.inf
-        if is_open and self._failed_homes.issuperset(self.endpoints):
+        if self._failed_homes.issuperset(self.endpoints):
             self._failed_homes.clear()
-            if not self._reached.issuperset(self._learned):
-                self._begin_round()
+            self.ask_other_members()
+
+    def ask_other_members(self) -> None:
+        """Ask the members that are not among `endpoints`, in the background. Those that answer join them."""
+        is_open = self._is_discovered and self._refresh_due != math.inf
+        if is_open and not self._reached.issuperset(self._learned):
+            self._begin_round()
 
     def learn_members(self, members: Iterable[cluster_pb2.Member], header: common_pb2.ResponseHeader) -> None:
         """Learn the members' addresses from a reply, unless they are known from a later state."""

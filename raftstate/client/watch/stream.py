@@ -304,6 +304,8 @@ class Watcher:
                 self._heard_at, leaderless_checks = self._loop.time(), 0
                 continue
             leaderless_checks = leaderless_checks + 1 if _hears_no_leader(status) else 0
+            if leaderless_checks and len(self._tracker.endpoints) == 1:
+                self._tracker.ask_other_members()  # so that there is a node to move to
             if leaderless_checks >= LEADERLESS_CHECKS_MAX and len(self._tracker.endpoints) > 1:
                 self._note_failure(address, "hears no leader")
                 return

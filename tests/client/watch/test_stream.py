@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 
 import pytest
@@ -150,15 +151,32 @@ async def test_a_node_that_takes_a_stream_and_says_nothing_is_left(
         assert nodes.serving is nodes.nodes[1]
 
 
+@pytest.mark.parametrize("url_has_all", [True, False])
 async def test_a_node_that_reports_twice_that_it_has_no_leader_is_left(
-    nodes: FakeWatches, monkeypatch: pytest.MonkeyPatch
+    nodes: FakeWatches, monkeypatch: pytest.MonkeyPatch, url_has_all: bool
 ) -> None:
     monkeypatch.setattr(watch_stream, "FIRST_S", 0.01)
     monkeypatch.setattr(watch_stream, "QUIET_S", 0.01)
+    monkeypatch.setattr(watch_stream, "SILENT_S", math.inf)  # a real node keeps sending progress notes
+    if not url_has_all:
+        nodes.connect_to_first_only()
     async with nodes.watch("k"):
-        nodes.nodes[0].leader_id = 0
+        nodes.nodes[0].leads, nodes.nodes[0].leader_id = False, 0
         await until_async(lambda: nodes.serving is nodes.nodes[1])
         assert nodes.nodes[0].asked >= 2
+
+
+async def test_a_node_without_a_leader_is_kept_if_no_other_can_be_reached(
+    nodes: FakeWatches, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch_stream, "FIRST_S", 0.001)
+    monkeypatch.setattr(watch_stream, "QUIET_S", 0.001)
+    nodes.connect_to_first_only()
+    nodes.nodes[1].answers = nodes.nodes[2].answers = False
+    async with nodes.watch("k"):
+        nodes.nodes[0].leads, nodes.nodes[0].leader_id = False, 0
+        await until_async(lambda: nodes.nodes[0].asked >= 20)
+        assert [len(node.streams) for node in nodes.nodes] == [1, 0, 0]
 
 
 async def test_a_stream_without_even_progress_notes_is_left(
