@@ -46,6 +46,10 @@ CONTENTION_OWN, CONTENTION_NS = 0.1, 200_000_000
 """A node's own threads explain some contention. The rest, multiplied by this time, is taken off the limit. So
 nodes that are near and share their CPUs get one batch at a time, unless a sole client writes.
 """
+CONTENTION_HIGH = 0.3
+"""Below this, a small request keeps the full limit, and needn't wait until the batch before it is applied.
+Above it, an entry of its own would slow everybody.
+"""
 CPU_SHARE, CONTENTION_FULL = 1 / 3, 0.1
 """If CPUs are short, the leader pauses after a batch, so that applying takes about this share of a CPU. Its
 own wait for the CPU counts towards the pause. Below `CONTENTION_FULL`, the pause shrinks with the contention.
@@ -123,7 +127,7 @@ class Admission:
         busy_ns = min(max(0, self._busy_until_ns - now_ns), ahead_ns)
         if self._is_little(ahead):
             self._is_draining, self._drain_at_ns = False, None
-        elif self._is_draining or ahead_ns >= self._limit_ns():
+        elif self._is_draining or ahead_ns >= self._limit_ns(work):
             self._is_draining = self._drain_at_ns is not None and now_ns >= self._drain_at_ns
             return False
         elif busy_ns >= LOG_BATCHES * self._batch_ns:
@@ -148,8 +152,10 @@ class Admission:
         is_sole = self._batch_ns == SOLE_BATCH_NS
         return 0.0 if is_sole else max(0.0, self._waited_ns / self._spent_ns - CONTENTION_OWN)
 
-    def _limit_ns(self) -> float:
+    def _limit_ns(self, work: int) -> float:
         limit_ns = LOG_BATCHES * self._batch_ns + TRANSIT_FACTOR * self._transit_ns()
+        if work < OPERATIONS_MIN and self._contention() < CONTENTION_HIGH:
+            return limit_ns
         return limit_ns - self._contention() * CONTENTION_NS
 
     def _pause(self, pause_ns: float) -> None:

@@ -190,6 +190,17 @@ def test_a_leader_that_shares_its_cpus_leaves_time_to_the_followers(waited_ms, l
     assert admission.admit(200, 0, pause_ms * MS)
 
 
+@pytest.mark.parametrize(("waited_ms", "admits"), [(2, True), (3, False)])
+def test_a_small_write_follows_a_batch_at_once_unless_cpus_are_very_short(waited_ms, admits):
+    admission = new_admission()
+    for _ in range(100):
+        admission.note_commit(4 * MS, 0, 0)
+        admission.note_apply(ApplyTime(6 * MS, waited_ms * MS), 200, 0)
+    assert admission.admit(200, 0, 100 * MS)
+    assert not admission.admit(200, 200, 100 * MS)
+    assert admission.admit(1, 200, 100 * MS) is admits
+
+
 @pytest.mark.parametrize("work", [40, 100])
 def test_small_writes_and_renewals_do_not_prolong_a_pause(work):
     admission = new_admission()
