@@ -50,7 +50,7 @@ CONTENTION_HIGH = 0.3
 """Below this, a small request keeps the full limit, and needn't wait until the batch before it is applied.
 Above it, an entry of its own would slow everybody.
 """
-CPU_SHARE, CONTENTION_FULL = 1 / 3, 0.1
+CPU_SHARE, CONTENTION_FULL = 0.42, 0.1
 """If CPUs are short, the leader pauses after a batch, so that applying takes about this share of a CPU. Its
 own wait for the CPU counts towards the pause. Below `CONTENTION_FULL`, the pause shrinks with the contention.
 """

@@ -173,7 +173,7 @@ def test_a_leader_that_waits_for_the_cpu_takes_one_batch_at_a_time(waited_ms, ad
 
 
 @pytest.mark.parametrize(
-    ("waited_ms", "last_waited_ms", "pause_ms"), [(0, 0, 0), (0.5, 0, 0), (2, 2, 6), (2, 0, 12), (4, 4, 0)]
+    ("waited_ms", "last_waited_ms", "pause_ms"), [(0, 0, 0), (0.5, 0, 0), (2, 2, 3.6), (2, 0, 8.3), (4, 4, 0)]
 )
 def test_a_leader_that_shares_its_cpus_leaves_time_to_the_followers(waited_ms, last_waited_ms, pause_ms):
     clock, resumed = ManualClock(), []
