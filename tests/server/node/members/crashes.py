@@ -109,6 +109,12 @@ class Run:
         state = node.driver.applied.conf_state
         return (set(state.voters), state.all_ids(), state.voters_outgoing) == (self.new, self.members, ())
 
+    def _is_in_effect(self, node: MemberNode) -> bool:
+        """A removal of several learners is answered while it is joint, with the same voters on both sides."""
+        state = node.driver.applied.conf_state
+        outgoing = set(state.voters_outgoing or state.voters)
+        return (set(state.voters), outgoing, state.all_ids()) == (self.new, self.new, self.members)
+
     def crashes(self) -> Iterator[Crash]:
         """Run the change without a fault, and yield the crashes that could have happened."""
         nodes, time = self.cluster.nodes, self.cluster.time
@@ -152,13 +158,13 @@ class Run:
         was_acknowledged = self.is_acknowledged
         written = [b"k%d" % number for number, outcomes in enumerate(self.writes) if was_applied(outcomes)]
         leader = self._serving_leader()
-        assert self._is_changed(leader) or not was_acknowledged
+        assert self._is_in_effect(leader) or not was_acknowledged
         if any(not isinstance(each, MembersChanged) and each.applied_never for each in self.outcomes):
             assert set(leader.driver.applied.conf_state.voters) == self.old
         assert all(Reader(leader.tables).get(key) for key in written)
         for id in sorted({*crash.stay_down} & self.new - self.old):  # only a running learner is promoted
             cluster.nodes[id].start()
-        if not self._is_changed(leader) and not self._is_automatic:  # the operator asks again
+        if not self._is_in_effect(leader) and not self._is_automatic:  # the operator asks again
             cluster.run_for(0.1)
             cluster.change(cluster.elect().id, self.request)
         cluster.run_until(
