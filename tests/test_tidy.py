@@ -16,6 +16,8 @@ from pathlib import Path
 
 import pytest
 
+from raftstate.models.queue.stored.wait_keys import StepRow
+
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "raftstate"
 
@@ -79,8 +81,6 @@ LAYERS = {
 UPWARDS = {
     # A program of its own, which nothing imports.
     ("models.queue.worker.pools.child", "models.queue.sync.Job"),
-    # Only for type checkers.
-    ("models.queue.typed.base", "client.jobs.clients.Clients"),
 }
 MODULES_IN_A_FOLDER_MAX = 25
 MODULES_AT_THE_TOP_MAX = 8
@@ -156,6 +156,12 @@ def test_imports_run_one_way(package: str) -> None:
 def test_nodes_know_nothing_of_models() -> None:
     used = {name for path in (PACKAGE / "server").rglob("*.py") for name in imports_of_raftstate(path)}
     assert [name for name in used if name.startswith(("models.", "__init__"))] == []
+
+
+def test_only_one_module_spells_the_rows_of_a_job() -> None:
+    kinds = [f'"{kind}"' for kind in vars(StepRow).values() if str(kind).startswith("step ")]
+    users = [name_of(path) for path in modules() if any(map(path.read_text().__contains__, kinds))]
+    assert users == ["models.queue.stored.wait_keys"]
 
 
 def test_no_folder_has_too_many_modules() -> None:

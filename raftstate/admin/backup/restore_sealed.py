@@ -14,6 +14,7 @@ from raftstate.admin.backup.saved_rows import SavedRows
 from raftstate.models.base.names import as_async, map_in_batches
 from raftstate.models.base.tuples import Element, pack, unpack
 from raftstate.models.queue.stored.rows import RUNNING
+from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.things.model import Names, Thing
 from raftstate.models.things.things import PLACES, Things
 
@@ -138,7 +139,7 @@ class SealedRestorer:
             unfinished.setdefault(queue, []).append(job)
             workers = [rest[0] for kind, *rest in tails if kind in RUNNING]
             has_live_worker = any(pack(("queue", queue, "workers", id)) in self._present for id in workers)
-            has_children = any("step child" in tail[2:] for tail in tails)
+            has_children = any(StepRow.CHILD in tail[2:] for tail in tails)
             if has_live_worker or (changed_queues and has_children):
                 stuck.append(job)
         rows = self._all_or_none(to_restore, stuck, [], is_safe=False)

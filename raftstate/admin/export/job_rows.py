@@ -25,6 +25,7 @@ from raftstate.models.queue.stored.caught import Caught
 from raftstate.models.queue.stored.labels import LABELS_ROW, checked_labels
 from raftstate.models.queue.stored.log import line_of
 from raftstate.models.queue.stored.rounds import RoundEnd
+from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import (
     Causes,
     ChildOutcome,
@@ -40,36 +41,38 @@ from raftstate.models.queue.stream.writer import Marker
 from raftstate.models.queue.timeline.events import TimelineRow
 
 EMPTY = Data(b"")
-WAIT = "step wait"
 ERROR = "error"
 """The data of a dead job's error. They are a row in an export, because earlier releases refuse new fields."""
 NOTES = "notes"
 """Precedes the key of a value in the line of its notes. Earlier releases import any row, but no new field."""
 
 _TYPES: dict[Element, Any] = {
-    WAIT: WaitRecord,
-    "step child": JobLink,
-    "step outcome": ChildOutcome,
-    "step caught": Caught,
+    StepRow.WAIT: WaitRecord,
+    StepRow.CHILD: JobLink,
+    StepRow.CHILD_OUTCOME: ChildOutcome,
+    StepRow.ERROR: Caught,
     ERROR: Caught,
-    "step causes": Causes,
-    "step order": list[Entry],
-    "step pause": StepPause,
-    "step children": JobLink,
-    "step retry": LastRetry,
-    "step dropped": int,
+    StepRow.CAUSES: Causes,
+    StepRow.ORDER: list[Entry],
+    StepRow.PAUSE: StepPause,
+    StepRow.DESCENDANT: JobLink,
+    StepRow.LAST_RETRY: LastRetry,
+    StepRow.DROPPED: int,
     "under": Parent,
     "running": RunningRecord,
-    "step failed": tuple[str, str],
+    StepRow.KEPT_ERROR: tuple[str, str],
     "message count": int,
     "message ids checked": int,
     "log trimmed": int,
-    "step round": RoundEnd,
+    StepRow.ROUND_END: RoundEnd,
     "timeline": TimelineRow,
-    "step emitted": Marker,
+    StepRow.EMITTED: Marker,
     "stream": int | EventRow,
 }
-_ENCODED: dict[Element, tuple[str, ...]] = {WAIT: ("question", "value"), "step outcome": ("result",)}
+_ENCODED: dict[Element, tuple[str, ...]] = {
+    StepRow.WAIT: ("question", "value"),
+    StepRow.CHILD_OUTCOME: ("result",),
+}
 """The fields of rows that hold encoded data. Lines show them decoded, and their notes in "notes"."""
 
 
@@ -150,7 +153,7 @@ def from_line_value(kind: Element, value: Data) -> bytes:
         encoded = {name: codec.encode(fields[name]) for name in _ENCODED[kind] if name in fields}
         require_size(len(encoded.get("question", b"")), QUESTION_BYTES_MAX, "the question")
         raw = codec.encode(fields | encoded)
-    if not raw and kind in ("step", "message", "progress", "message start", LABELS_ROW):
+    if not raw and kind in (StepRow.RESULT, "message", "progress", "message start", LABELS_ROW):
         raise InvalidArgumentError(f'a row of the kind {kind!r} needs a "value"')
     if kind == LABELS_ROW:
         return codec.encode(checked_labels(codec.decode(raw)))

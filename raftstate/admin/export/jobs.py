@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from raftstate.admin.export import job_rows
 from raftstate.admin.export.checks import require_new, require_size
-from raftstate.admin.export.job_rows import NOTES, WAIT, LogLine, RowLine
+from raftstate.admin.export.job_rows import NOTES, LogLine, RowLine
 from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, Thing, Wanted, named
 from raftstate.admin.export.staging import LONG_AGO_MS, apply, operation_batches
 from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields, ms_of
@@ -46,7 +46,7 @@ from raftstate.models.queue.stored.record import (
     with_owner,
 )
 from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.stored.wait_keys import below, sequence_of
+from raftstate.models.queue.stored.wait_keys import StepRow, below, sequence_of
 from raftstate.models.queue.stored.wait_record import NEVER_MS, Parent, WaitRecord
 from raftstate.protocol.compare import where
 from raftstate.protocol.limits import KEY_BYTES_MAX
@@ -299,7 +299,7 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
             return replace(job.with_outcome("lost"), status="waiting", excused=job.excused + 1)
         if job.status == "waiting" and self.waits:
             waits = [
-                msgspec.msgpack.decode(job_rows.from_line_value(WAIT, each), type=WaitRecord)
+                msgspec.msgpack.decode(job_rows.from_line_value(StepRow.WAIT, each), type=WaitRecord)
                 for each in self.waits
             ]
             return replace(job, waits=tuple(waits), due_ms=job.due_ms or min(each.until_ms for each in waits))
@@ -421,7 +421,7 @@ async def _job_lines(rows: JobRows, job: JobRecord) -> list[Line]:
         created_at=at_ms(job.created_ms),
         queued_at=moment_of(job.queued_us),
         due_at=at_ms(job.due_ms) if 0 < job.due_ms < NEVER_MS else None,
-        waits=tuple(job_rows.to_line_value(WAIT, msgspec.msgpack.encode(each)) for each in job.waits),
+        waits=tuple(job_rows.to_line_value(StepRow.WAIT, msgspec.msgpack.encode(each)) for each in job.waits),
         parent=None if job.parent is None else ParentFields(**same_fields(job.parent, *_PARENT_FIELDS)),
         restricted=job.is_restricted,
         guarded=job.is_guarded,

@@ -35,6 +35,7 @@ from raftstate.models.base.records import now_ms
 from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
+from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.workflow.expiry import owned_workflow
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.steps import decode_step, encode_step, step_key
@@ -88,7 +89,7 @@ async def _answer(client: raftstate.AsyncClient, token: str, outcome: dict[str, 
 
 async def _answer_job(queue: AsyncQueue, id: str, wait: str, secret: str, outcome: dict[str, Any]) -> None:
     job, rows = await queue.job(id), queue._rows
-    row = None if job is None else await rows.store.get(rows.keys_of(job._record).named("step", wait))
+    row = None if job is None else await rows.store.get(rows.keys_of(job._record).named(StepRow.RESULT, wait))
     started = None if row is None else codec.decode(row.value)
     if job is None or not isinstance(started, dict) or started.get("secret") != secret:
         raise FailedPreconditionError(

@@ -27,7 +27,7 @@ from raftstate.models.queue.definition import Topic
 from raftstate.models.queue.stored.adding import encode_data
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows, log
-from raftstate.models.queue.stored.wait_keys import JobKeys, below, check_name
+from raftstate.models.queue.stored.wait_keys import JobKeys, StepRow, below, check_name
 from raftstate.models.queue.stored.wait_record import NEVER_MS, Sent, WaitRecord
 from raftstate.protocol.operations import Put
 
@@ -58,7 +58,7 @@ class Message(NamedTuple):
 
 def end_of(rows: JobRows, job: JobRecord, wait: WaitRecord, value: bytes | None) -> Change:
     """Return the change that stores the result of a parked job's wait; see `WaitRecord.value`."""
-    key = rows.keys_of(job).named("step wait", wait.name)
+    key = rows.keys_of(job).named(StepRow.WAIT, wait.name)
     return Change((), (Put(key, encode_row(wait.ended(value)), owner=job.sealed_for),))
 
 
@@ -72,7 +72,7 @@ def prepare_delivery(
     keys, (topic, data, _) = rows.keys_of(job), message
     wait = _waiting_for(job, topic)
     if wait is not None and via_inbox:
-        woken = Put(keys.named("step wait", wait.name), encode_row(replace(wait, is_woken=True)))
+        woken = Put(keys.named(StepRow.WAIT, wait.name), encode_row(replace(wait, is_woken=True)))
         change = (
             rows.change(job, job.as_ready()) + put_in_inbox(keys, count, topic, data) + Change((), (woken,))
         )
@@ -106,7 +106,7 @@ async def wake(rows: JobRows, job: JobRecord, timeout: Timeout) -> JobRecord | b
     Return the job as it is then. True: it has moved, so read it again. False: there is nothing to end.
     """
     if job.timed_wait is not None:  # it is being replayed, and parks only if this row has not changed
-        key = rows.keys_of(job).named("step wait", job.timed_wait)
+        key = rows.keys_of(job).named(StepRow.WAIT, job.timed_wait)
         row = await rows.store.get(key, timeout=timeout)
         if row is None or (wait := decode_row(row.value, WaitRecord, "a wait")).ended_ms:
             return False
@@ -127,7 +127,7 @@ async def return_waking_message(rows: JobRows, job: JobRecord, timeout: Timeout)
     if job.status != "waiting":
         return Change()
     for name in job.resumes_after or ():
-        row = await rows.store.get(keys.named("step wait", name), timeout=timeout)
+        row = await rows.store.get(keys.named(StepRow.WAIT, name), timeout=timeout)
         wait = None if row is None else decode_row(row.value, WaitRecord, "a wait")
         if row is not None and wait is not None and wait.topic is not None and (message := wait.noted_value):
             reopened = encode_row(replace(wait, ended_ms=0, value=None, notes=b""))

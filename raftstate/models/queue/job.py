@@ -41,7 +41,7 @@ from raftstate.models.queue.stored.record import ENDED, Attempt, JobRecord, Over
 from raftstate.models.queue.stored.rounds import Round, earlier_rounds, in_round
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.schedules import ScheduledRun, last_runs
-from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import NEVER_MS, JobLink, Wait
 from raftstate.models.queue.stream.follow import StreamEvent, events
 from raftstate.models.queue.timeline.events import JobEvent, timeline
@@ -470,7 +470,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
     async def children(self, *, timeout: Timeout = None) -> list[JobLink]:
         """Return the jobs that it has started, in that order."""
-        span = below(self._rows.keys_of(await self._read(timeout)).of_run("step child"))
+        span = below(self._rows.keys_of(await self._read(timeout)).of_run(StepRow.CHILD))
         rows = [row async for row in scan(self._rows.store, *span, timeout=timeout)]
         return [link_in(row) for row in sorted(rows, key=lambda row: row.create_revision)]
 

@@ -35,7 +35,7 @@ from raftstate.models.queue.stored.parents import link_in
 from raftstate.models.queue.stored.record import JobRecord, Rules, with_owner
 from raftstate.models.queue.stored.rounds import keep_round, next_round
 from raftstate.models.queue.stored.rows import JobRows, log
-from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import WaitRecord
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
@@ -186,7 +186,7 @@ async def _reads_messages(rows: JobRows, job: JobRecord, topic: Element) -> bool
 
     Otherwise the next round might not read any either, and the job would begin again for ever.
     """
-    async for row in scan(rows.store, *below(rows.keys_of(job).of_run("step wait"))):
+    async for row in scan(rows.store, *below(rows.keys_of(job).of_run(StepRow.WAIT))):
         wait = decode_row(row.value, WaitRecord, "a wait")
         if wait.topic is None or not wait.ended_ms:
             continue
@@ -215,7 +215,7 @@ async def _stays_guarded(rows: JobRows, job: JobRecord) -> bool:
     """Return whether a job is guarded, and no worker of an earlier release has a reason to rewrite it."""
     if not job.is_guarded or job.turn:
         return False
-    async for row in scan(rows.store, *below(rows.keys_of(job).of_run("step child"))):
+    async for row in scan(rows.store, *below(rows.keys_of(job).of_run(StepRow.CHILD))):
         link = link_in(row)
         child = await rows.of_queue(link.queue).stored(link.id)
         if child is not None and child.is_under_way and not child.is_guarded:

@@ -22,7 +22,7 @@ from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.schedules import fire
-from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import JobLink
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.protocol.operations import Put
@@ -31,11 +31,11 @@ _KEEP_S = 30 * 86_400
 """The default of `keep_dead`. Only workers know a queue's own."""
 _PARTS_SHOWN = 5
 _NAMED_PARTS: dict[object, str] = {
-    "step": "the result of step",
-    "step caught": "an error of",
-    "step wait": "the wait",
-    "step child": "the link to child",
-    "step outcome": "the outcome of child",
+    StepRow.RESULT: "the result of step",
+    StepRow.ERROR: "an error of",
+    StepRow.WAIT: "the wait",
+    StepRow.CHILD: "the link to child",
+    StepRow.CHILD_OUTCOME: "the outcome of child",
     "message": "a message on",
 }
 
@@ -85,18 +85,18 @@ async def rebuild_identity(
         if entry.child is not None:
             in_timeline[entry.child] = entry.dropped_by
         elif entry.dropped_by and entry.kind in ("step", "attempt"):
-            wanted[keys.named("step dropped", entry.name)] = entry.dropped_by
+            wanted[keys.named(StepRow.DROPPED, entry.name)] = entry.dropped_by
 
     # A lost link that nothing else knows gets an id that no job has, so its child counts as deleted. Without
     # a link, a replay would start a new child, with new idempotency keys.
-    lost_names = (unpack(key)[-1] for key in lost if key.startswith(keys.of_run("step child")))
+    lost_names = (unpack(key)[-1] for key in lost if key.startswith(keys.of_run(StepRow.CHILD)))
     placeholders = [JobLink(str(rows.name), token_hex(8), str(name)) for name in lost_names]
     # For each name, the last link wins.
     links = {
         each.name: each for each in (*placeholders, *in_timeline, *children) if not in_timeline.get(each)
     }
     for number, link in enumerate(links.values()):
-        wanted[keys.named("step child", link.name)] = link
+        wanted[keys.named(StepRow.CHILD, link.name)] = link
         if link not in in_timeline:  # `retry(from_step=)` finds a child by its entry
             wanted[keys.of_run("timeline", now_ms(), 0, number)] = TimelineRow("child", link.name, child=link)
 

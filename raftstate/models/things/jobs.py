@@ -25,6 +25,7 @@ from raftstate.models.queue.stored.limits import NO_LIMITS
 from raftstate.models.queue.stored.parents import children_by_end, link_in, notify_parent
 from raftstate.models.queue.stored.record import JobRecord, group_component, owner_hash
 from raftstate.models.queue.stored.rows import BY_KEY, RUNNING, WAITING, JobRows
+from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import JobLink, Parent
 from raftstate.models.things.model import Names, RecordModel
 from raftstate.protocol.operations import Delete, Put
@@ -169,7 +170,7 @@ class Jobs(RecordModel):
         child_unchanged = Change((rows.unmoved(child or JobRecord(link.id)),))
         if child is not None and child.parent != parent:
             child = None
-        key = rows.of_queue(parent.queue).keys_of(parent).named("step outcome", link.name)
+        key = rows.of_queue(parent.queue).keys_of(parent).named(StepRow.CHILD_OUTCOME, link.name)
         if (child is not None and child.is_under_way) or await self.store.get(key) is not None:
             return Change()
         notification = await notify_parent(rows, JobRecord(link.id, parent=parent), child, None)

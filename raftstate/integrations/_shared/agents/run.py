@@ -37,6 +37,7 @@ from raftstate.models.queue.definition import Topic
 from raftstate.models.queue.run.calls import QUESTION_BYTES_MAX, Time
 from raftstate.models.queue.run.escaping import Escaping
 from raftstate.models.queue.run.raised import note_task
+from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stream.tokens import Tokens
 from raftstate.models.queue.timeline.dialogue import (
     APPROVAL,
@@ -216,7 +217,7 @@ class AgentRun:
         async def run() -> ToolResult:
             # A deploy may have removed an approval that was asked for already.
             wait, job_run = APPROVAL + name, self._job_run
-            if not self._uses[wait] and await job_run.stored(job_run.keys.named("step wait", wait)):
+            if not self._uses[wait] and await job_run.stored(job_run.keys.named(StepRow.WAIT, wait)):
                 error = FailedPreconditionError(
                     f"a person was asked about {name!r}, and may have said no, but this code does not ask."
                     f" Let it ask again. To run the call without that, retry the job with from_step={wait!r}"

@@ -22,7 +22,7 @@ from raftstate.models.base.tuples import Element
 from raftstate.models.queue.stored.parents import link_in
 from raftstate.models.queue.stored.record import ENDED, JobRecord
 from raftstate.models.queue.stored.rows import WAITING, JobRows
-from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import JobLink
 
 Stall = Literal["no worker", "paused"]
@@ -206,19 +206,22 @@ class _Search:
 async def _open_children(rows: JobRows, job: JobRecord) -> list[JobLink]:
     """Return some children that have not ended: those that the job is parked on, and a few of each queue."""
     keys, store = rows.keys_of(job), rows.store
-    awaited = [store.get(keys.named("step child", each.child)) for each in job.waits if each.child]
+    awaited = [store.get(keys.named(StepRow.CHILD, each.child)) for each in job.waits if each.child]
     awaited_rows, page = await asyncio.gather(
         asyncio.gather(*awaited),
-        store.range(*below(keys.of_run("step child")), limit=_LINKS_MAX, skip_count=True),
+        store.range(*below(keys.of_run(StepRow.CHILD)), limit=_LINKS_MAX, skip_count=True),
     )
     links, taken = [link_in(row) for row in awaited_rows if row is not None], Counter[str]()
     if page.kvs:
-        last = keys.of_run("step outcome", rows.elements(page.kvs[-1].key)[-1])
-        start = keys.of_run("step outcome")
+        last = keys.of_run(StepRow.CHILD_OUTCOME, rows.elements(page.kvs[-1].key)[-1])
+        start = keys.of_run(StepRow.CHILD_OUTCOME)
         outcomes = await store.range(start, last + b"\x00", limit=_LINKS_MAX, keys_only=True, skip_count=True)
         ended = {row.key for row in outcomes.kvs}
         for link in map(link_in, page.kvs):
-            if keys.named("step outcome", link.name) not in ended and taken[link.queue] < _CHILDREN_PER_QUEUE:
+            if (
+                keys.named(StepRow.CHILD_OUTCOME, link.name) not in ended
+                and taken[link.queue] < _CHILDREN_PER_QUEUE
+            ):
                 taken[link.queue] += 1
                 links.append(link)
     return list(dict.fromkeys(links))

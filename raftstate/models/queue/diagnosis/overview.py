@@ -18,7 +18,7 @@ from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.stored.parents import outcome_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.timeline.events import JobEvent, TimelineRow, event_in, tries_of, unread_of
 
 _ITEM = re.compile(r"(.+)\[\d+\]", re.DOTALL)
@@ -92,7 +92,7 @@ def _maps_in(entries: list[Row]) -> list[list[tuple[Row, TimelineRow]]]:
 
 async def _outcomes(rows: JobRows, job: JobRecord) -> dict[bytes, bool]:
     """Return the keys of the children's outcomes, and whether each is known to be a failure."""
-    start, end = below(rows.keys_of(job).of_run("step outcome"))
+    start, end = below(rows.keys_of(job).of_run(StepRow.CHILD_OUTCOME))
     found = {row.key: False async for row in scan(rows.store, start, end, keys_only=True)}
     bytes_left = 0 if job.failure is None else _OUTCOME_BYTES_MAX  # the rows hold the children's results
     with suppress(DataLossError):
@@ -118,7 +118,7 @@ async def _add_map(
     assert first.child is not None
     keys, failed, unfinished = rows.keys_of(job), [], []
     for row, entry in () if first.is_dropped else items:
-        has_failed = outcomes.get(keys.named("step outcome", entry.name))
+        has_failed = outcomes.get(keys.named(StepRow.CHILD_OUTCOME, entry.name))
         if has_failed is None:
             unfinished.append(row)
         elif has_failed:

@@ -20,7 +20,7 @@ from raftstate.models.queue.retry.remedy import handled_by_parent, remedy_for
 from raftstate.models.queue.stored.parents import link_in, outcome_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import JobLink
 from raftstate.models.queue.timeline.history import NAMES_SHOWN, NEVER, Call, History, Moment, format_names
 
@@ -145,11 +145,11 @@ async def plan_for(
     """Build the `RetryPlan` for a job that has ended. Nothing is written."""
     dropped = {call.name for call in drop.calls}
     remedy = await remedy_for(rows, job, timeout, dropped)
-    span = below(rows.keys_of(job).of_run("step outcome"))
+    span = below(rows.keys_of(job).of_run(StepRow.CHILD_OUTCOME))
     outcomes = scan(rows.store, *span, timeout=timeout)
     # `child_statuses` and `caught` are looked up by `Call.part`, a call's name as it appears in keys.
     child_statuses = {unpack(row.key)[-1]: outcome_in(row).status async for row in outcomes}
-    span = below(rows.keys_of(job).of_run("step caught"))
+    span = below(rows.keys_of(job).of_run(StepRow.ERROR))
     at = len(unpack(span[0][:-1]))
     caught = {unpack(row.key)[at] async for row in scan(rows.store, *span, keys_only=True, timeout=timeout)}
     again, kept = list[Call](), list[Call]()
@@ -200,10 +200,10 @@ async def _parent_obstacle(rows: JobRows, job: JobRecord, timeout: Timeout) -> l
     if (parent := job.parent) is None:
         return []
     keys, get = rows.of_queue(parent.queue).keys_of(parent), rows.store.get
-    link = await get(keys.named("step child", parent.name), timeout=timeout)
+    link = await get(keys.named(StepRow.CHILD, parent.name), timeout=timeout)
     if link is None or link_in(link).id != job.id:
         return [f"its parent {parent.id!r:.80} is gone or has dropped it, and won't get its result"]
-    row = await get(keys.named("step outcome", parent.name), timeout=timeout)
+    row = await get(keys.named(StepRow.CHILD_OUTCOME, parent.name), timeout=timeout)
     if row is None or outcome_in(row).status != "done":
         return []
     return [

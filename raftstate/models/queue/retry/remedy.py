@@ -18,7 +18,7 @@ from raftstate.models.queue.stored.caught import Caught
 from raftstate.models.queue.stored.parents import link_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import Cause, Causes, ChildOutcome, JobLink, WaitRecord
 from raftstate.protocol.operations import Delete
 
@@ -48,7 +48,7 @@ async def causes_of(rows: JobRows, job: JobRecord, timeout: Timeout) -> list[Cau
     """Return the calls whose errors have killed a job, in the order in which they have raised."""
     if job.status != "dead":
         return []
-    row = await rows.store.get(rows.keys_of(job).of_run("step causes"), timeout=timeout)
+    row = await rows.store.get(rows.keys_of(job).of_run(StepRow.CAUSES), timeout=timeout)
     stored = None if row is None else codec.decode_row(row.value, Causes, "the causes of a job's failure")
     return stored.causes if stored is not None and stored.started_ms == job.started_ms else []
 
@@ -58,8 +58,8 @@ async def remedy_for(
 ) -> Remedy:
     """Return what it takes for an ended job to get past its last failure, once some calls are `dropped`."""
     keys = rows.keys_of(job)
-    start, end = below(keys.of_run("step pause"))
-    remedy, is_same_error = Remedy([Delete(keys.of_run("step causes"))], [], [], set()), False
+    start, end = below(keys.of_run(StepRow.PAUSE))
+    remedy, is_same_error = Remedy([Delete(keys.of_run(StepRow.CAUSES))], [], [], set()), False
     if await has_keys(rows.store, start, end, timeout):
         remedy.deletes.append(Delete(start, range_end=end))  # so steps get all their attempts back
     for cause in (await causes_of(rows, job, timeout))[:_CAUSES_MAX]:
@@ -75,13 +75,13 @@ async def _add_cause(remedy: Remedy, rows: JobRows, job: JobRecord, cause: Cause
     keys, name, get = rows.keys_of(job), cause.name, rows.store.get
     stored = []
     if cause.number is not None:
-        stored.append(await get(keys.named("step caught", name, cause.number), timeout=timeout))
-    if (failed := await get(keys.named("step failed", name), timeout=timeout)) is not None:
+        stored.append(await get(keys.named(StepRow.ERROR, name, cause.number), timeout=timeout))
+    if (failed := await get(keys.named(StepRow.KEPT_ERROR, name), timeout=timeout)) is not None:
         if codec.decode_row(failed.value, tuple[str, str], f"step {name!r:.80}")[1] != UNSTORABLE:
             remedy.obstacles.append(f"keep_errors= has stored the error of step {name!r:.80}")
             return
         stored.append(failed)
-    row, children = await get(keys.named("step wait", name), timeout=timeout), []
+    row, children = await get(keys.named(StepRow.WAIT, name), timeout=timeout), []
     if row is not None and (wait := codec.decode_row(row.value, WaitRecord, f"wait {name!r:.80}")).ended_ms:
         if wait.value is None:
             stored.append(row)
@@ -104,8 +104,8 @@ async def handled_by_parent(rows: JobRows, job: JobRecord, timeout: Timeout) -> 
     if (parent := job.parent) is None or job.status == "done":
         return []
     keys, map_name = rows.of_queue(parent.queue).keys_of(parent), parent.name.rpartition("[")[0]
-    own = tuple(keys.named("step caught", name) for name in filter(None, (parent.name, map_name)))
-    async for row in scan(rows.store, *below(keys.of_run("step caught")), timeout=timeout):
+    own = tuple(keys.named(StepRow.ERROR, name) for name in filter(None, (parent.name, map_name)))
+    async for row in scan(rows.store, *below(keys.of_run(StepRow.ERROR)), timeout=timeout):
         if row.key.startswith(own) or parent.name in codec.decode_row(row.value, Caught, "an error").children:
             return [
                 f"its parent {parent.id!r:.80} has handled its error, and may have undone the work, as by a"
@@ -119,10 +119,10 @@ async def _failed_children(
 ) -> list[JobLink]:
     """Return those of a job's children that have ended without a result."""
     keys = rows.keys_of(job)
-    wanted, found = {keys.named("step outcome", name): name for name in names}, []
-    async for row in scan(rows.store, *below(keys.of_run("step outcome")), timeout=timeout):
+    wanted, found = {keys.named(StepRow.CHILD_OUTCOME, name): name for name in names}, []
+    async for row in scan(rows.store, *below(keys.of_run(StepRow.CHILD_OUTCOME)), timeout=timeout):
         if row.key in wanted and codec.decode_row(row.value, ChildOutcome, "a child's end").status != "done":
-            link = await rows.store.get(keys.named("step child", wanted[row.key]), timeout=timeout)
+            link = await rows.store.get(keys.named(StepRow.CHILD, wanted[row.key]), timeout=timeout)
             if link is not None:
                 found.append(link_in(link))
     return found

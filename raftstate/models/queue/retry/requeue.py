@@ -18,6 +18,7 @@ from raftstate.models.queue.retry.plan import Drop, RetryPlan, drop_from, plan_f
 from raftstate.models.queue.retry.remedy import handled_by_parent, remedy_for
 from raftstate.models.queue.stored.record import ENDED, JobRecord, queued_us
 from raftstate.models.queue.stored.rows import JobRows, log
+from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import JobLink, LastRetry
 from raftstate.models.queue.stream.rows import stream_of
 from raftstate.models.queue.timeline.history import NEVER, History
@@ -117,7 +118,7 @@ class Retry(NamedTuple):
         requeued = replace(requeued, attempts=job.history, excused=0)
         keys = self.rows.keys_of(job)
         # A job that died while undoing its work after a tidy cancel continues to undo it.
-        marks = () if job.status == "dead" else (Delete(keys.tidy), Delete(keys.of_run("step cancelled")))
+        marks = () if job.status == "dead" else (Delete(keys.tidy), Delete(keys.of_run(StepRow.CANCELLED)))
         for warning in [] if self.with_parent else await handled_by_parent(self.rows, job, self.timeout):
             log.warning("%s runs again, but %s", self._what, warning)
         remedy = await remedy_for(self.rows, job, self.timeout)

@@ -31,7 +31,7 @@ from raftstate.models.queue.stored.failures import exception_of
 from raftstate.models.queue.stored.parents import link_in, outcome_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import ChildOutcome, JobLink, Parent, WaitRecord
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.protocol.operations import Put
@@ -63,7 +63,7 @@ class _Adding:
     async def read(self) -> None:
         """Find the children that are there already."""
         for child in self.missing:
-            if (row := await self._run.stored(self._run.keys.named("step child", child.name))) is not None:
+            if (row := await self._run.stored(self._run.keys.named(StepRow.CHILD, child.name))) is not None:
                 link = link_in(row)
                 self.started[child.name] = child._replace(
                     queue=link.queue, record=replace(child.record, id=link.id)
@@ -105,7 +105,7 @@ async def start(run: JobRun, child: Child) -> Child:
 
 async def _refuse_stored_step(run: JobRun, name: str) -> None:
     """Raise FailedPreconditionError if a step has stored a result under this name."""
-    if await run.stored(run.keys.named("step", name)) is not None:
+    if await run.stored(run.keys.named(StepRow.RESULT, name)) is not None:
         raise FailedPreconditionError(
             f"{run.what} has done {name!r:.80} as a step, and a child would do that work again. Only `call`"
             " can take over a step's result; to repeat the work, give the child another name"
@@ -146,7 +146,7 @@ async def _add(run: JobRun, name: str, batch: list[Child]) -> list[Child]:
     with telemetry.trace_add(batch[0].queue, batch[0].record.id):
         for each in batch:
             child = adding.with_trace(await adding.restrict(rows, each.record, None), run.record.trace)
-            key, link = run.keys.named("step child", each.name), JobLink(each.queue, child.id, each.name)
+            key, link = run.keys.named(StepRow.CHILD, each.name), JobLink(each.queue, child.id, each.name)
             puts = (
                 Put(key, msgspec.msgpack.encode(link)),
                 run.entry(TimelineRow("child", each.name, child=link)),
@@ -252,12 +252,14 @@ class Joining(Waiting):
     async def _read_outcomes(self, names: Sequence[str]) -> None:
         """Add the outcomes of those children that have ended."""
         run = self._run
-        keys = {run.keys.named("step outcome", name): name for name in names if name not in self._outcomes}
+        keys = {
+            run.keys.named(StepRow.CHILD_OUTCOME, name): name for name in names if name not in self._outcomes
+        }
         ahead, store = await run.read_ahead(), run.rows.store
         rows: list[Row | None] = [ahead[key] for key in keys if key in ahead]
         missing = [key for key in keys if key not in ahead]
         if len(missing) > _READ_ALONE_MAX:
-            rows += [row async for row in scan(store, *below(run.keys.of_run("step outcome")))]
+            rows += [row async for row in scan(store, *below(run.keys.of_run(StepRow.CHILD_OUTCOME)))]
         elif missing:
             rows += await asyncio.gather(*map(store.get, missing))
         found = (row for row in rows if row is not None and row.key in keys)
@@ -273,7 +275,7 @@ class Joining(Waiting):
         is_due = partial(run.calls.cancels.is_due, self.call, self._row)
         while adding.missing and not await is_due():
             await adding.add_some(self.call)
-        key, unstarted = run.keys.of_run("step outcomes"), {each.name for each in adding.missing}
+        key, unstarted = run.keys.of_run(StepRow.CHILD_ENDED), {each.name for each in adding.missing}
         same = Change((unmoved(key, await run.rows.store.get(key)),)) if self._first else None
         names = [name for name in self.children if name not in unstarted]
         await self._read_outcomes(names)
@@ -287,7 +289,7 @@ class Joining(Waiting):
         if not pending:
             return PollResult(codec.encode(None))
         child = pending[-1] if self._row is None else random.choice(pending)
-        return PollResult(None, Change((unmoved(run.keys.named("step outcome", child), None),)), child)
+        return PollResult(None, Change((unmoved(run.keys.named(StepRow.CHILD_OUTCOME, child), None),)), child)
 
     async def _end(self, ended: WaitRecord, change: Change) -> bool:
         """See `Waiting._end`. If a wanted child has failed, store that as the call's error, and raise it."""

@@ -36,7 +36,7 @@ from raftstate.models.queue.stored.labels import (
 )
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import JobRows, log
-from raftstate.models.queue.stored.wait_keys import JobKeys
+from raftstate.models.queue.stored.wait_keys import JobKeys, StepRow
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Delete, Put
@@ -256,8 +256,8 @@ class JobClaim:
 
     async def stored_result(self, name: str) -> bytes | None:
         """Return the encoded result of a step with its notes; None: it has none."""
-        row = await self.stored(self.keys.named("step", name))
-        notes = None if row is None else await self.stored(self.keys.named("step notes", name))
+        row = await self.stored(self.keys.named(StepRow.RESULT, name))
+        notes = None if row is None else await self.stored(self.keys.named(StepRow.NOTES, name))
         return None if row is None else attach(row.value, notes.value if notes else b"")
 
     @property

@@ -21,7 +21,7 @@ from raftstate.errors import RaftstateError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.records import now_ms
 from raftstate.models.queue.run.claim import JobClaim
-from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX
+from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX, StepRow
 from raftstate.models.queue.stored.wait_record import RUNNING_MAX, RunningRecord
 from raftstate.protocol.operations import Delete, Put
 
@@ -105,7 +105,7 @@ class SlowSteps:
         for each in unstored:
             since_ms = now_ms() - int((time.monotonic() - each.begun_s) * 1_000)
             row = msgspec.msgpack.encode(RunningRecord(each.name[:NAME_LENGTH_MAX], since_ms))
-            change += Change((unmoved(keys.named("step", each.name), None),), (Put(each.key, row),))
+            change += Change((unmoved(keys.named(StepRow.RESULT, each.name), None),), (Put(each.key, row),))
         with suppress(RaftstateError):  # the job's own writes report an outage
             if await self._claim.commit_once(change):
                 for each in unstored:

@@ -23,7 +23,7 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Timeout
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.stored.record import JobRecord
-from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import NEVER_MS, ChildOutcome, JobLink, Parent
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
@@ -48,7 +48,7 @@ async def children_by_end(rows: JobRows, job: JobRecord) -> list[JobLink]:
         child = await rows.of_queue(link.queue).stored(link.id)
         return NEVER_MS if child is None else child.ended_ms
 
-    links = [link_in(row) async for row in scan(rows.store, *below(rows.keys_of(job).of_run("step child")))]
+    links = [link_in(row) async for row in scan(rows.store, *below(rows.keys_of(job).of_run(StepRow.CHILD)))]
     ends_ms = dict(zip(links, await gather_in_batches(end_ms, links), strict=True))
     return sorted(links, key=ends_ms.__getitem__)
 
@@ -71,10 +71,10 @@ async def withdraw_outcome(rows: JobRows, child: JobRecord, timeout: Timeout) ->
     """Return the change that makes a parent forget how a child has failed, because that is retried."""
     assert child.parent is not None
     keys, name = rows.of_queue(child.parent.queue).keys_of(child.parent), child.parent.name
-    key = keys.named("step outcome", name)
+    key = keys.named(StepRow.CHILD_OUTCOME, name)
     with suppress(DataLossError):  # the child's next end reports that
         link, row = await asyncio.gather(
-            rows.store.get(keys.named("step child", name), timeout=timeout),
+            rows.store.get(keys.named(StepRow.CHILD, name), timeout=timeout),
             rows.store.get(key, timeout=timeout),
         )
         is_linked = link is not None and link_in(link).id == child.id
@@ -92,7 +92,7 @@ async def _notify(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout:
     assert old.parent is not None
     parent_rows, name = rows.of_queue(old.parent.queue), old.parent.name
     keys = parent_rows.keys_of(old.parent)
-    link_key, key = keys.named("step child", name), keys.named("step outcome", name)
+    link_key, key = keys.named(StepRow.CHILD, name), keys.named(StepRow.CHILD_OUTCOME, name)
     parent, link, earlier = await asyncio.gather(
         parent_rows.stored(old.parent.id, timeout=timeout),
         rows.store.get(link_key, timeout=timeout),
@@ -107,7 +107,7 @@ async def _notify(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout:
         outcome = ChildOutcome("deleted" if new is None else "replaced")
     else:
         outcome = ChildOutcome(new.status, new.result, new.failure, new.result_notes)
-    puts = Put(key, msgspec.msgpack.encode(outcome)), Put(keys.of_run("step outcomes"), b"")
+    puts = Put(key, msgspec.msgpack.encode(outcome)), Put(keys.of_run(StepRow.CHILD_ENDED), b"")
     change = Change((unmoved(link_key, link),), puts).owned_by(parent.sealed_for)
     if any(each.kind == "children" and each.child in (None, name) for each in parent.waits):
         return change + parent_rows.change(parent, parent.as_ready())
@@ -141,7 +141,7 @@ async def _hand_over(rows: JobRows, job: JobRecord, timeout: Timeout) -> Change:
             return same_ancestor + no_children
         if ancestor_row is None:
             ancestor = job.parent
-            key = rows.of_queue(ancestor.queue).keys_of(ancestor).named("step child", ancestor.name)
+            key = rows.of_queue(ancestor.queue).keys_of(ancestor).named(StepRow.CHILD, ancestor.name)
         else:
             ancestor = decode_row(ancestor_row.value, Parent, "the ancestor of a job")
             key = rows.of_queue(ancestor.queue).keys_of(ancestor).descendant(str(rows.name), job.id)

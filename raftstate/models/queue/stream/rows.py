@@ -21,6 +21,7 @@ from raftstate.models.base.tuples import pack, unpack
 from raftstate.models.queue.stored.parents import link_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
+from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
 
@@ -86,7 +87,7 @@ async def stream_of(rows: JobRows, job: JobRecord, timeout: Timeout = None) -> S
     with suppress(PermissionDeniedError):  # this user has no right to the queues further up
         while (parent := stream.top.parent) is not None and len(stream.jobs) < _DEPTH_MAX:
             rows = rows.of_queue(parent.queue)
-            key = rows.keys_of(parent).named("step child", parent.name)
+            key = rows.keys_of(parent).named(StepRow.CHILD, parent.name)
             link = await rows.store.get(key, timeout=timeout)
             above = await rows.get(parent.id, timeout=timeout)
             if above is None or above.generation != parent.generation:

@@ -4,7 +4,7 @@ After a wait, the job's function runs again from its start. This *replay* must n
 
 An event has no name, so a replay knows it by its kind and its data. Each one leaves a marker with their hash:
 
-    ("step emitted", time, token, n)
+    (StepRow.EMITTED, time, token, n)
 
 A run skips as many equal events as there are markers. So the order of its tasks does not matter.
 """
@@ -24,7 +24,7 @@ from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.run.outcomes import JobRun
-from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stream.rows import Stream, stream_of
 from raftstate.protocol.operations import Put
 
@@ -68,7 +68,7 @@ class StreamWriter:
                 marker = Marker(kind, blake2b(data, digest_size=16).digest())
                 if await self._take_marker(marker):
                     return False
-                key = run.keys.of_run("step emitted", now_ms(), run.token, next(run.numbers))
+                key = run.keys.of_run(StepRow.EMITTED, now_ms(), run.token, next(run.numbers))
                 extra_puts += (Put(key, msgspec.msgpack.encode(marker)),)
             await self.write(kind, data, None, *extra_puts)
             return True
@@ -77,7 +77,7 @@ class StreamWriter:
         run, kind = self._run, marker.kind
         async with self._loading:
             if self._markers is None:
-                rows = scan(run.rows.store, *below(run.keys.of_run("step emitted")))
+                rows = scan(run.rows.store, *below(run.keys.of_run(StepRow.EMITTED)))
                 found = [decode_row(row.value, Marker, "the marker of an event") async for row in rows]
                 self._markers, self._kinds = Counter(found), Counter(each.kind for each in found)
         # Data such as a timestamp may differ between runs. A replay has no new events, so match by kind.

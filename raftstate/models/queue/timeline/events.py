@@ -23,7 +23,7 @@ from raftstate.models.base.tuples import unpack
 from raftstate.models.codec import codec
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import (
     NEVER_MS,
     RUNNING_MAX,
@@ -38,7 +38,7 @@ from raftstate.models.queue.stored.wait_record import (
 _Place = tuple[int, ...]
 """An event's sort key, from which its id is made. For a stored row: (time in ms, token, counter)."""
 
-ROW_OF = {"step": "step", "wait": "step wait", "child": "step outcome"}
+ROW_OF = {"step": StepRow.RESULT, "wait": StepRow.WAIT, "child": StepRow.CHILD_OUTCOME}
 """The kinds of entries whose results have a row of their own, and the kind of that row."""
 
 

@@ -25,7 +25,7 @@ from raftstate.models.base.tuples import Element, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import WaitRecord
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.models.queue.timeline.notes import ENDS_MAX
@@ -132,7 +132,7 @@ class History:
             span = below(keys.of_run(kind))
             return [row async for row in scan(rows.store, *span, keys_only=keys_only, timeout=timeout)]
 
-        entries, markers = await read("timeline"), await read("step emitted", keys_only=True)
+        entries, markers = await read("timeline"), await read(StepRow.EMITTED, keys_only=True)
         moments = _moments([*entries, *markers])
         history.emitted = [(moments[row.key], row.key) for row in markers]
         for row in sorted(entries, key=lambda row: moments[row.key]):
@@ -140,10 +140,10 @@ class History:
             written = Written(moments[row.key], _position_of(row)[0], row.key, entry)
             history._runs[written.moment.run].append(written)
         history._add_all(unfinished)
-        for row in await read("step wait"):
+        for row in await read(StepRow.WAIT):
             if (call := history.calls.get(unpack(row.key)[-1])) is not None:
                 call.wait = decode_row(row.value, WaitRecord, "a wait")
-        for number, row in enumerate(await read("step", keys_only=True)):
+        for number, row in enumerate(await read(StepRow.RESULT, keys_only=True)):
             history._add_bare_step(row, keys.of_run("timeline", job.created_ms, row.create_revision, number))
         return history
 

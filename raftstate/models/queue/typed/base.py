@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import datetime
 from functools import cached_property, partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, JobCancelledError, RaftstateError
 from raftstate.models.base.arguments import check_whole, plain_name, unwrap_partial
@@ -29,14 +29,11 @@ from raftstate.models.queue.run.calls import NO_DEFAULT, QUESTION_BYTES_MAX, Tim
 from raftstate.models.queue.run.children import Child
 from raftstate.models.queue.run.escaping import Escaping, JobCancelled, unwrap_error
 from raftstate.models.queue.stored.adding import DATA_BYTES_MAX
-from raftstate.models.queue.stored.wait_keys import check_name
+from raftstate.models.queue.stored.wait_keys import StepRow, check_name
 from raftstate.models.queue.stored.wait_record import JobLink
 from raftstate.models.queue.stream.writer import StreamWriter
 from raftstate.models.queue.typed.awaiting import Unawaited
 from raftstate.protocol.operations import Put
-
-if TYPE_CHECKING:
-    from raftstate.client.jobs.clients import Clients
 
 T = TypeVar("T")
 
@@ -53,6 +50,13 @@ def _read_again(shape: Shape, raw: bytes, validated: bytes, what: str) -> Any:
         if is_saved_alike(value, codec.decode(validated)):
             return value
     return shape.decode(validated, what)
+
+
+class Clients(Protocol):
+    """The source of `job.store`."""
+
+    def get(self, *, is_async: bool) -> object:
+        """Return a client for asyncio, or one for threads."""
 
 
 class TypedRun:
@@ -86,7 +90,7 @@ class TypedRun:
         if not shape.is_unchecked(raw):
             return shape.decode(raw, what)
         run = self._run
-        key = run.keys.named("step valid", name) if name else run.keys.of_run("step valid")
+        key = run.keys.named(StepRow.VALIDATED, name) if name else run.keys.of_run(StepRow.VALIDATED)
         checksum = blake2b(raw, digest_size=8).digest()
         row = await run.stored(key)
         if row:

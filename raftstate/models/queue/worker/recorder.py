@@ -21,6 +21,7 @@ from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.record import ENDED, JobRecord, Rules
 from raftstate.models.queue.stored.rounds import keep_round, next_round
 from raftstate.models.queue.stored.rows import JobRows, log
+from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import Again, Ending, Parked, Requeued, Tidied
 from raftstate.models.queue.worker import outcomes
 from raftstate.models.queue.worker.pools.pool import Pool
@@ -38,7 +39,7 @@ class Recorder:
     async def as_counted(self, job: JobRecord) -> JobRecord:
         """Return a job whose try has failed or was lost, with its retries reset if it completed a wait."""
         if job.tries > 1:
-            key = self._rows.keys_of(job).of_run("step waited")
+            key = self._rows.keys_of(job).of_run(StepRow.WAITED)
             found = await read_keys(self._rows.store, key, key + b"\x00", 1)
             if any(row.mod_revision > job.revision for row in found.kvs):
                 return outcomes.reset_retries(job)
