@@ -21,6 +21,7 @@ import raftstate
 from chaos.live.released import released_command
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.queue.run import journal
+from raftstate.models.queue.run.journal.pacer import Pacer
 from tests.compat import turns
 from tests.compat.releases import UNORDERED, UNTYPED
 from tests.compat.with_models import ROOT
@@ -114,17 +115,17 @@ def releases(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Rel
 @pytest.fixture(autouse=True)
 def no_stall(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Fail if a replay has waited in vain for a call, for as long as it does for changed code."""
-    stalled, wait = [], journal.Journal._wait
+    stalled, wait = [], Pacer.wait
 
-    def watch(self: journal.Journal, seconds: float, then: Callable[[], None]) -> bool:
+    def watch(self: Pacer, seconds: float, then: Callable[[], None]) -> bool:
         def time_out() -> None:
             if seconds == journal.CALL_TIMEOUT_S:
-                stalled.append(self._run.what)
+                stalled.append(then)
             then()
 
         return wait(self, seconds, time_out)
 
-    monkeypatch.setattr(journal.Journal, "_wait", watch)
+    monkeypatch.setattr(Pacer, "wait", watch)
     yield
     assert not stalled
 

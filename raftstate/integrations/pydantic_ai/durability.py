@@ -65,7 +65,7 @@ class _Journal:
 
     def __init__(self, run: AsyncWorkflowRun | AsyncJob, compare_prompts: bool) -> None:
         if isinstance(run, AsyncJob):
-            generation = run._run.record.generation
+            generation = run._run.claim.record.generation
             self.run, self.claim = run._steps, run._run
             self._name = f"{run.queue}/{run.id}" + (f"/{generation}" if generation else "")
         else:

@@ -74,5 +74,5 @@ async def _read_names(run: AsyncWorkflowRun | AsyncJob) -> list[str]:
     if isinstance(run, AsyncWorkflowRun):
         return [step.name for step in await run.steps()]
     with run._run.calling():
-        history = await History.read(run._run.rows, run._run.record, 0, None)
+        history = await History.read(run._run.claim.rows, run._run.claim.record, 0, None)
     return [call.name for call in history.in_order()]

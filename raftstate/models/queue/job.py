@@ -74,7 +74,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
     @property
     def _what(self) -> str:
-        return self._run.what
+        return self._run.claim.what
 
     @property
     def queue(self) -> str:
@@ -86,24 +86,24 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         """For its worker: a number that grows with each try. Pass it to other systems that the job writes
         to.
         """
-        return self._run.token
+        return self._run.claim.token
 
     @token.setter
     def token(self, value: int) -> None:
-        self._run.token = value
+        self._run.claim.token = value
 
     @property
     def is_stopped(self) -> bool:
         """For its worker: whether the job was cancelled, has taken too long, or went back to the queue. A
         function on a thread can't be interrupted, so a long one should look at this now and then.
         """
-        is_stopped = self._run.is_stopped
-        self._run.knows_of_stop |= is_stopped
+        is_stopped = self._run.claim.is_stopped
+        self._run.claim.knows_of_stop |= is_stopped
         return is_stopped
 
     @is_stopped.setter
     def is_stopped(self, value: bool) -> None:
-        self._run.is_stopped = value
+        self._run.claim.is_stopped = value
 
     @cached_property
     def data(self) -> In:

@@ -23,7 +23,7 @@ from pydantic_core import PydanticCustomError
 
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue
-from raftstate.models.queue.run.outcomes import JobRun
+from raftstate.models.queue.run.claim import JobClaim
 from tests.models.queue import test_waits
 from tests.models.queue.test_waits import DAY, fail, settle, waits_of
 
@@ -298,12 +298,12 @@ async def test_only_a_retry_logs_again(store: raftstate.AsyncClient) -> None:
 async def test_a_job_does_not_park_while_a_line_is_being_written(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def slowly(run: JobRun, *puts: Any) -> None:
+    async def slowly(run: JobClaim, *puts: Any) -> None:
         await asyncio.sleep(0.3)
         await write(run, *puts)
 
-    write, job = JobRun.write, await queue.add()
-    monkeypatch.setattr(JobRun, "write", slowly)
+    write, job = JobClaim.write, await queue.add()
+    monkeypatch.setattr(JobClaim, "write", slowly)
     await settle(queue, lambda job: asyncio.gather(job.log("once"), job.sleep("a", DAY)), 2 * DAY)
     assert [line.message for line in await job.logs()] == ["once"]
 

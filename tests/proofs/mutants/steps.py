@@ -26,7 +26,7 @@ MUTANTS = (
         "only the results of steps wait out an outage",
         Edit(
             f"{_RUN}/claim.py",
-            "OutageProofStore(self._plain_rows.store, self._leave_if_stopped)",
+            "OutageProofStore(self._plain_rows.store, self.leave_if_stopped)",
             "self._plain_rows.store",
         ),
         caught_by="test_no_handler_sees_an_outage_at_any_request",
@@ -34,13 +34,13 @@ MUTANTS = (
     Mutant(
         115,
         "a replay delivers stored outcomes in the order of the calls",
-        Edit(f"{_RUN}/order.py", "        self.entries = entries\n", ""),
+        Edit(f"{_RUN}/journal/order.py", "        return order\n", "        return cls(order._prefix)\n"),
         caught_by="test_results_come_back_in_their_order",
     ),
     Mutant(
         128,
         "an outcome is delivered before the last one has reached its code",
-        Edit(f"{_RUN}/journal.py", "TURNS = 12", "TURNS = 1"),
+        Edit(f"{_RUN}/journal/pacer.py", "TURNS = 12", "TURNS = 1"),
         caught_by="test_results_come_back_in_their_order",
     ),
     Mutant(

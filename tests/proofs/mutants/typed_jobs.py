@@ -39,7 +39,7 @@ MUTANTS = (
     Mutant(
         130,
         "a try forgets errors although an earlier run has got further",
-        Edit("raftstate/models/queue/run/journal.py", "[] if self.has_lagged else", "[] if False else"),
+        Edit("raftstate/models/queue/run/failing.py", "[] if record.has_lagged else", "[] if False else"),
         caught_by="test_a_try_that_fails_before_it_repeats_a_refund_forgets_nothing",
     ),
     Mutant(

@@ -56,7 +56,7 @@ class Chat:
         if not isinstance(conversation, AsyncConversation):
             expected = "chat must be a conversation, as `job.store.conversation(name)` returns it"
             raise job._misuse(f"{expected}; got {conversation!r:.80}", "chat")
-        store = OutageProofStore(unowned(conversation._store), job._job._run._leave_if_stopped)
+        store = OutageProofStore(unowned(conversation._store), job._job._run.claim.leave_if_stopped)
         self.conversation = AsyncConversation(
             store, conversation.name, job.owner or conversation._owner, **conversation._options
         )

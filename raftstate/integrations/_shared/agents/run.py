@@ -195,7 +195,7 @@ class AgentRun:
         # Some models begin the ids anew in each turn. And after `again` or a retry from a step, an answer to
         # an earlier call with this id may still come.
         suffixes = dict.fromkeys(self._steps, f" in turn {number}")
-        if self._job_run.record.generation or name in self._job_run.calls.steps.dropped_by:
+        if self._job_run.claim.record.generation or name in self._job_run.calls.steps.dropped_by:
             suffixes = {(it.tool, it.id): f" ({idempotency_key()[:8]})" for it in turn.calls}
         calls = (replace(it, step=self._name(it) + suffixes.get((it.tool, it.id), "")) for it in turn.calls)
         return replace(turn, calls=tuple(calls))
@@ -217,7 +217,9 @@ class AgentRun:
         async def run() -> ToolResult:
             # A deploy may have removed an approval that was asked for already.
             wait, job_run = APPROVAL + name, self._job_run
-            if not self._uses[wait] and await job_run.stored(job_run.keys.named(StepRow.WAIT, wait)):
+            if not self._uses[wait] and await job_run.claim.stored(
+                job_run.claim.keys.named(StepRow.WAIT, wait)
+            ):
                 error = FailedPreconditionError(
                     f"a person was asked about {name!r}, and may have said no, but this code does not ask."
                     f" Let it ask again. To run the call without that, retry the job with from_step={wait!r}"

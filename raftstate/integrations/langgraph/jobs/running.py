@@ -211,7 +211,7 @@ class Turn:
         self._job, self._name, self._context, self._saver = job, name, context, graph.checkpointer
         self._names = dict(graph.config.get("configurable", {}), checkpoint_ns="")
         if not isinstance(self._saver, BaseCheckpointSaver):
-            store: Any = OutageProofStore(job.store, job._job._run._leave_if_stopped)
+            store: Any = OutageProofStore(job.store, job._job._run.claim.leave_if_stopped)
             is_private = self._names.get("thread_id") is None
             self._saver = AsyncRaftSaver(job.store)
             self._saver._threads = Threads(store, keep_ms_of(keep) if is_private else None)

@@ -4,9 +4,11 @@ A wait that can't end yet suspends the function, and the worker *parks* the job:
 without a thread or a lease. Later the function runs again from its start, and each named call returns its
 stored result. That is a *replay*.
 
+`worker.job_try.run_try` tells a try from top to bottom. Within it:
+
 - `calls` has the methods that the function calls. `steps`, `waits` and `children` do their work.
 - `outcomes` has the path that all calls share: return the stored result or error, or else begin.
-- `journal` stores new outcomes, and delivers them in the same `order` in every run.
-- `raised` decides which errors a failed try forgets, and `failing` ends that try.
-- `state` has the rest of a run and defines its terms. `claim` has its reads and writes.
+- `journal` delivers outcomes in the same `order` in every run. Its `writer` stores new ones.
+- `errors` stores errors, `raised` decides which ones a failed try forgets, and `failing` ends that try.
+- `state` has the run and defines its terms. `claim` has its reads and writes, and `ending` its end.
 """

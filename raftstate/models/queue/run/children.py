@@ -22,9 +22,10 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
 from raftstate.models.codec.note_bytes import attach
-from raftstate.models.queue.run.open_call import Call
-from raftstate.models.queue.run.outcomes import JobRun
+from raftstate.models.queue.run import outcomes
+from raftstate.models.queue.run.journal.open_call import Call
 from raftstate.models.queue.run.raised import Raised
+from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.run.waits import PollResult, Waiting
 from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.failures import exception_of
@@ -63,7 +64,9 @@ class _Adding:
     async def read(self) -> None:
         """Find the children that are there already."""
         for child in self.missing:
-            if (row := await self._run.stored(self._run.keys.named(StepRow.CHILD, child.name))) is not None:
+            if (
+                row := await self._run.claim.stored(self._run.claim.keys.named(StepRow.CHILD, child.name))
+            ) is not None:
                 link = link_in(row)
                 self.started[child.name] = child._replace(
                     queue=link.queue, record=replace(child.record, id=link.id)
@@ -93,29 +96,29 @@ async def start(run: JobRun, child: Child) -> Child:
             await _refuse_stored_step(run, child.name)
         return adding.started.get(child.name)
 
-    call, _ = await run.begin_call(child.name, "child", find)
+    call, _ = await outcomes.begin_call(run, child.name, "child", find)
     with call:
         while adding.missing:
-            await run.check_cancel(call)
+            await outcomes.check_cancel(run, call)
             await adding.add_some(call)
         if not call.is_over:
-            await run.end_call(call, Change())
+            await outcomes.end_call(run, call, Change())
     return adding.started[child.name]
 
 
 async def _refuse_stored_step(run: JobRun, name: str) -> None:
     """Raise FailedPreconditionError if a step has stored a result under this name."""
-    if await run.stored(run.keys.named(StepRow.RESULT, name)) is not None:
+    if await run.claim.stored(run.claim.keys.named(StepRow.RESULT, name)) is not None:
         raise FailedPreconditionError(
-            f"{run.what} has done {name!r:.80} as a step, and a child would do that work again. Only `call`"
-            " can take over a step's result; to repeat the work, give the child another name"
+            f"{run.claim.what} has done {name!r:.80} as a step, and a child would do that work again. Only"
+            " `call` can take over a step's result; to repeat the work, give the child another name"
         )
 
 
 def _as_child(run: JobRun, child: Child) -> JobRecord:
     """Return a child's record, linked to this run's job as its parent."""
-    job = run.record
-    parent = Parent(run.queue_name, job.id, job.generation, child.name)
+    job = run.claim.record
+    parent = Parent(run.claim.queue_name, job.id, job.generation, child.name)
     # A child inherits its parent's owner. `forget` only deletes an encryption key, so it could not notify a
     # parent with a different owner.
     owned = replace(child.record, owner=job.owner, owner_hash=job.owner_hash, owner_key_id=job.owner_key_id)
@@ -137,7 +140,7 @@ def _take_batch(missing: deque[Child]) -> list[Child]:
 
 async def _add(run: JobRun, name: str, batch: list[Child]) -> list[Child]:
     """Add children in one commit, and return them. Return nothing if that was refused."""
-    rows, added = run.rows.of_queue(batch[0].queue), []
+    rows, added = run.claim.rows.of_queue(batch[0].queue), []
     await run.end_replay(name)
     if not run.calls.steps.is_in_step():
         await run.require_function()
@@ -145,16 +148,19 @@ async def _add(run: JobRun, name: str, batch: list[Child]) -> list[Child]:
     await _refuse_held_group(run, rows, batch[0].record)
     with telemetry.trace_add(batch[0].queue, batch[0].record.id):
         for each in batch:
-            child = adding.with_trace(await adding.restrict(rows, each.record, None), run.record.trace)
-            key, link = run.keys.named(StepRow.CHILD, each.name), JobLink(each.queue, child.id, each.name)
+            child = adding.with_trace(await adding.restrict(rows, each.record, None), run.claim.record.trace)
+            key, link = (
+                run.claim.keys.named(StepRow.CHILD, each.name),
+                JobLink(each.queue, child.id, each.name),
+            )
             puts = (
                 Put(key, msgspec.msgpack.encode(link)),
-                run.entry(TimelineRow("child", each.name, child=link)),
+                run.claim.entry(TimelineRow("child", each.name, child=link)),
             )
             change += await rows.prepare(None, child) + rows.put_data(child, each.data)
             change += Change((unmoved(key, None),), puts)
             added.append(each._replace(record=child))
-        if await run.commit(change + rows.same_limits):
+        if await run.claim.commit(change + rows.same_limits):
             return added
     await rows.read_limits()
     return []
@@ -162,8 +168,8 @@ async def _add(run: JobRun, name: str, batch: list[Child]) -> list[Child]:
 
 async def _refuse_held_group(run: JobRun, rows: JobRows, child: JobRecord) -> None:
     """Raise InvalidArgumentError if an unfinished ancestor holds the child's group, which would deadlock."""
-    ancestor: JobRecord | None = run.record
-    queue = run.rows.name
+    ancestor: JobRecord | None = run.claim.record
+    queue = run.claim.rows.name
     while child.group is not None and ancestor is not None:
         if (queue, ancestor.group) == (rows.name, child.group) and ancestor.is_under_way:
             raise InvalidArgumentError(
@@ -206,12 +212,12 @@ class Joining(Waiting):
         """Return the index and the encoded result of all children, or of the first."""
         if self.value is None:
             raise self.timed_out(
-                f"the children of {self._run.what} have not ended in time for {self._new.name!r:.80}"
+                f"the children of {self._run.claim.what} have not ended in time for {self._new.name!r:.80}"
             )
         wanted = self._wanted(self.value)
         start = self.children.index(wanted[0]) if wanted and wanted[0] in self.children else 0
-        outcomes = (self._outcomes[name][1] for name in wanted)
-        return list(enumerate((attach(each.result, each.notes) for each in outcomes), start))
+        ended = (self._outcomes[name][1] for name in wanted)
+        return list(enumerate((attach(each.result, each.notes) for each in ended), start))
 
     def _wanted(self, value: bytes) -> tuple[str, ...]:
         """Return the names of the children whose results the join returns.
@@ -227,7 +233,7 @@ class Joining(Waiting):
         if adding.missing and self.children != (self._new.name,):
             await _refuse_stored_step(run, self._new.name)
         for child in adding.missing:  # a deploy may have turned a step into this child
-            if (result := await run.stored_result(child.name)) is not None:
+            if (result := await run.claim.stored_result(child.name)) is not None:
                 self._outcomes[child.name] = (0, b""), ChildOutcome("done", result)
         adding.missing = deque(each for each in adding.missing if each.name not in self._outcomes)
         if ended is None and self._outcomes and len(self._outcomes) == len(self.children):
@@ -238,8 +244,8 @@ class Joining(Waiting):
         await self._read_outcomes(wanted)
         if any(name not in self._outcomes for name in wanted):
             # A child was retried, so the wait begins again.
-            await run.write(Put(self._key, msgspec.msgpack.encode(self._new)))
-            self._row = await run.rows.store.get(self._key)
+            await run.claim.write(Put(self._key, msgspec.msgpack.encode(self._new)))
+            self._row = await run.claim.rows.store.get(self._key)
             return None
         return None if self._failed(wanted) else ended
 
@@ -253,13 +259,15 @@ class Joining(Waiting):
         """Add the outcomes of those children that have ended."""
         run = self._run
         keys = {
-            run.keys.named(StepRow.CHILD_OUTCOME, name): name for name in names if name not in self._outcomes
+            run.claim.keys.named(StepRow.CHILD_OUTCOME, name): name
+            for name in names
+            if name not in self._outcomes
         }
-        ahead, store = await run.read_ahead(), run.rows.store
+        ahead, store = await run.claim.read_ahead(), run.claim.rows.store
         rows: list[Row | None] = [ahead[key] for key in keys if key in ahead]
         missing = [key for key in keys if key not in ahead]
         if len(missing) > _READ_ALONE_MAX:
-            rows += [row async for row in scan(store, *below(run.keys.of_run(StepRow.CHILD_OUTCOME)))]
+            rows += [row async for row in scan(store, *below(run.claim.keys.of_run(StepRow.CHILD_OUTCOME)))]
         elif missing:
             rows += await asyncio.gather(*map(store.get, missing))
         found = (row for row in rows if row is not None and row.key in keys)
@@ -271,25 +279,27 @@ class Joining(Waiting):
         Parking on one child means that the ends of the others neither wake the job nor contend for a counter.
         The last child usually ends last. If not, a random one halves the rest on average.
         """
-        run, adding, outcomes = self._run, self._adding, self._outcomes
+        run, adding, known = self._run, self._adding, self._outcomes
         is_due = partial(run.calls.cancels.is_due, self.call, self._row)
         while adding.missing and not await is_due():
             await adding.add_some(self.call)
-        key, unstarted = run.keys.of_run(StepRow.CHILD_ENDED), {each.name for each in adding.missing}
-        same = Change((unmoved(key, await run.rows.store.get(key)),)) if self._first else None
+        key, unstarted = run.claim.keys.of_run(StepRow.CHILD_ENDED), {each.name for each in adding.missing}
+        same = Change((unmoved(key, await run.claim.rows.store.get(key)),)) if self._first else None
         names = [name for name in self.children if name not in unstarted]
         await self._read_outcomes(names)
         self._is_cancel_due = await is_due()
-        pending = [name for name in names if name not in outcomes]
+        pending = [name for name in names if name not in known]
         if same is not None:
-            ended = sorted(outcomes, key=lambda name: outcomes[name][0])
-            not_cancelled = [name for name in ended if outcomes[name][1].status != "cancelled"]
+            ended = sorted(known, key=lambda name: known[name][0])
+            not_cancelled = [name for name in ended if known[name][1].status != "cancelled"]
             ended = not_cancelled if self._is_cancel_due and (pending or not_cancelled) else ended
             return PollResult(codec.encode(ended[0])) if ended else PollResult(None, same)
         if not pending:
             return PollResult(codec.encode(None))
         child = pending[-1] if self._row is None else random.choice(pending)
-        return PollResult(None, Change((unmoved(run.keys.named(StepRow.CHILD_OUTCOME, child), None),)), child)
+        return PollResult(
+            None, Change((unmoved(run.claim.keys.named(StepRow.CHILD_OUTCOME, child), None),)), child
+        )
 
     async def _end(self, ended: WaitRecord, change: Change) -> bool:
         """See `Waiting._end`. If a wanted child has failed, store that as the call's error, and raise it."""
@@ -299,16 +309,16 @@ class Joining(Waiting):
             return await super()._end(ended, change)
         statuses = [self._outcomes[name][1].status if name in self._outcomes else None for name in failed]
         if self._is_cancel_due and (None in statuses or "cancelled" in statuses):
-            await run.raise_cancel(self.call)
+            await outcomes.raise_cancel(run, self.call)
             return False
         if None in statuses:  # another call has got the cancel, so the rest of the children begin
             return False
-        what, outcome = f"child {failed[0]!r:.80} of {run.what}", self._outcomes[failed[0]][1]
+        what, outcome = f"child {failed[0]!r:.80} of {run.claim.what}", self._outcomes[failed[0]][1]
         error: Exception = JobFailedError(f"{what} was {outcome.status}")
         if outcome.status == "dead" and outcome.failure is not None:
             error = exception_of(outcome.failure, what)
-        if not await run.fail_call(
-            self.call, Raised(self.call, error, children=self.children), change, *failed
+        if not await outcomes.fail_call(
+            run, self.call, Raised(self.call, error, children=self.children), change, *failed
         ):
             return False
         self._report(ended)
@@ -317,10 +327,10 @@ class Joining(Waiting):
 
 def name_of(run: JobRun, child: JobRecord) -> str:
     """Return the name under which this run has started a child. Raises InvalidArgumentError."""
-    job, parent = run.record, child.parent
-    if parent is None or parent != Parent(str(run.rows.name), job.id, job.generation, parent.name):
+    job, parent = run.claim.record, child.parent
+    if parent is None or parent != Parent(str(run.claim.rows.name), job.id, job.generation, parent.name):
         raise InvalidArgumentError(
-            f"job {child.id!r:.80} is no child of {run.what}; join what `start` has returned",
+            f"job {child.id!r:.80} is no child of {run.claim.what}; join what `start` has returned",
             field="children",
         )
     return parent.name

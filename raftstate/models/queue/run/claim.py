@@ -38,6 +38,7 @@ from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import JobKeys, StepRow
 from raftstate.models.queue.timeline.events import TimelineRow
+from raftstate.models.queue.timeline.notes import CallOrder
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Delete, Put
 
@@ -90,7 +91,7 @@ class JobClaim:
     @cached_property
     def rows(self) -> JobRows:
         """The queue's rows. Requests are retried during an outage, until the run is stopped."""
-        return self._plain_rows.on(OutageProofStore(self._plain_rows.store, self._leave_if_stopped))
+        return self._plain_rows.on(OutageProofStore(self._plain_rows.store, self.leave_if_stopped))
 
     @cached_property
     def _lasting_rows(self) -> JobRows:
@@ -101,6 +102,11 @@ class JobClaim:
     def keys(self) -> JobKeys:
         """The keys of the job's rows."""
         return self._plain_rows.keys_of(self.record)
+
+    @cached_property
+    def call_order(self) -> CallOrder:
+        """When this run's calls began and ended. Each entry of the timeline carries notes of that."""
+        return CallOrder(self.numbers)
 
     @cached_property
     def _stored(self) -> StoredRows:
@@ -133,7 +139,8 @@ class JobClaim:
             log.warning("%s waits for the store: %s", self.what, error)
         self._has_met_outage = True
 
-    def _leave_if_stopped(self, error: RaftstateError) -> None:
+    def leave_if_stopped(self, error: RaftstateError) -> None:
+        """Call this after each error of an outage. It raises once the run is stopped."""
         self._note_outage(error)
         self.require_claim()
 
@@ -205,7 +212,7 @@ class JobClaim:
                 return
 
     async def _hashes_of(self, labels: Labels) -> list[bytes]:
-        return await through_outages(partial(self.label_hashes, labels), self._leave_if_stopped)
+        return await through_outages(partial(self.label_hashes, labels), self.leave_if_stopped)
 
     async def write_lasting(self, *puts: Put | Delete, hoping: tuple[Compare, ...] = ()) -> bool:
         """Store rows such as a step's result, however long an outage lasts. Return whether `hoping` held.
@@ -245,6 +252,7 @@ class JobClaim:
 
     def entry(self, entry: TimelineRow) -> Put:
         """Return the put that adds an entry to the timeline."""
+        entry = self.call_order.with_notes(entry)
         key = self.keys.of_run("timeline", now_ms(), self.token, next(self.numbers))
         return Put(key, msgspec.msgpack.encode(entry))
 

@@ -21,38 +21,38 @@ _ID_CHECKS = 4
 """How often the message ids are read within the time that they are kept. Each round would be too often."""
 
 
-async def prune(run: JobClaim) -> None:
+async def prune(claim: JobClaim) -> None:
     """Delete the earlier rounds and the message ids that the job's rules don't keep."""
-    job, rules = run.record, run.rules
+    job, rules = claim.record, claim.rules
     first_kept = job.generation - (rules.keep_rounds or 0)
     if first_kept > 0:
         # The newest of the old rounds says where its events and lines end, so its rows go last.
-        end = None if rules.keep_rounds is None else await end_of_round(run.rows, job, first_kept - 1)
+        end = None if rules.keep_rounds is None else await end_of_round(claim.rows, job, first_kept - 1)
         if end is not None:
-            await _delete_events(run, end.events)
-            await _delete_lines(run, end.lines)
-        for span in run.rows.keys_of(replace(job, generation=first_kept)).earlier:
-            await _delete(run, *span)
+            await _delete_events(claim, end.events)
+            await _delete_lines(claim, end.lines)
+        for span in claim.rows.keys_of(replace(job, generation=first_kept)).earlier:
+            await _delete(claim, *span)
     if rules.keep_ids_s is not None:
-        await _delete_message_ids(run, int(rules.keep_ids_s * 1_000))
+        await _delete_message_ids(claim, int(rules.keep_ids_s * 1_000))
 
 
-async def _delete(run: JobClaim, start: bytes, end: bytes) -> None:
-    while rows := (await read_keys(run.rows.store, start, end, DELETED_KEYS_MAX)).kvs:
-        await run.write(Delete(start, range_end=rows[-1].key + b"\x00"))
+async def _delete(claim: JobClaim, start: bytes, end: bytes) -> None:
+    while rows := (await read_keys(claim.rows.store, start, end, DELETED_KEYS_MAX)).kvs:
+        await claim.write(Delete(start, range_end=rows[-1].key + b"\x00"))
 
 
-async def _delete_events(run: JobClaim, last: int) -> None:
+async def _delete_events(claim: JobClaim, last: int) -> None:
     """Delete the events up to a number. The newest of the stream stays, because writers compare it."""
-    rows, id = run.rows, run.record.id
+    rows, id = claim.rows, claim.record.id
     end = min(last + 1, await rows.stream_length(id)) if last else 0
     if end > 1:
-        await _delete(run, rows.key_in(id, "stream", 1), rows.key_in(id, "stream", end))
+        await _delete(claim, rows.key_in(id, "stream", 1), rows.key_in(id, "stream", end))
 
 
-async def _delete_lines(run: JobClaim, count: int) -> None:
+async def _delete_lines(claim: JobClaim, count: int) -> None:
     """Delete the first lines that the job has written. An import gives them new keys, so they are counted."""
-    rows, id = run.rows, run.record.id
+    rows, id = claim.rows, claim.record.id
     start, end = below(rows.key_in(id, "log"))
     trimmed = await trimmed_lines(rows, id) if count else 0
     while trimmed < count:
@@ -61,21 +61,21 @@ async def _delete_lines(run: JobClaim, count: int) -> None:
             return
         trimmed += len(lines)
         delete = Delete(start, range_end=lines[-1].key + b"\x00")
-        await run.write(delete, Put(rows.key_in(id, "log trimmed"), encode_row(trimmed)))
+        await claim.write(delete, Put(rows.key_in(id, "log trimmed"), encode_row(trimmed)))
 
 
-async def _delete_message_ids(run: JobClaim, keep_ms: int) -> None:
-    store, now = run.rows.store, now_ms()
-    checked = await store.get(run.keys.message_ids_checked)
+async def _delete_message_ids(claim: JobClaim, keep_ms: int) -> None:
+    store, now = claim.rows.store, now_ms()
+    checked = await store.get(claim.keys.message_ids_checked)
     if checked is not None and 0 <= now - decode_row(checked.value, int, "a time") < keep_ms // _ID_CHECKS:
         return
     operations: list[Put | Delete] = []
-    async for row in scan(store, *below(run.keys.message_ids)):
+    async for row in scan(store, *below(claim.keys.message_ids)):
         sent = sent_in(row)
         if not sent.sent_ms:  # an earlier release has sent it, so its age counts from now
             operations.append(Put(row.key, encode_row(replace(sent, sent_ms=now))))
         elif sent.sent_ms + keep_ms <= now:
             operations.append(Delete(row.key))
-    operations.append(Put(run.keys.message_ids_checked, encode_row(now)))
+    operations.append(Put(claim.keys.message_ids_checked, encode_row(now)))
     for batch in batches(operations, PAGE_ROWS, 1, lambda _: 0):
-        await run.commit(Change((), tuple(batch)))
+        await claim.commit(Change((), tuple(batch)))

@@ -21,7 +21,7 @@ class StrictOrder:
     Args:
         history: the job's calls.
         asked: the names of the run's calls so far.
-        is_optional: see `Journal.is_optional`.
+        is_optional: returns whether a call may have depended on an outcome that is gone.
         what: the job's name in messages.
     """
 

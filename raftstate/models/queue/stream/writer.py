@@ -23,7 +23,7 @@ from raftstate.models.base.change import Change
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.codec.codec import decode_row
-from raftstate.models.queue.run.outcomes import JobRun
+from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stream.rows import Stream, stream_of
 from raftstate.protocol.operations import Put
@@ -63,12 +63,14 @@ class StreamWriter:
     async def emit(self, kind: str, data: bytes, *extra_puts: Put) -> bool:
         """Add an event, unless an earlier run has. Return whether it was added."""
         run = self._run
-        with run.calling(), run.journal.busy(is_report=True):
+        with run.calling(), run.journal.pacer.busy(is_report=True):
             if not run.calls.steps.is_in_step():  # a step is not replayed
                 marker = Marker(kind, blake2b(data, digest_size=16).digest())
                 if await self._take_marker(marker):
                     return False
-                key = run.keys.of_run(StepRow.EMITTED, now_ms(), run.token, next(run.numbers))
+                key = run.claim.keys.of_run(
+                    StepRow.EMITTED, now_ms(), run.claim.token, next(run.claim.numbers)
+                )
                 extra_puts += (Put(key, msgspec.msgpack.encode(marker)),)
             await self.write(kind, data, None, *extra_puts)
             return True
@@ -77,7 +79,7 @@ class StreamWriter:
         run, kind = self._run, marker.kind
         async with self._loading:
             if self._markers is None:
-                rows = scan(run.rows.store, *below(run.keys.of_run(StepRow.EMITTED)))
+                rows = scan(run.claim.rows.store, *below(run.claim.keys.of_run(StepRow.EMITTED)))
                 found = [decode_row(row.value, Marker, "the marker of an event") async for row in rows]
                 self._markers, self._kinds = Counter(found), Counter(each.kind for each in found)
         # Data such as a timestamp may differ between runs. A replay has no new events, so match by kind.
@@ -90,17 +92,21 @@ class StreamWriter:
     async def write(self, kind: str, data: bytes, step: str | None = None, *extra_puts: Put) -> None:
         """Add an event. `step`: the call that it belongs to. `extra_puts`: rows for the same commit."""
         run = self._run
-        writer = run.token, next(run.numbers), run.record.started_ms  # another store repeats the tokens
+        writer = (
+            run.claim.token,
+            next(run.claim.numbers),
+            run.claim.record.started_ms,
+        )  # another store repeats the tokens
         while True:
             stream, end = self._stream or await self._find_stream()
             event = stream.event(kind, data, step, writer)
             async with end.lock:
                 length = end.length
-                if await run.commit(stream.append(length, event) + Change((), extra_puts)):
+                if await run.claim.commit(stream.append(length, event) + Change((), extra_puts)):
                     end.length += 1
                     return
-                row = await run.rows.store.get(stream.key_of(length + 1))
-                end.length = await stream.length(run.rows)
+                row = await run.claim.rows.store.get(stream.key_of(length + 1))
+                end.length = await stream.length(run.claim.rows)
                 if row is not None:  # an export may have read the length before the last events
                     end.length = max(end.length, length + 1)
             if row is not None and row.value == event:  # only the answer was lost
@@ -109,7 +115,7 @@ class StreamWriter:
                 self._stream = None
 
     async def _find_stream(self) -> tuple[Stream, _End]:
-        stream = await stream_of(self._run.rows, self._run.record)
-        key = asyncio.get_running_loop(), self._run.rows.store.outside, stream.key
+        stream = await stream_of(self._run.claim.rows, self._run.claim.record)
+        key = asyncio.get_running_loop(), self._run.claim.rows.store.outside, stream.key
         self._stream = stream, _ends.setdefault(key, _End())
         return self._stream

@@ -73,7 +73,7 @@ class TypedRun:
         self.failure: Escaping | None = None
         """The error with which the try must end, even if the function catches it."""
         self._run = job._run
-        self._run.is_typed = True
+        self._run.claim.is_typed = True
 
     @cached_property
     def writer(self) -> StreamWriter:
@@ -90,9 +90,13 @@ class TypedRun:
         if not shape.is_unchecked(raw):
             return shape.decode(raw, what)
         run = self._run
-        key = run.keys.named(StepRow.VALIDATED, name) if name else run.keys.of_run(StepRow.VALIDATED)
+        key = (
+            run.claim.keys.named(StepRow.VALIDATED, name)
+            if name
+            else run.claim.keys.of_run(StepRow.VALIDATED)
+        )
         checksum = blake2b(raw, digest_size=8).digest()
-        row = await run.stored(key)
+        row = await run.claim.stored(key)
         if row:
             stored_checksum, validated = codec.decode_row(row.value, tuple[bytes, bytes], what)
             if stored_checksum == checksum:
@@ -100,7 +104,9 @@ class TypedRun:
         value = shape.decode(raw, what)
         with suppress(InvalidArgumentError):  # the value can't be stored, so each run validates it anew
             put = Put(key, codec.encode_row((checksum, shape.encode(value, "data"))))
-            RunningSteps.in_background(run.write_lasting(put))  # a wait here would reorder the job's tasks
+            RunningSteps.in_background(
+                run.claim.write_lasting(put)
+            )  # a wait here would reorder the job's tasks
         return value
 
     def fail(self, error: Exception) -> Escaping:
@@ -143,7 +149,7 @@ class TypedRun:
         """Return whether an error comes from a wrong call or result, and not from a failed step or child."""
         if method is None:
             return error.field == "strict"  # a renamed call; see `run/strict.py`
-        if not self._run.has_raised(error):  # the call itself was refused
+        if not self._run.calls.errors.has_raised(error):  # the call itself was refused
             return True
         # Only these two run a function here, whose result may be one that can't be stored.
         return method in ("step", "stream") and is_final(error)

@@ -1,62 +1,93 @@
-"""One try of a job in its worker, from the call of its function to the end of its last step."""
+"""One try of a job in its worker, from the call of its function to the record of its end."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from functools import partial
+from typing import Protocol, TypeVar
 
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.records import id_component
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
-from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.worker.pools.pool import OnLateResult, Pool, TryEnd
+from raftstate.models.queue.run import ending
+from raftstate.models.queue.stored.wait_record import Ending
+from raftstate.models.queue.worker import outcomes
+from raftstate.models.queue.worker.places import Places, RunningJob
+from raftstate.models.queue.worker.recorder import Recorder
+
+T = TypeVar("T")
 
 
-class RunningJob:
-    """A job that runs here, in `task`."""
+class Retrying(Protocol):
+    """Does some work, and repeats it during an outage of the store."""
 
-    task: asyncio.Task[None]
+    async def __call__(self, work: Callable[[], Awaitable[T]], /) -> T:
+        """Return its result."""
 
-    def __init__(self, job: AsyncJob) -> None:
-        self.job = job
-        self.may_interrupt = True
-        """False once it was interrupted, or its function and its steps have ended."""
 
-    def stop(self) -> None:
-        """Interrupt the function, unless it has ended."""
-        self.job.is_stopped = True
-        if self.may_interrupt:
-            self.may_interrupt = False
-            self.task.cancel()
+async def run_try(
+    running: RunningJob, places: Places, recorder: Recorder, retrying: Retrying, has_more: Callable[[], bool]
+) -> None:
+    """Run a job that this worker has claimed, and record how the try ends.
 
-    async def run(self, pool: Pool, timeout_s: float | None, record_late: OnLateResult) -> TryEnd | None:
-        """Call the function, and let its steps finish. Return how the try has ended; None: it was stopped."""
-        await pool.ready()
-        limit, run, outcome = asyncio.timeout(timeout_s), self.job._run, None
+    Args:
+        running: the job.
+        places: the capacity of the pool that calls its function.
+        recorder: writes the job's next state.
+        retrying: repeats a write during an outage. No other worker takes over the job of a live one.
+        has_more: returns whether further jobs wait.
+    """
+    job, pool = running.job, places.pool
+    run, record, rules, data = job._run, job._record, job._rules, job._data
+    await pool.ready()
+    limit, outcome = asyncio.timeout(rules.timeout_s), None
 
-        async def late(result: bytes) -> None:
-            if not limit.expired() and not run.knows_of_stop and run.outcome(result) is result:
-                await record_late(result)
+    async def record_late(result: bytes) -> None:  # a thread can't be stopped, so it may still return
+        if not limit.expired() and not run.claim.knows_of_stop and ending.outcome_of(run, result) is result:
+            await retrying(partial(recorder.record_late, record, result, data))
 
-        try:
-            with suppress(TimeoutError):
-                async with limit:
-                    outcome = await pool.call(self.job, late, has_ended=False)
-                    if run.is_stopped or (limit.expired() and isinstance(outcome, Failure)):
-                        outcome = None  # it may have left its work half done
-                    elif not limit.expired():
-                        await run.finish()
-        except asyncio.CancelledError:
-            if self.may_interrupt:  # `stop` has not sent this, so its worker has ended
-                raise
-        was_stopped, run.is_stopped, self.may_interrupt = run.is_stopped, True, False
-        outcome = run.early_outcome if outcome is None else outcome
-        if outcome is None and not was_stopped:
-            outcome = Failure(f"it took longer than {timeout_s} s")
-        await run.close()
-        return await run.conclude(outcome)
+    # 1. Call the function, and let its steps finish. The timeout and `stop` interrupt both.
+    try:
+        with suppress(TimeoutError):
+            async with limit:
+                outcome = await pool.call(job, record_late, has_ended=False)
+                if run.claim.is_stopped or (limit.expired() and isinstance(outcome, Failure)):
+                    outcome = None  # it may have left its work half done
+                elif not limit.expired():
+                    await ending.finish(run)
+    except asyncio.CancelledError:
+        if running.may_interrupt:  # `stop` has not sent this, so its worker has ended
+            raise
+    was_stopped, running.may_interrupt = run.claim.is_stopped, False
+    outcome = run.early_outcome if outcome is None else outcome
+    if outcome is None and not was_stopped:
+        outcome = Failure(f"it took longer than {rules.timeout_s} s")
+
+    # 2. End the function's other tasks. After a failure, forget the errors whose calls may run again.
+    await ending.close(run)
+    outcome = await ending.conclude(run, outcome)
+    if outcome is None:
+        return  # it was cancelled or taken from this worker, or the worker puts it back
+
+    # 3. The function has waited, called `again`, given the job back, or handled a tidy cancel.
+    if isinstance(outcome, Ending):
+        await retrying(partial(recorder.record_ending, record, outcome, data))
+        return
+
+    # 4. Otherwise the job is done, will be tried again, or is dead.
+    if isinstance(outcome, Failure):
+        record = await retrying(partial(recorder.as_counted, record))
+    after = outcomes.after_try(rules, record, outcome)
+    outcomes.log_failure(rules, after)
+    if after.status == "done" and not (outcomes.holds_others_back(record) or pool.has_on_end):
+        # This end can't change which job is next, so the next claim need not wait for it.
+        places.only_to_record.add(running)
+        places.wake()
+    may_wait = running in places.only_to_record and has_more()
+    await retrying(partial(recorder.record, record, after, data, may_wait))
 
 
 async def until_ended(tries: Iterable[RunningJob], timeout_s: float | None) -> None:

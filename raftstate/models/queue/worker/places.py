@@ -7,8 +7,26 @@ from __future__ import annotations
 
 import asyncio
 
-from raftstate.models.queue.worker.job_try import RunningJob
+from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.worker.pools.pool import Pool
+
+
+class RunningJob:
+    """A job that runs here, in `task`."""
+
+    task: asyncio.Task[None]
+
+    def __init__(self, job: AsyncJob) -> None:
+        self.job = job
+        self.may_interrupt = True
+        """False once it was interrupted, or its function and its steps have ended."""
+
+    def stop(self) -> None:
+        """Interrupt the function, unless it has ended."""
+        self.job.is_stopped = True
+        if self.may_interrupt:
+            self.may_interrupt = False
+            self.task.cancel()
 
 
 class Places:

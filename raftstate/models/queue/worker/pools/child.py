@@ -32,6 +32,7 @@ from raftstate.models.base.failures import Failure, failure_of
 from raftstate.models.base.middleware import MiddlewareStore
 from raftstate.models.base.store import Timeout
 from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.run import ending
 from raftstate.models.queue.stored.failures import encode_error, encode_result
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.sync import Job
@@ -237,7 +238,7 @@ def _run_order(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runn
     acting_for.set(order.record.sealed_for)
     is_async = inspect.iscoroutinefunction(calls.on_end) if order.has_ended else calls.is_async(job.queue)
     run = job._run
-    run.label_hashes = partial(store._ask, "label_hashes")
+    run.claim.label_hashes = partial(store._ask, "label_hashes")
     run.thread, run.may_be_killed = None if is_async else threading.current_thread(), True
     try:
         job_argument = job if is_async else Job._for_worker(job, _run_on_job_loop)
@@ -247,9 +248,9 @@ def _run_order(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runn
                 result = _run_if_coroutine(runner, _as_task_of(job, result))
             outcome = encode_result(result)
     except BaseException as error:  # noqa: BLE001 - it is recorded
-        outcome = encode_error(run.left_with(error))
+        outcome = encode_error(ending.left_with(run, error))
     if run.has_calls and run.calls.steps.attempts:
-        parent.send(Early(run.outcome(outcome)))
+        parent.send(Early(ending.outcome_of(run, outcome)))
     last: TryEnd | Last = outcome
     if is_async or run.has_calls:
         last = (runner.run if is_async else _run_on_job_loop)(_finish(job, outcome))
@@ -262,10 +263,10 @@ def _run_order(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runn
 async def _finish(job: AsyncJob, result: bytes | Failure) -> TryEnd | Last:
     """End a run whose function has ended, and return its outcome."""
     run = job._run
-    await run.finish()
+    await ending.finish(run)
     has_step = run.has_calls and run.calls.steps.has_any
-    await run.close()
-    outcome = await run.conclude(result)
+    await ending.close(run)
+    outcome = await ending.conclude(run, result)
     assert outcome is not None
     return Last(outcome) if has_step else outcome
 

@@ -19,6 +19,7 @@ from raftstate.models.base import telemetry
 from raftstate.models.base.failures import Failure
 from raftstate.models.queue.definition import Definition
 from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.run import ending
 from raftstate.models.queue.stored.failures import encode_error, encode_result
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_record import Ending
@@ -112,7 +113,7 @@ class Pool(ABC):
 
     @abstractmethod
     async def call(self, job: AsyncJob, late: OnLateResult | None, has_ended: bool) -> TryEnd:
-        """Return the encoded result of `Calls.for_job`, or why there is none. See `JobRun.outcome`."""
+        """Return the encoded result of `Calls.for_job`, or why there is none. See `ending.outcome_of`."""
 
     @abstractmethod
     async def _stop(self) -> None: ...
@@ -204,7 +205,7 @@ class TaskPool(Pool):
             is_cancelled = isinstance(error, asyncio.CancelledError) and task and task.cancelling()
             if is_cancelled or (isinstance(error, SystemExit) and _is_from_signal(error)):
                 raise
-            return encode_error(job._run.left_with(error))
+            return encode_error(ending.left_with(job._run, error))
 
 
 async def _await_if_needed(result: object) -> object:

@@ -206,7 +206,7 @@ class _Child:
         if request.method == "has_stopped":
             return (worker := self.job._run.worker) is not None and await worker.has_stopped()
         if request.method == "label_hashes":
-            return await self.job._run.label_hashes(*request.args)
+            return await self.job._run.claim.label_hashes(*request.args)
         store = self.job._rows.store
         if request.method == "send":
             return await self._commit(store, *request.args)
@@ -352,7 +352,7 @@ class ProcessPool(Pool):
             outcome = await child.outcome
         except asyncio.CancelledError:
             child.kill()
-            await job._run.send_again(list(child.unconfirmed.values()))
+            await job._run.claim.send_again(list(child.unconfirmed.values()))
             raise
         self._release(child)
         return outcome

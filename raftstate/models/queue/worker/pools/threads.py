@@ -16,6 +16,7 @@ from queue import SimpleQueue
 
 from raftstate.models.base.failures import Failure
 from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.run import ending
 from raftstate.models.queue.stored.failures import encode_error, encode_result
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.worker.pools.forks import ForksEnd
@@ -138,7 +139,7 @@ class ThreadPool(Pool):
             with observe_call(job, has_ended):
                 return self._calls.for_job(self._for_threads(job), has_ended)
         except Exception as error:
-            job._run.left_with(error)
+            ending.left_with(job._run, error)
             raise
 
     def _on_late_return(

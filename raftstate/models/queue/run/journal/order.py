@@ -9,11 +9,12 @@ order can replace a longer one without deleting the later pages.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import msgspec
 
-from raftstate.models.base.tuples import Element
+from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.claim import JobClaim
 from raftstate.models.queue.stored.wait_keys import StepRow
@@ -48,25 +49,25 @@ class Entry(NamedTuple):
 
 
 class Order:
-    """The entries of one scope."""
+    """The entries of one scope. `prefix`: what the keys of its pages begin with."""
 
-    def __init__(self, run: JobClaim, scope: Element) -> None:
-        self._run = run
-        self._scope = scope
-        self.entries: list[Entry] = []
+    def __init__(self, prefix: bytes = b"", entries: Iterable[Entry] = ()) -> None:
+        self._prefix = prefix
+        self.entries = list(entries)
         self.unsaved: set[int] = set()
         """The pages that differ from their rows."""
 
     def _key(self, page: int) -> bytes:
-        return self._run.keys.of_run(StepRow.ORDER, self._scope, page)
+        return self._prefix + pack((page,))
 
-    async def read(self) -> None:
-        """Read the stored entries."""
-        entries, page = list[Entry](), 0
-        while len(entries) == page * PAGE_ENTRIES and (row := await self._run.stored(self._key(page))):
-            entries += codec.decode_row(row.value, list[Entry], f"the order of {self._run.what}")
+    @classmethod
+    async def read(cls, claim: JobClaim, scope: Element) -> Order:
+        """Return the stored order of a scope."""
+        order, page = cls(claim.keys.of_run(StepRow.ORDER, scope)), 0
+        while len(order.entries) == page * PAGE_ENTRIES and (row := await claim.stored(order._key(page))):
+            order.entries += codec.decode_row(row.value, list[Entry], f"the order of {claim.what}")
             page += 1
-        self.entries = entries
+        return order
 
     def append(self, key: str | None, calls: dict[str, int], is_error: bool) -> int:
         """Add an entry, and return its index. Surplus calls go into entries without outcomes before it."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from raftstate.models.queue.run.raised import Kind, Made
 
 if TYPE_CHECKING:
-    from raftstate.models.queue.run.journal import Journal
+    from raftstate.models.queue.run.journal.delivery import Journal
 
 
 class Call(Made):
@@ -24,6 +24,8 @@ class Call(Made):
     """Whether its outcome is stored as a caught error."""
     is_counted = True
     """Whether the next call of its name gets another key."""
+    is_own = False
+    """Whether the function's own task or thread has made it."""
     is_ordered = is_over = must_be_listed = False
     """Whether the journal orders it; whether it was left; whether an entry must list it before it begins."""
     has_turn = False

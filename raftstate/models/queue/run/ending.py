@@ -1,0 +1,111 @@
+"""The end of a run, after its function has returned or raised. `worker.job_try` calls these in their order.
+
+1. `left_with` notes the function's error.
+2. `finish` lets the running steps finish.
+3. `close` cancels the function's other tasks, and stores the last results.
+4. `conclude` decides how the try has ended.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from raftstate.errors import ConflictError, JobCancelledError
+from raftstate.models.base.failures import Failure
+from raftstate.models.base.steps.kept import is_final
+from raftstate.models.queue.run.claim import Suspended
+from raftstate.models.queue.run.failing import end_failed_try
+from raftstate.models.queue.run.raised import linked_errors
+from raftstate.models.queue.run.replay import END
+from raftstate.models.queue.run.state import JobRun
+from raftstate.models.queue.stored.failures import encode_error
+from raftstate.models.queue.stored.rows import log
+from raftstate.models.queue.stored.wait_record import Ending, Parked, Requeued, Tidied
+
+
+def left_with(run: JobRun, error: BaseException) -> BaseException:
+    """Note what the function has raised, and return the exception that counts."""
+    if isinstance(run.ending, Parked) and any(error is each for each in run.calls.tasks.errors):
+        run.ending = None  # the wait belongs to a task that the function has abandoned
+    if isinstance(error, ExceptionGroup) and error.split(JobCancelledError)[1] is None:
+        _warn_of_group(run, error)
+        return left_with(run, error.exceptions[0])
+    run.error = error
+    return error
+
+
+def _warn_of_group(run: JobRun, group: Exception) -> None:
+    linked, errors = linked_errors(group), run.calls.journal.errors
+    if any(id(each.error) in linked and not errors.calls_after(each) for each in errors.raised):
+        log.warning(
+            "%s has undone nothing after its cancel. A TaskGroup has wrapped that, so `except` misses it;"
+            " write `except*`",
+            run.claim.what,
+        )
+
+
+async def finish(run: JobRun) -> None:
+    """Let the running steps finish after the function has ended."""
+    run.has_finished = True
+    if not run.has_calls:
+        return
+    calls, known = run.calls, len(run.calls.tasks.errors)
+    calls.journal.close()
+    await calls.steps.finish(
+        lambda: not run.claim.is_stopped, has_timeout=run.claim.rules.timeout_s is not None
+    )
+    if run.ending is not None:
+        return
+    if run.error is not None:
+        await calls.tasks.until_still()
+        # A non-retryable error wins even if another task failed first. Otherwise its step would rerun.
+        final = next(filter(is_final, calls.tasks.errors_after(run.error, known)), None)
+        if final is not None:
+            run.error, run.late_failure = final, encode_error(final)
+    with suppress(ConflictError, Suspended):  # the job was taken, so this try does not count
+        for each in calls.replay.last_rows():
+            await run.claim.write_report(each)
+
+
+async def close(run: JobRun) -> None:
+    """Cancel the function's other tasks, and wait until the results of its steps are stored."""
+    run.claim.is_stopped = True
+    if run.has_calls:
+        run.calls.steps.is_closed = True
+        run.calls.journal.close()
+        run.calls.slow.close()
+        await run.calls.tasks.cancel()
+        await run.calls.steps.flush()
+
+
+async def conclude(run: JobRun, result: bytes | Failure | Ending | None) -> bytes | Failure | Ending | None:
+    """Return the outcome of a run that is closed; None: it has none. A failure prepares a retry."""
+    outcome = None if result is None else outcome_of(run, result)
+    if not run.has_calls:
+        return outcome
+    calls = run.calls
+    if isinstance(outcome, bytes) and run.should_replay:
+        outcome = Requeued((END,))
+    elif isinstance(outcome, Failure) and calls.journal.is_loaded:
+        outcome = await end_failed_try(run.claim, calls.journal, calls.errors, run.error, outcome)
+    for journal in {journal for journal, _ in calls.errors.raised}:
+        journal.errors.release()
+    return outcome
+
+
+def outcome_of(run: JobRun, result: bytes | Failure | Ending) -> bytes | Failure | Ending:
+    """Return how the try has ended, given what the function has returned or raised."""
+    if run.ending is not None:
+        if isinstance(result, bytes):
+            log.warning(
+                "%s has returned after a wait had suspended it; don't catch BaseException", run.claim.what
+            )
+        return run.ending
+    ended_by_cancel = isinstance(result, Failure) and result.name == JobCancelledError.__name__
+    if run.has_calls and run.calls.cancels.is_told and (ended_by_cancel or isinstance(result, bytes)):
+        return Tidied()
+    if isinstance(result, Failure) and run.not_before_ms:
+        result = replace(result, not_before_ms=run.not_before_ms)
+    return run.late_failure or result

@@ -1,0 +1,288 @@
+"""`Journal` delivers outcomes, and lets new calls begin. The package's docstring has its rules."""
+
+from __future__ import annotations
+
+import heapq
+import math
+import sys
+from collections.abc import Callable, Collection
+from hashlib import blake2b
+
+from raftstate.models.base.change import Change
+from raftstate.models.queue.run import journal
+from raftstate.models.queue.run.cancel import CancelCheck
+from raftstate.models.queue.run.claim import JobClaim
+from raftstate.models.queue.run.journal import decisions
+from raftstate.models.queue.run.journal.open_call import Call
+from raftstate.models.queue.run.journal.order import Entry
+from raftstate.models.queue.run.journal.pacer import TURNS, Pacer
+from raftstate.models.queue.run.journal.record import Record
+from raftstate.models.queue.run.journal.writer import Writer
+from raftstate.models.queue.run.raised import Caller, Kind, Made, RaisedErrors
+from raftstate.models.queue.run.tasks import LINGER_S
+from raftstate.models.queue.stored.rows import log
+from raftstate.models.queue.timeline.events import TimelineRow
+
+_NAME_MAX = 60
+"""The order holds only so many characters of a name, and a hash."""
+
+
+class Journal:
+    """The calls of a job's function, or of one attempt of a step. All methods run on the event loop.
+
+    Args:
+        claim: the job.
+        cancels: see `Writer`.
+        scope: the name of the step; None: the job's function.
+        main: the task or thread of that function.
+        timeout_s: its timeout, which must leave time after the wait for a listed call.
+    """
+
+    record: Record
+    writer: Writer
+    """These two exist once it `is_loaded`."""
+    is_loaded = is_closed = has_failed = _has_changed = False
+    check: Callable[[Collection[Call]], Exception | None] | None = None
+    """Returns why some new calls must not begin, for `strict=True`."""
+
+    def __init__(
+        self,
+        claim: JobClaim,
+        cancels: CancelCheck,
+        scope: str | None,
+        main: Caller | None,
+        timeout_s: float | None,
+    ) -> None:
+        self._timeout_s = min(journal.CALL_TIMEOUT_S, math.inf if timeout_s is None else timeout_s / 4)
+        self._claim = claim
+        self._cancels = cancels
+        self.scope = scope
+        self._main = main
+        self.errors = RaisedErrors(main)
+        self.pacer = Pacer(self._advance, self._resume)
+        self._outcomes: dict[str, int] = {}
+        """How many outcomes each name has had."""
+        self._open: dict[str, Call] = {}
+        """The ordered calls that were made and are not over, by their keys."""
+        self._new: dict[str, Call] = {}
+        """Those that have no stored outcome, and have not begun."""
+        self._loose: list[tuple[int, int, Call]] = []
+        """A heap of those with stored outcomes, as (rank, time of the call, call)."""
+        self._delivering: Call | None = None
+        """The one that was given its outcome, and has not left yet."""
+        self._others: set[Caller] = set()
+        """The running tasks, other than the main one, that have made a call."""
+
+    def load(self, record: Record) -> None:
+        """Take the stored order."""
+        self.record, self.is_loaded = record, True
+        self.writer = Writer(self._claim, self._cancels, record, self._go_on_after_commit)
+        if self.is_closed:
+            self.writer.close()
+
+    # ---- for the callers
+
+    def key_of(self, name: str) -> str:
+        """Return the key of the next call with this name; see `Entry`."""
+        short = name if len(name) <= _NAME_MAX else name[:_NAME_MAX] + blake2b(name.encode()).hexdigest()[:32]
+        return f"{self._outcomes.get(name, 0)} {short}"
+
+    def pass_entry(self, name: str, kind: Kind, caller: Caller | None) -> bool:
+        """Deliver a stored result at once, if straight-line code asks for the next entry. Return if it did.
+
+        This does what `add` and `leave` would do, in a fraction of their time.
+        """
+        is_idle = not (self._open or self.pacer.turns or self.is_closed) and caller is self._main
+        if not (is_idle and self._is_alone() and self.record.pass_own(self.key_of(name))):
+            return False
+        self._outcomes[name] = self._outcomes.get(name, 0) + 1
+        if self.errors.raised:
+            self.errors.note_call(call := Made(name, kind, caller))
+            self.errors.note_end(call)
+        return True
+
+    def add(self, call: Call, rank: int | None) -> None:
+        """Register a call that the function has just made. `rank`: see `Call`."""
+        call.rank, call.is_own = rank, call.caller is self._main
+        if not self.is_closed:
+            self.errors.note_call(call)
+        if self.is_closed or not (call.is_own or call.lineage):
+            call.has_turn = True
+            return
+        call.is_ordered, self._open[call.key] = True, call
+        call.must_be_listed = self.errors.may_undo(call)
+        self.record.note_call(call.key, call.is_own)
+        if not call.is_own and call.caller not in self._others:
+            self._others.add(call.caller)
+            call.lineage[-1].add_done_callback(self._others.discard)
+        if rank is None:
+            self._new[call.key] = call
+        else:
+            self._add_loose(call, self.record.ranks.get(call.key, rank))
+        self._wake()
+
+    def _add_loose(self, call: Call, rank: int) -> None:
+        call.rank = rank
+        heapq.heappush(self._loose, (rank, call.made_at, call))
+
+    async def store(self, call: Call, change: Change) -> bool:
+        """Store the outcome of a call, which then waits for its turn. Return False if a compare has failed.
+
+        An empty change says that the outcome is stored already.
+        """
+        is_unordered = self.is_closed or call.is_over or not call.is_ordered
+        needs_order = self.writer.has_order or call.is_error or change.compares or not self._is_alone()
+        if change.operations and (is_unordered or not needs_order):
+            if not await self.writer.commit(change):
+                return False
+            change = Change()
+        if self.is_closed or call.is_over or not call.is_ordered:
+            call.rank = 0
+            return True
+        call.has_turn = False
+        if not change.operations:
+            self._add_loose(call, 0)
+            self.pacer.tick_soon()
+            return True
+        is_stored = self.writer.add(call, change)
+        self.pacer.tick_soon()
+        return await is_stored
+
+    def leave(self, call: Call, *, is_cut: bool = False) -> None:
+        """End a call, with or without its outcome. `is_cut`: its task was cancelled."""
+        if call.is_over:
+            return
+        call.is_over, call.is_cut = True, is_cut
+        if call.rank is not None and call.is_counted and not is_cut:
+            self._outcomes[call.name] = self._outcomes.get(call.name, 0) + 1
+        if self.is_closed:
+            return
+        self.errors.note_end(call)
+        if call.is_ordered and self._open.get(call.key) is call:
+            del self._open[call.key]
+            self._new.pop(call.key, None)
+            if is_cut or call.rank is None:
+                self.record.note_cut(call.key)
+        if self._delivering is call:
+            self._delivering = None
+            self.pacer.note_delivery()
+        self._wake()
+
+    def close(self) -> None:
+        """Take note that the function has ended. Its open calls go on in any order."""
+        self.is_closed = True
+        self.pacer.stop_waiting()
+        if self.is_loaded:
+            self.writer.close()
+            for call in self._open.values():
+                call.give_turn()
+            self._go_on_after_commit(None)
+
+    # ---- delivering
+
+    def _is_alone(self) -> bool:
+        """Return whether only the main task makes calls, both now and in the entries still to deliver."""
+        return not self._others and self.record.is_straight
+
+    def _wake(self) -> None:
+        """Go on, once the function's tasks have reacted to what has happened."""
+        self.pacer.stop_waiting()
+        if not self._is_alone():
+            self.pacer.turns = TURNS
+        self.pacer.tick_soon()
+
+    def _resume(self) -> None:
+        if self._open and not self.is_closed:
+            self._wake()
+
+    def _go_on_after_commit(self, failure: BaseException | None) -> None:
+        if failure is not None:  # the order that the new calls need is not stored
+            self._release_new(failure)
+        if not self.is_closed:
+            self.pacer.tick_soon()
+        elif self.writer.task is None:
+            self.writer.write_outcomes()
+
+    def _advance(self) -> bool:
+        """Do the first of these that is due: deliver the next entry, give a loose outcome an entry, begin the
+        new calls, or commit new outcomes. Return False if the journal must wait.
+        """
+        if self.is_closed or self._delivering or self.writer.task or not (self._open or self.writer.ended):
+            return False
+        if (entry := self.record.next) is not None:
+            return self._deliver_entry(entry)
+        while self._loose and (self._loose[0][2].is_over or self._loose[0][2].has_turn):
+            heapq.heappop(self._loose)
+        if not (self._loose or self._new):
+            self.writer.write_outcomes()
+            return False
+        rank, unasked = self._loose[0][0] if self._loose else sys.maxsize, self.errors.unasked_ranks
+        if unasked and not self._is_alone() and min(unasked) < rank:
+            return self.pacer.wait(journal.GAP_TIMEOUT_S, unasked.clear)
+        if self._loose:
+            call = self._loose[0][2]
+            self.record.append(call.key, call.is_error)
+            may_be_refused = self._has_changed and self.check is not None  # then the old order must stay
+            if not self._is_alone() and not may_be_refused:
+                self.writer.write_order()
+            return True
+        return self._begin_new()
+
+    def _deliver_entry(self, entry: Entry) -> bool:
+        """Deliver the next entry, and return True. Return False if it must wait for a listed call."""
+        if missing := self.record.reach(entry):
+            return self._wait_for_calls(entry, missing[0])
+        if entry.key is None:
+            self.record.pass_next()
+        elif (call := self._open.get(entry.key)) is None:
+            self.record.pass_next(is_unseen=True)
+        elif call.rank is None or call.is_error != entry.is_error:
+            self.record.pass_next(is_gap=True)
+        else:
+            self.record.pass_next()
+            self._delivering = call
+            call.give_turn()
+        return True
+
+    def _wait_for_calls(self, entry: Entry, missing: str) -> bool:
+        """Wait for the missing calls of an entry. If they don't come, drop the order from that entry on."""
+        is_inner = self.scope is not None
+        absence = decisions.judge_absence(self.record, entry, self._open.values(), self._new, is_inner)
+
+        def give_up() -> None:
+            self.record.give_up(absence.is_expected)
+            self._loose = []
+            for call in self._open.values():
+                if call.rank is not None:
+                    self._add_loose(call, self.record.ranks.get(call.key, call.rank))
+            if not absence.is_expected:
+                self._has_changed = True
+                name = missing.partition(" ")[2]
+                log.warning("%s has not come to its call %r, so its code has changed", self._claim.what, name)
+                self.writer.notes.append(self._claim.entry(TimelineRow.of_change(name)))
+
+        timeout_s = min(journal.GAP_TIMEOUT_S, self._timeout_s) if absence.is_expected else self._timeout_s
+        return self.pacer.wait(LINGER_S if absence.is_certain else timeout_s, give_up)
+
+    def _begin_new(self) -> bool:
+        """Let the new calls begin or refuse them. If a later run would need the order, store that first."""
+        new, record, writer = self._new.values(), self.record, self.writer
+        refusal = None if self.check is None else self.check(new)
+        if refusal is not None and not self._has_changed:
+            seconds = LINGER_S if self._is_alone() else self._timeout_s
+            return self.pacer.wait(seconds, lambda: setattr(self, "_has_changed", True))
+        is_shared = not self._is_alone()
+        if refusal is None and (
+            writer.notes or decisions.must_save_order(record, new, is_shared, writer.has_order)
+        ):
+            if record.unlisted:
+                record.append(None)
+            writer.write_order()
+        else:
+            self._release_new(refusal)
+        return True
+
+    def _release_new(self, refusal: BaseException | None) -> None:
+        for call in self._new.values():
+            call.give_turn(refusal)
+        self._new.clear()

@@ -1,0 +1,124 @@
+"""`Record`: the stored `order` of a function's calls, and how far one run has come in it.
+
+This is bookkeeping only. It neither waits nor writes; the `journal` does that.
+"""
+
+from __future__ import annotations
+
+from raftstate.models.queue.run.journal.order import CUT, OTHER, OWN, Entry, Order
+
+
+class Record:
+    """One run's place in an order. Calls are known by their keys; see `Entry`."""
+
+    def __init__(self, order: Order) -> None:
+        self.order = order
+        self._at = 0
+        """The index of the next entry to deliver."""
+        shared = (at for at, entry in enumerate(order.entries, 1) if OTHER in entry.calls.values())
+        self._straight_from = max(shared, default=0)
+        """From this index on, no entry lists a call of another task."""
+        self._made: set[str] = set()
+        """The ordered calls that this run has made."""
+        self.unlisted: dict[str, int] = {}
+        """The calls that the next new entry will list; see `Entry.calls`."""
+        self.cut: set[str] = set()
+        """The calls that the entries so far list as CUT."""
+        self._skipped: set[str] = set()
+        """The calls that this run has given up on after a gap."""
+        self._unseen: list[int] = []
+        """The entries whose calls were cancelled just before their delivery."""
+        self.has_gap = False
+        """Whether an entry has lost its outcome in this run."""
+        self.ranks: dict[str | None, int] = {}
+        """The ranks of the outcomes that have lost their entries."""
+
+    # ---- what is still to come
+
+    @property
+    def next(self) -> Entry | None:
+        """The next entry to deliver; None: all are delivered."""
+        entries = self.order.entries
+        return entries[self._at] if self._at < len(entries) else None
+
+    @property
+    def rest(self) -> list[Entry]:
+        """The entries that are not delivered."""
+        return self.order.entries[self._at :]
+
+    @property
+    def is_straight(self) -> bool:
+        """Whether these entries list only calls of the function's own task."""
+        return self._at >= self._straight_from
+
+    def missing(self, entry: Entry) -> list[str]:
+        """Return the calls that this run must still make before an entry is delivered."""
+        return [key for key, how in entry.calls.items() if key not in self._made and how != CUT]
+
+    @property
+    def has_lagged(self) -> bool:
+        """Whether an earlier run has got further than this one, perhaps into the handler of an error."""
+        return any(map(self.missing, self.rest))
+
+    def optional_calls(self) -> set[str]:
+        """Return the calls that unchanged code need not make. The set grows when the run gives up on more."""
+        last = {key: how for entry in self.order.entries for key, how in entry.calls.items()}
+        self._skipped.update(key for key, how in last.items() if how == CUT)
+        return self._skipped
+
+    # ---- going on
+
+    def note_call(self, key: str, is_own: bool) -> None:
+        """Take note that a call is made. `is_own`: by the function's own task."""
+        self._made.add(key)
+        self.unlisted[key] = OWN if is_own else OTHER
+
+    def note_cut(self, key: str) -> None:
+        """Take note that a call has ended without an outcome."""
+        self.unlisted[key] = CUT
+
+    def pass_own(self, key: str) -> bool:
+        """Pass the next entry if it has only this call of the own task, and its result. Return if it did."""
+        if self.next != (key, {key: OWN}, False):
+            return False
+        self._at += 1
+        self._made.add(key)
+        return True
+
+    def reach(self, entry: Entry) -> list[str]:
+        """Come to the next entry, and return its missing calls."""
+        if CUT in entry.calls.values():
+            self.cut.update(key for key, how in entry.calls.items() if how == CUT)
+        return self.missing(entry)
+
+    def pass_next(self, *, is_unseen: bool = False, is_gap: bool = False) -> None:
+        """Pass the next entry. `is_unseen`: its call is over already. `is_gap`: its outcome is gone."""
+        for key in self.order.entries[self._at].calls:
+            self.unlisted.pop(key, None)
+        if is_unseen:
+            self._unseen.append(self._at)
+        if is_gap:
+            self.has_gap = True
+            self.order.drop_outcome(self._at)
+        self._at += 1
+
+    def append(self, key: str | None, is_error: bool = False) -> int:
+        """Add an entry with the unlisted calls and the outcome of this one, if any. Return its index."""
+        calls, self.unlisted = self.unlisted, {}
+        return self.order.append(key, calls, is_error)
+
+    def give_up(self, is_expected: bool) -> None:
+        """End the order before the next entry. `is_expected`: unchanged code may skip the missing calls."""
+        rest = self.rest
+        self.ranks = {each.key: at - len(rest) for at, each in enumerate(rest)}
+        self.order.truncate(self._at)
+        self._straight_from = 0
+        if is_expected:
+            skipped = dict.fromkeys((key for each in rest for key in self.missing(each)), CUT)
+            self.unlisted |= skipped
+            self._skipped.update(skipped)
+
+    def drop_unseen(self) -> None:
+        """Drop the outcomes that no caller has got, because an error had cancelled their calls."""
+        for index in self._unseen:
+            self.order.drop_outcome(index)
