@@ -18,7 +18,7 @@ from raftstate.models.base.store import Store, Timeout, is_moving, load_keys
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec.note_bytes import apart, attach
 from raftstate.models.codec.shapes import PLAIN, Shape
-from raftstate.models.queue.stored.wait_record import NEVER_MS, Parent, WaitRecord
+from raftstate.models.queue.stored.wait_record import HELD, NEVER_MS, Parent, WaitRecord
 from raftstate.protocol.sealed import Owner
 
 Status = Literal["scheduled", "waiting", "running", "done", "dead", "cancelled"]
@@ -28,6 +28,9 @@ ENDED: tuple[Status, ...] = ("done", "dead", "cancelled")
 Outcome = Literal["running", "done", "failed", "lost", "cancelled"]
 Overlap = Literal["allow", "skip", "queue"]
 """What a schedule does at a time while its last run has not ended."""
+
+CancelScope = Literal["call", "job"]
+"""Where a tidy cancel lands; see `raftstate.job`."""
 
 WHOLE_QUEUE = b""
 """Takes the place of a key's hash in the rows that count for the whole queue."""
@@ -58,6 +61,7 @@ class Rules(NamedTuple):
     types: Types | None = None
     keep_rounds: int | None = None
     keep_ids_s: float | None = None
+    cancel_scope: CancelScope = "call"
 
     @property
     def data_shape(self) -> Shape:
@@ -191,6 +195,11 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     def is_under_way(self) -> bool:
         """Whether it waits or runs. Only then is it a part of its group."""
         return self.status in ("waiting", "running")
+
+    @property
+    def hold(self) -> WaitRecord | None:
+        """The question with which it is on hold; None: it is not."""
+        return next((each for each in self.waits if each.topic == HELD), None)
 
     @property
     def sealed_for(self) -> Owner | None:

@@ -49,8 +49,9 @@ class JobEvent(msgspec.Struct, frozen=True):
         id: give it as `after` for the next page.
         kind: "try", "step", "attempt" (a failed call of a step's function), "wait", "child", "cancel" (the
             call that has raised `JobCancelledError`), "message" (the job has ended without reading it),
-            "retry" (from the step that it names), or "changed" (a replay has not come to the call that it
-            names, so the code has changed).
+            "retry" (from the step that it names), "changed" (a replay has not come to the call that it
+            names, so the code has changed), "held" (the job was put on hold before that call), or "warning"
+            (a cancel that began in that call may not have undone all steps).
         name: that of the call; for a try, its worker; for a message, its topic.
         status: "done" or "failed". A try or a child can also be "running" or "cancelled", a try "lost", a
             child "dead", "deleted" or "replaced", and a wait "waiting", "timed out" or "cancelled". A message
@@ -59,7 +60,7 @@ class JobEvent(msgspec.Struct, frozen=True):
         ended_at: when it ended; None: it has not, or it is a child.
         number: that of a try or an attempt, from 1.
         result: that of a step or a child, or the data of a message.
-        error: why it has failed.
+        error: why it has failed; for "changed", "held" and "warning", what has happened.
         traceback: that of the error. Of the tries, only the last that has failed has one.
         wait: what a wait is for.
         child: where a child is.
@@ -70,7 +71,9 @@ class JobEvent(msgspec.Struct, frozen=True):
     """
 
     id: str
-    kind: Literal["try", "step", "attempt", "wait", "child", "cancel", "message", "retry", "changed"]
+    kind: Literal[
+        "try", "step", "attempt", "wait", "child", "cancel", "message", "retry", "changed", "held", "warning"
+    ]
     name: str
     status: str
     started_at: datetime
@@ -111,11 +114,18 @@ class TimelineRow(msgspec.Struct, frozen=True, omit_defaults=True):
     dropped_row: bytes | None = None
     """What the row of the dropped step, wait, child or message held."""
     is_change: bool = False
+    remark: tuple[Literal["held", "warning"], str] | None = None
+    """The kind and the text of an event. An earlier release could not retry a job with a new `kind`."""
 
     @classmethod
     def of_change(cls, name: str) -> TimelineRow:
-        """Return the entry for changed code. An earlier release could not retry a job with a new kind."""
+        """Return the entry for changed code."""
         return cls("message", name, is_change=True)
+
+    @classmethod
+    def of_remark(cls, kind: Literal["held", "warning"], name: str, text: str) -> TimelineRow:
+        """Return the entry for something that a person should read. `name`: the call that it is about."""
+        return cls("message", name, remark=(kind, text))
 
 
 async def timeline(
@@ -215,6 +225,8 @@ async def event_in(rows: JobRows, job: JobRecord, row: Row, timeout: Timeout) ->
             return replace(
                 event, kind="changed", error="the code has changed: a replay has not come to this call"
             )
+        if entry.remark is not None:
+            return replace(event, kind=entry.remark[0], error=entry.remark[1])
         if entry.failure is not None:
             return _with_failure(replace(event, status="failed", arguments=entry.arguments), entry.failure)
         if entry.dropped_by:

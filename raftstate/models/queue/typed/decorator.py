@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import Any, Protocol, overload
+from typing import Any, Protocol, get_args, overload
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.arguments import check_whole
@@ -15,6 +15,7 @@ from raftstate.models.queue.settings import Rate, Settings, given_limits
 from raftstate.models.queue.stored.adding import seconds
 from raftstate.models.queue.stored.cron import next_ms
 from raftstate.models.queue.stored.labels import checked_labels
+from raftstate.models.queue.stored.record import CancelScope
 from raftstate.models.queue.stored.schedules import check_overlap
 from raftstate.models.queue.typed.context import AsyncJobContext, In, Out
 from raftstate.models.queue.typed.sync import JobContext
@@ -63,6 +64,7 @@ def job(
     show_arguments: bool = False,
     keep_rounds: int | None = None,
     keep_message_ids: float | timedelta | None = None,
+    cancel_scope: CancelScope = "call",
 ) -> Decorator: ...
 def job(
     function: Callable[..., Any] | None = None,
@@ -84,6 +86,7 @@ def job(
     show_arguments: bool = False,
     keep_rounds: int | None = None,
     keep_message_ids: float | timedelta | None = None,
+    cancel_scope: CancelScope = "call",
 ) -> Definition | Decorator:
     """Define a job: `@raftstate.job`, or `@raftstate.job(retries=5)`, above a plain or a coroutine function.
 
@@ -119,12 +122,19 @@ def job(
         keep_message_ids: for how long a job at least knows the id of a message. Older ids go when a round
             begins. An ended job is kept at least this long, too. None: a day with `keep_rounds`, and else as
             long as the job is kept.
+        cancel_scope: where `cancel(tidy=True)` lands. Choose "job" if the function undoes work. Then running
+            steps finish first, each task gets the cancel once, and the job ends when all handlers have. The
+            cancel passes over a step in an error's handler. With "call", the next new call and the open
+            waits get it, and other tasks go on.
 
     Raises:
         InvalidArgumentError: a setting is wrong, or the function has other parameters.
     """
     limits = given_limits(limit, rate, limit_per_key, rate_per_key, fair)
     check_flag(show_arguments, "show_arguments")
+    if cancel_scope not in get_args(CancelScope):
+        message = f'cancel_scope must be "call" or "job", got {cancel_scope!r:.80}'
+        raise InvalidArgumentError(message, field="cancel_scope")
     keep_ids_s = None if keep_message_ids is None else seconds(keep_message_ids, "keep_message_ids")
     if keep_rounds is not None:
         check_whole(keep_rounds, "keep_rounds", 0)
@@ -144,7 +154,9 @@ def job(
                 field="name",
             )
         settings = Settings.of(named, retries, wait, timeout, keep, keep_dead, strict, limits)
-        rules = settings.rules._replace(shows_arguments=show_arguments, keep_rounds=keep_rounds)
+        rules = settings.rules._replace(
+            shows_arguments=show_arguments, keep_rounds=keep_rounds, cancel_scope=cancel_scope
+        )
         if keep_ids_s is not None:  # the ids go with their job
             keep_s, keep_dead_s = max(rules.keep_s, keep_ids_s), max(rules.keep_dead_s, keep_ids_s)
             rules = rules._replace(keep_ids_s=keep_ids_s, keep_s=keep_s, keep_dead_s=keep_dead_s)
