@@ -27,6 +27,7 @@ from raftstate.models.queue.stored.log import line_of
 from raftstate.models.queue.stored.rounds import RoundEnd
 from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import (
+    CancelWarning,
     Causes,
     ChildOutcome,
     JobLink,
@@ -54,6 +55,9 @@ _TYPES: dict[Element, Any] = {
     ERROR: Caught,
     StepRow.CAUSES: Causes,
     StepRow.ORDER: list[Entry],
+    StepRow.FORMER_ORDER: list[Entry],
+    StepRow.FINGERPRINT: bytes,
+    StepRow.CANCEL_WARNING: CancelWarning,
     StepRow.PAUSE: StepPause,
     StepRow.DESCENDANT: JobLink,
     StepRow.LAST_RETRY: LastRetry,

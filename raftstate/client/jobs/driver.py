@@ -218,7 +218,8 @@ class JobDriver:
             for worker in workers:
                 if worker._task is not None and worker._task.done():
                     await worker.wait()  # raises its error
-            delayed = await all_delayed(queues)
+            is_busy = any(each._runners is not None and each._runners.replays_held_jobs for each in workers)
+            delayed = None if is_busy else await all_delayed(queues)
             start_s = 0.0 if delayed is None else await _next_start_s(queues)
             if delayed is None or start_s <= 0:
                 await asyncio.sleep(_POLL_S)

@@ -66,7 +66,7 @@ async def test_a_handler_goes_on_beside_its_sibling_s_wait(queue: AsyncQueue) ->
 async def test_a_job_parks_once_the_error_of_a_sibling_is_handled(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
-    monkeypatch.setattr(tasks, "_HANDLER_S", 3_600)
+    monkeypatch.setattr(tasks, "HANDLER_S", 3_600)
 
     async def run(job: AsyncJob) -> None:
         both = [asyncio.create_task(each) for each in (job.step("a", fail, KeyError()), job.receive("word"))]

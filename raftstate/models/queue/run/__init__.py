@@ -10,5 +10,6 @@ stored result. That is a *replay*.
 - `outcomes` has the path that all calls share: return the stored result or error, or else begin.
 - `journal` delivers outcomes in the same `order` in every run. Its `writer` stores new ones.
 - `errors` stores errors, `raised` decides which ones a failed try forgets, and `failing` ends that try.
+- `changes` has what a run does after a deploy, and `cancel` what it does after a cancel.
 - `state` has the run and defines its terms. `claim` has its reads and writes, and `ending` its end.
 """

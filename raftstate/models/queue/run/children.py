@@ -23,6 +23,7 @@ from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
 from raftstate.models.codec.note_bytes import attach
 from raftstate.models.queue.run import outcomes
+from raftstate.models.queue.run.cancel import landing
 from raftstate.models.queue.run.journal.open_call import Call
 from raftstate.models.queue.run.raised import Raised
 from raftstate.models.queue.run.state import JobRun
@@ -99,7 +100,7 @@ async def start(run: JobRun, child: Child) -> Child:
     call, _ = await outcomes.begin_call(run, child.name, "child", find)
     with call:
         while adding.missing:
-            await outcomes.check_cancel(run, call)
+            await landing.check_cancel(run, call)
             await adding.add_some(call)
         if not call.is_over:
             await outcomes.end_call(run, call, Change())
@@ -156,6 +157,7 @@ async def _add(run: JobRun, name: str, batch: list[Child]) -> list[Child]:
             puts = (
                 Put(key, msgspec.msgpack.encode(link)),
                 run.claim.entry(TimelineRow("child", each.name, child=link)),
+                *run.calls.fingerprints.puts(each.name),
             )
             change += await rows.prepare(None, child) + rows.put_data(child, each.data)
             change += Change((unmoved(key, None),), puts)
@@ -280,7 +282,7 @@ class Joining(Waiting):
         The last child usually ends last. If not, a random one halves the rest on average.
         """
         run, adding, known = self._run, self._adding, self._outcomes
-        is_due = partial(run.calls.cancels.is_due, self.call, self._row)
+        is_due = partial(landing.is_due, run, self.call, self._row)
         while adding.missing and not await is_due():
             await adding.add_some(self.call)
         key, unstarted = run.claim.keys.of_run(StepRow.CHILD_ENDED), {each.name for each in adding.missing}
@@ -309,7 +311,7 @@ class Joining(Waiting):
             return await super()._end(ended, change)
         statuses = [self._outcomes[name][1].status if name in self._outcomes else None for name in failed]
         if self._is_cancel_due and (None in statuses or "cancelled" in statuses):
-            await outcomes.raise_cancel(run, self.call)
+            await landing.raise_cancel(run, self.call)
             return False
         if None in statuses:  # another call has got the cancel, so the rest of the children begin
             return False

@@ -1,13 +1,14 @@
 """The end of a run, after its function has returned or raised. `worker.job_try` calls these in their order.
 
 1. `left_with` notes the function's error.
-2. `finish` lets the running steps finish.
+2. `finish` lets the handlers of a tidy cancel end, and the running steps.
 3. `close` cancels the function's other tasks, and stores the last results.
 4. `conclude` decides how the try has ended.
 """
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -15,11 +16,15 @@ from msgspec.structs import replace
 from raftstate.errors import ConflictError, JobCancelledError
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.steps.kept import is_final
+from raftstate.models.queue.run.cancel.warning import warn_of_doubts
+from raftstate.models.queue.run.changes.hold import check_lost_class
 from raftstate.models.queue.run.claim import Suspended
+from raftstate.models.queue.run.escaping import is_cancel, unwrap_error
 from raftstate.models.queue.run.failing import end_failed_try
 from raftstate.models.queue.run.raised import linked_errors
 from raftstate.models.queue.run.replay import END
 from raftstate.models.queue.run.state import JobRun
+from raftstate.models.queue.run.tasks import LINGER_S
 from raftstate.models.queue.stored.failures import encode_error
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_record import Ending, Parked, Requeued, Tidied
@@ -27,7 +32,8 @@ from raftstate.models.queue.stored.wait_record import Ending, Parked, Requeued, 
 
 def left_with(run: JobRun, error: BaseException) -> BaseException:
     """Note what the function has raised, and return the exception that counts."""
-    if isinstance(run.ending, Parked) and any(error is each for each in run.calls.tasks.errors):
+    is_abandoned = isinstance(run.ending, Parked) and any(error is each for each in run.calls.tasks.errors)
+    if is_abandoned and not _waits_for_handlers(run):
         run.ending = None  # the wait belongs to a task that the function has abandoned
     if isinstance(error, ExceptionGroup) and error.split(JobCancelledError)[1] is None:
         _warn_of_group(run, error)
@@ -52,21 +58,49 @@ async def finish(run: JobRun) -> None:
     if not run.has_calls:
         return
     calls, known = run.calls, len(run.calls.tasks.errors)
+    with suppress(ConflictError, Suspended):  # the job was taken, so this try does not count
+        if run.ending is None and calls.journal.is_loaded:
+            await check_lost_class(run, calls.journal, END)
+    if _waits_for_handlers(run) and _is_tidy(run.error):
+        await _until_handlers_end(run)
     calls.journal.close()
-    await calls.steps.finish(
-        lambda: not run.claim.is_stopped, has_timeout=run.claim.rules.timeout_s is not None
-    )
-    if run.ending is not None:
-        return
-    if run.error is not None:
+    has_timeout = run.claim.rules.timeout_s is not None
+    await calls.steps.finish(lambda: not run.claim.is_stopped, has_timeout=has_timeout)
+    if run.ending is None and run.error is not None:
         await calls.tasks.until_still()
         # A non-retryable error wins even if another task failed first. Otherwise its step would rerun.
         final = next(filter(is_final, calls.tasks.errors_after(run.error, known)), None)
         if final is not None:
             run.error, run.late_failure = final, encode_error(final)
-    with suppress(ConflictError, Suspended):  # the job was taken, so this try does not count
-        for each in calls.replay.last_rows():
+    with suppress(ConflictError, Suspended):
+        if calls.cancels.is_told and calls.hold is None:
+            is_last = isinstance(run.ending, Tidied) or (run.ending is None and _is_tidy(run.error))
+            calls.cancels.warning = await warn_of_doubts(run, is_last)
+        for each in calls.replay.last_rows() if run.ending is None and calls.hold is None else ():
             await run.claim.write_report(each)
+
+
+def _is_tidy(error: BaseException | None) -> bool:
+    return error is None or is_cancel(error)
+
+
+def _waits_for_handlers(run: JobRun) -> bool:
+    return run.claim.rules.cancel_scope == "job" and run.calls.handlers.has_landed
+
+
+async def _until_handlers_end(run: JobRun) -> None:
+    """Let the other tasks undo their work, too. `gather` raises the cancel as soon as one has done so."""
+    tasks, handlers = run.calls.tasks, run.calls.handlers
+    failed = (
+        set(filter(handlers.failure_of, handlers.tasks)) if run.error is None else set()
+    )  # it has seen these
+    with tasks.calling(is_in_step=True), tasks.idle():
+        while run.may_go_on and any(map(handlers.is_undoing, handlers.tasks - {run.task})):  # noqa: ASYNC110
+            await asyncio.sleep(LINGER_S / 2)  # sooner than an ordinary wait would park the job
+    for task in handlers.tasks.intersection(handlers.told) - failed:
+        error = handlers.failure_of(task)
+        if run.ending is None and error is not None and isinstance(error := unwrap_error(error), Exception):
+            run.error, run.late_failure = error, encode_error(error)  # an undo has failed, so the try has
 
 
 async def close(run: JobRun) -> None:
@@ -76,6 +110,7 @@ async def close(run: JobRun) -> None:
         run.calls.steps.is_closed = True
         run.calls.journal.close()
         run.calls.slow.close()
+        run.calls.shield.close()
         await run.calls.tasks.cancel()
         await run.calls.steps.flush()
 
@@ -97,6 +132,10 @@ async def conclude(run: JobRun, result: bytes | Failure | Ending | None) -> byte
 
 def outcome_of(run: JobRun, result: bytes | Failure | Ending) -> bytes | Failure | Ending:
     """Return how the try has ended, given what the function has returned or raised."""
+    if run.has_calls and run.calls.hold is not None:
+        return run.calls.hold
+    if isinstance(run.ending, Tidied):
+        return Tidied(run.calls.cancels.warning)
     if run.ending is not None:
         if isinstance(result, bytes):
             log.warning(
@@ -105,7 +144,8 @@ def outcome_of(run: JobRun, result: bytes | Failure | Ending) -> bytes | Failure
         return run.ending
     ended_by_cancel = isinstance(result, Failure) and result.name == JobCancelledError.__name__
     if run.has_calls and run.calls.cancels.is_told and (ended_by_cancel or isinstance(result, bytes)):
-        return Tidied()
+        is_undo_failed = _waits_for_handlers(run) and run.late_failure
+        return is_undo_failed or Tidied(run.calls.cancels.warning)
     if isinstance(result, Failure) and run.not_before_ms:
         result = replace(result, not_before_ms=run.not_before_ms)
     return run.late_failure or result

@@ -1,7 +1,12 @@
-"""Stores the errors of a job's calls, and finds them in a replay."""
+"""Stores the errors of a job's calls, and finds them in a replay.
+
+An error is stored under its call's name and its *scope*, the step that the call runs in. A deploy may move a
+call into a step or out of one. Its error then moves with it, as its result would.
+"""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from contextlib import suppress
 from itertools import count
 
@@ -11,13 +16,16 @@ from msgspec.structs import replace
 from raftstate.errors import DataLossError, JobCancelledError
 from raftstate.models.base.change import Change
 from raftstate.models.base.records import id_component
-from raftstate.models.base.tuples import pack
+from raftstate.models.base.scan import scan
+from raftstate.models.base.steps.running import open_steps
+from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import Element, pack, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.run.claim import JobClaim
 from raftstate.models.queue.run.journal.delivery import Journal
 from raftstate.models.queue.run.raised import Raised
 from raftstate.models.queue.stored.caught import Caught
-from raftstate.models.queue.stored.wait_keys import StepRow
+from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import Causes
 from raftstate.protocol.operations import Delete, Put
 
@@ -38,16 +46,24 @@ class StoredErrors:
         self.failures: dict[str, int] = {}
         """For each call's name, how many tries have failed with an error of that call."""
         self._ranks = count(1)
+        self._untaken: dict[tuple[Element, ...], dict[Element | None, Row]] = defaultdict(dict)
+        """The errors of earlier runs that no call has got yet: by name and number, and then by scope."""
 
     async def load(self, journal: Journal) -> None:
         """Read what earlier runs have stored. `journal`: that of the job's function."""
         claim, ranks = self._claim, journal.errors.unasked_ranks
         prefix = claim.keys.of_run(StepRow.ERROR)
-        for key, row in (await claim.read_ahead()).items():
-            if key.startswith(prefix):
-                self.has_stored = True
-                with suppress(DataLossError):  # the call that needs this row reports that
-                    ranks.add(decode_row(row.value, Caught, "an error").order)
+        ahead = await claim.read_ahead()
+        rows = [row for key, row in ahead.items() if key.startswith(prefix)]
+        if ahead and not claim.cached:  # the job's rows are too large to be read ahead
+            with suppress(DataLossError):  # the call that needs a row reports that
+                rows = [row async for row in scan(claim.rows.store, *below(prefix))]
+        for row in rows:
+            self.has_stored = True
+            name, number, *scope = unpack(row.key[len(prefix) :])
+            self._untaken[name, number][scope[0] if scope else None] = row
+            with suppress(DataLossError):
+                ranks.add(decode_row(row.value, Caught, "an error").order)
         ranks.discard(0)
         self._ranks = count(max(ranks, default=0) + 1)
         with suppress(DataLossError):  # the next failure replaces the row
@@ -57,20 +73,44 @@ class StoredErrors:
     def key_of(self, journal: Journal, name: str) -> bytes:
         """Return the key of the row that stores the next error of the calls with this name."""
         key, scope = self._claim.keys.named(StepRow.ERROR, name, journal.errors.counts[name]), journal.scope
-        return key if scope is None else key + pack((id_component(scope, "step"),))
+        return key if scope is None else key + pack((_part(scope),))
 
-    async def find(self, journal: Journal, name: str, is_cancelled: bool) -> Caught | None:
-        """Return the stored error of the next call with this name. `is_cancelled`: cancels still apply."""
-        if (row := await self._claim.stored(self.key_of(journal, name))) is None:
+    async def find(self, journal: Journal, name: str, is_cancelled: bool, top: Journal) -> Caught | None:
+        """Return the stored error of the next call with this name.
+
+        `is_cancelled`: tidy cancels still apply. `top`: the journal of the job's function.
+        """
+        key = self.key_of(journal, name)
+        row = await self._claim.stored(key)
+        if self.has_stored and (scopes := self._untaken.get((_part(name), journal.errors.counts[name]))):
+            scopes.pop(journal.scope and _part(journal.scope), None)
+            moved = [] if row else [each for each in scopes if self._has_moved_from(each, top)]
+            if moved:
+                row = scopes.pop(moved[0])
+                await self._claim.write(Put(key, row.value))  # the old row stays for a rollback
+        if row is None:
             return None
         caught = decode_row(row.value, Caught, f"an error of {self._claim.what}")
         journal.errors.unasked_ranks.discard(caught.order)
         if not caught.is_cancel:
-            journal.errors.rows.append(row.key)
+            journal.errors.rows.append(key)
         elif not is_cancelled:  # `retry` has taken the cancel back
-            await self._claim.write(Delete(row.key))
+            await self._claim.write(Delete(key))
             return None
         return caught
+
+    def _has_moved_from(self, scope: Element | None, top: Journal) -> bool:
+        """Return whether the current call is the one that has stored an error in another scope.
+
+        Unchanged code may use a name again after its error. But then a replay has passed that scope.
+        """
+        claim = self._claim
+        if scope is None or any(_part(each.name) == scope for each in open_steps.get()):
+            return True
+        if any(_part(name) == scope for name in claim.call_order.began):
+            return False
+        has_ended = claim.keys.of_run(StepRow.RESULT, scope) in claim.cached or self._untaken.get((scope, 0))
+        return not (has_ended and top.record.is_passed)
 
     def prepare(self, journal: Journal, raised: Raised, failed: tuple[str, ...]) -> Change:
         """Return the change that stores a new error. `failed`: the children behind it."""
@@ -92,3 +132,7 @@ class StoredErrors:
     def has_raised(self, error: Exception) -> bool:
         """Return whether a step, a wait or a child has ended with this error."""
         return any(each.error is error for _, each in reversed(self.raised))
+
+
+def _part(name: str) -> Element:
+    return id_component(name, "step")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftstate.errors import JobCancelledError
+
 
 class Escaping(BaseException):
     """Carries an error out of a typed job's function. The job's try then ends with that error."""
@@ -29,3 +31,10 @@ def unwrap_error(error: BaseException) -> BaseException:
         derived: BaseException = group.derive([unwrap_error(each) for each in group.exceptions])
         return derived
     return error
+
+
+def is_cancel(error: BaseException | None, *, only: bool = False) -> bool:
+    """Return whether an error is a tidy cancel, or a group with one. `only`: with nothing else."""
+    if isinstance(error, BaseExceptionGroup):
+        return (all if only else any)(is_cancel(each, only=only) for each in error.exceptions)
+    return isinstance(error, JobCancelled | JobCancelledError)

@@ -1,15 +1,16 @@
 """Tracks the tasks and threads in which a job's function makes calls: steps, waits and starts of children.
 
 A job may only *park* (give up its worker during a wait) when none of them can make progress. To find that
-out, this module inspects what each task awaits. That decides only how soon a job frees its worker, and how
-the tasks that it leaves behind end. No outcome, order or error depends on it.
+out, this module inspects what each task awaits. That decides how soon a job frees its worker, and how the
+tasks that it leaves behind end. A replay of unchanged code does not depend on it. After a deploy it tells a
+race from a `gather`, and after a tidy cancel it tells which tasks have got that from others.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Container, Generator, Iterable, Iterator
 from types import FrameType
 from typing import Any
 
@@ -18,10 +19,10 @@ from raftstate.models.queue.run.escaping import unwrap_error
 
 LINGER_S = 0.02
 """Tasks or threads that share a job count as idle when none of them has made a call for this long."""
-_HANDLER_S = 60.0
+HANDLER_S = 60.0
 """After one of its tasks has failed, the function has this long to get to its next call or its end."""
-_LOCK_S = 1.0
-"""Replaces `_HANDLER_S` for a task that awaits a lock, an event or a queue. Usually it is blocked by another
+LOCK_S = 1.0
+"""Replaces `HANDLER_S` for a task that awaits a lock, an event or a queue. Usually it is blocked by another
 task that is in a wait.
 """
 _STILL_S = 1.0
@@ -54,7 +55,7 @@ class JobTasks:
         self._idle: set[Task | None] = set()
         self._siblings: set[Task] = set()
         """The tasks that were there when another one failed."""
-        self._last_active_s = 0.0
+        self.last_active_s = 0.0
 
     def current(self) -> Task | None:
         """Return the current task, if a coroutine function has started it."""
@@ -77,7 +78,7 @@ class JobTasks:
         finally:
             self.calls.pop()
             self.changes += 1
-            self._last_active_s = time.monotonic()
+            self.last_active_s = time.monotonic()
 
     @block
     def idle(self) -> Generator[None]:
@@ -97,28 +98,27 @@ class JobTasks:
         if raised is not None and isinstance(error := unwrap_error(raised), Exception):
             self.errors.append(error)
             self._siblings = set(self.others)
-            self._last_active_s = time.monotonic()
+            self.last_active_s = time.monotonic()
 
-    @property
-    def is_busy(self) -> bool:
-        """Whether a call is under way, or the function handles an error."""
-        if self.calls:
+    def is_busy(self, deferred: int) -> bool:
+        """Return whether a call is under way, or the function handles an error. `deferred`: see `Journal`."""
+        if len(self.calls) > deferred:
             return True
         # `gather` raises one task's error and lets the others run. The function may be handling that error
         # while they wait.
         if self._main is None or self._siblings.isdisjoint(self._idle):
             return False
-        return time.monotonic() < self._last_active_s + self._grace_s(self._main)
+        return time.monotonic() < self.last_active_s + self._grace_s(self._main)
 
     def _grace_s(self, awaited: asyncio.Future[Any]) -> float:
         """Return how long a task or future gets to make progress; 0: it is done, or blocked only by waits."""
         if awaited.done() or awaited in self._idle:
             return 0
         if isinstance(awaited, asyncio.Task) and _awaits_lock(awaited):
-            return _LOCK_S
+            return LOCK_S
         if (parts := _parts_of(awaited)) is not None:
             return max(map(self._grace_s, parts), default=0)
-        return _HANDLER_S
+        return HANDLER_S
 
     def errors_after(self, error: BaseException, known: int) -> list[Exception]:
         """Return the errors of tasks that came too late for the function, which has ended with `error`.
@@ -160,11 +160,45 @@ def tasks_in_groups() -> set[asyncio.Future[Any]]:
     return found
 
 
+def awaited_tasks(task: Task) -> list[Task] | None:
+    """Return the tasks that a task awaits directly. None: it awaits a queue, a lock or an event."""
+    if _awaits_lock(task):
+        return None
+    found, pending = list[Task](), list(_parts_of(task) or ())
+    while pending:
+        if isinstance(part := pending.pop(), asyncio.Task):
+            found.append(part)
+        else:
+            pending += _parts_of(part) or ()
+    return found
+
+
+def awaits_race(main: object, in_calls: Container[object]) -> bool:
+    """Return whether a function may go on when the first of several tasks ends. In doubt, it may."""
+
+    def races(task: Task) -> bool:
+        if task.done() or task in in_calls:
+            return False
+        awaited = awaited_tasks(task)
+        is_unknown = task is main and not awaited
+        return is_unknown or any(map(_is_race, frames_of(task))) or any(map(races, awaited or ()))
+
+    return isinstance(main, asyncio.Task) and races(main)
+
+
+def _is_race(frame: FrameType) -> bool:
+    """Return whether a frame is that of `as_completed`, or of an `asyncio.wait` for less than all."""
+    if frame.f_globals.get("__name__") != "asyncio.tasks":
+        return False
+    until = frame.f_locals.get("return_when", asyncio.ALL_COMPLETED)
+    return frame.f_code.co_name == "_wait_for_one" or until != asyncio.ALL_COMPLETED
+
+
 def _parts_of(awaited: asyncio.Future[Any]) -> Iterable[asyncio.Future[Any]] | None:
     """Return the futures that a task or a `gather` awaits; None: it awaits something else, such as a socket.
 
     asyncio has an API for this only since Python 3.14, so this reads private attributes. If they are removed,
-    jobs still park, but `_HANDLER_S` later.
+    jobs still park, but `HANDLER_S` later.
     """
     if not isinstance(awaited, asyncio.Task):
         return getattr(awaited, "_children", None)

@@ -163,13 +163,15 @@ async def _with_running(
 ) -> list[JobEvent]:
     if events and (events[-1].kind, events[-1].status) == ("try", "running"):
         # Running steps are not separate events, because a cursor past them would skip their results.
-        events[-1] = replace(events[-1], running=await _running_steps(rows, job, timeout))
+        events[-1] = replace(events[-1], running=await running_steps(rows, job, timeout, job.revision))
     return events
 
 
-async def _running_steps(rows: JobRows, job: JobRecord, timeout: Timeout) -> tuple[RunningStep, ...]:
-    """Return the slow steps of a job's present try; see `slow_steps`. A claim's token is its revision."""
-    span, found = below(rows.keys_of(job).running(job.revision)), []
+async def running_steps(
+    rows: JobRows, job: JobRecord, timeout: Timeout, *token: int
+) -> tuple[RunningStep, ...]:
+    """Return the slow steps of one try, or those that any have left; see `slow_steps`."""
+    span, found = below(rows.keys_of(job).running(*token)), []
     with suppress(DataLossError):  # nothing depends on these rows
         for row in (await rows.store.range(*span, limit=RUNNING_MAX, skip_count=True, timeout=timeout)).kvs:
             step = codec.decode_row(row.value, RunningRecord, "a running step")

@@ -262,10 +262,10 @@ class History:
             self.calls[part] = Call(name, part, Moment(run, 0), [written])
 
 
-def format_names(names: list[str]) -> str:
+def format_names(names: list[str], shown: int = NAMES_SHOWN) -> str:
     """Return the first names of calls, for a message."""
-    more = f" and {len(names) - NAMES_SHOWN:,} more" if len(names) > NAMES_SHOWN else ""
-    return ", ".join(f"{name!r:.80}" for name in names[:NAMES_SHOWN]) + more
+    more = f" and {len(names) - shown:,} more" if len(names) > shown else ""
+    return ", ".join(f"{name!r:.80}" for name in names[:shown]) + more
 
 
 def _position_of(row: Row) -> tuple[int, int, int]:

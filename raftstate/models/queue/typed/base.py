@@ -148,7 +148,7 @@ class TypedRun:
     def _is_mistake(self, error: RaftstateError, method: str | None) -> bool:
         """Return whether an error comes from a wrong call or result, and not from a failed step or child."""
         if method is None:
-            return error.field == "strict"  # a renamed call; see `run/strict.py`
+            return error.field == "strict"  # a renamed call; see `run/changes/strict.py`
         if not self._run.calls.errors.has_raised(error):  # the call itself was refused
             return True
         # Only these two run a function here, whose result may be one that can't be stored.
@@ -165,6 +165,7 @@ class StepFunction:
     def __init__(self, function: Callable[..., Any], shape: Shape, given: object) -> None:
         self._function = function
         self._shape = shape
+        self.given = given
         given = unwrap_partial(given)
         self.__qualname__ = getattr(given, "__qualname__", type(given).__qualname__)
         self.__code__ = getattr(given, "__code__", None)

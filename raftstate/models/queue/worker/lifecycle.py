@@ -51,9 +51,17 @@ class Runners:
             await runner.join()
         self._places.pool.on_change = self._wake
         first, *others = self.each
-        first.begin((lambda: are_empty(self._queues)) if until_empty else None, self._chore)
+        first.begin(self._is_done if until_empty else None, self._chore)
         for runner in others:
             runner.begin(None)
+
+    @property
+    def replays_held_jobs(self) -> bool:
+        """Whether a runner is about to claim held jobs."""
+        return any(runner.held.is_busy for runner in self.each)
+
+    async def _is_done(self) -> bool:
+        return not self.replays_held_jobs and await are_empty(self._queues)
 
     def _wake(self) -> None:
         self._places.wake()

@@ -8,7 +8,8 @@ import pytest
 
 import raftstate
 from raftstate import AsyncJobContext
-from raftstate.models.queue.run import cancel, journal
+from raftstate.models.queue.run import journal
+from raftstate.models.queue.run.cancel import check
 from raftstate.testing import JobDriver
 from tests.models.queue.typed.running import DAY, A, B, finished, kinds_of, run
 from tests.models.queue.typed.test_calls import Flaky
@@ -320,7 +321,7 @@ async def test_a_step_and_a_child_share_their_name(store, forms):
 
 @pytest.mark.gate
 async def test_a_step_takes_one_request_and_a_replay_one_read(store, monkeypatch):
-    monkeypatch.setattr(cancel, "FRESH_S", 600)
+    monkeypatch.setattr(check, "FRESH_S", 600)
     requests, counts = [], []
 
     def counting(request):
@@ -352,7 +353,7 @@ async def test_a_step_takes_one_request_and_a_replay_one_read(store, monkeypatch
 
 @pytest.mark.parametrize("by", ["a step", "the function"])
 async def test_the_next_step_gets_a_tidy_cancel(store, monkeypatch, by):
-    monkeypatch.setattr(cancel, "FRESH_S", 600)
+    monkeypatch.setattr(check, "FRESH_S", 600)
     flaky = Flaky()
 
     @raftstate.job

@@ -12,8 +12,9 @@ an *entry* for it, which also lists the calls that were made since the last entr
 3. New calls begin when all entries are delivered. A commit ends at most one wait, so no message goes to a
    call that the winner of a race cancels.
 4. An outcome without an entry is *loose*. It is delivered after the entries, and gets one then. Earlier
-   releases store such outcomes, and so does a sender that wakes a parked job.
-5. If a listed call doesn't come, the code has changed. The remaining outcomes become loose.
+   releases store such outcomes, and so do their senders when they wake a parked job.
+5. If a listed call doesn't come, the code has changed. The remaining entries are kept as the `former` order.
+   New calls go first, and recorded ones keep their order.
 6. An entry whose outcome was forgotten or dropped is a *gap*. Later calls may depend on that outcome, so the
    replay gives up on them sooner, and does not blame the code. So it does within a step, whose attempts may
    make different calls.

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterable
-from typing import NamedTuple, Protocol
+from collections.abc import Collection, Iterable
+from typing import Literal, NamedTuple, Protocol
 
 from raftstate.models.base.change import Change
 from raftstate.models.queue.run.journal.order import OWN, Entry
 from raftstate.models.queue.run.journal.record import Record
 from raftstate.protocol.operations import Delete, Put
 
-OUTCOMES_MAX, OUTCOME_BYTES_MAX = 25, 500_000
+OUTCOMES_MAX, OUTCOME_BYTES_MAX = 20, 500_000
 """Limits on the outcomes of one commit. etcd allows 126 operations and 1.5 MB."""
 
 
@@ -35,7 +35,7 @@ class Absence(NamedTuple):
 
 
 def judge_absence(
-    record: Record, entry: Entry, open_calls: Collection[OpenCall], new: Container[str | None], is_inner: bool
+    record: Record, entry: Entry, open_calls: Collection[OpenCall], new: Collection[str], is_inner: bool
 ) -> Absence:
     """Judge the missing calls of the next entry.
 
@@ -51,8 +51,30 @@ def judge_absence(
     is_blocked = any(call.is_own and call.key not in uncut for call in open_calls)
     is_certain = is_blocked and any(entry.calls[key] == OWN for key in record.missing(entry))
     # A step that is to run again may have fed the missing call, as through a queue.
-    has_gap = record.has_gap or any(each.key in new for each in record.rest)
-    return Absence(is_certain, has_gap or bool(uncut) or is_inner)
+    is_fed = any(each.key in new for each in record.rest) and record.listed().issuperset(new)
+    return Absence(is_certain, record.has_gap or is_fed or bool(uncut) or is_inner)
+
+
+Early = Literal["stay", "stay and park", "overtake", "remove"]
+
+
+def judge_early(
+    others: Collection[OpenCall], is_race: bool, misses_own_call: bool, is_overdue: bool
+) -> Early:
+    """Decide what becomes of the first early call, which waits for missing calls of the former order.
+
+    Args:
+        others: the open calls that are not early. The missing calls may come after them.
+        is_race: the function awaits the first of several tasks.
+        misses_own_call: its own task has made one of the missing calls. So it had got the winner by then.
+        is_overdue: new steps have held the early call up for long.
+    """
+    if not others:
+        return "remove"
+    if not all(each.waits for each in others):
+        return "overtake" if is_overdue and not is_race else "stay"
+    # Nothing should wait behind an unrelated wait. But a loser must not win because the winner has a new one.
+    return "stay and park" if is_race and misses_own_call else "overtake"
 
 
 def must_save_order(record: Record, new: Collection[OpenCall], is_shared: bool, is_stored: bool) -> bool:

@@ -5,26 +5,27 @@ from __future__ import annotations
 import heapq
 import math
 import sys
+import time
 from collections.abc import Callable, Collection
-from hashlib import blake2b
 
 from raftstate.models.base.change import Change
+from raftstate.models.base.steps.running import FINISH_S
 from raftstate.models.queue.run import journal
-from raftstate.models.queue.run.cancel import CancelCheck
+from raftstate.models.queue.run.cancel.check import CancelCheck
 from raftstate.models.queue.run.claim import JobClaim
 from raftstate.models.queue.run.journal import decisions
 from raftstate.models.queue.run.journal.open_call import Call
-from raftstate.models.queue.run.journal.order import Entry
+from raftstate.models.queue.run.journal.order import OTHER, OWN, Entry, name_in, short_name
 from raftstate.models.queue.run.journal.pacer import TURNS, Pacer
 from raftstate.models.queue.run.journal.record import Record
 from raftstate.models.queue.run.journal.writer import Writer
 from raftstate.models.queue.run.raised import Caller, Kind, Made, RaisedErrors
-from raftstate.models.queue.run.tasks import LINGER_S
+from raftstate.models.queue.run.tasks import LINGER_S, awaits_race
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.timeline.events import TimelineRow
 
-_NAME_MAX = 60
-"""The order holds only so many characters of a name, and a hash."""
+_STEP_POLL_S = 0.05
+"""How often early calls look whether a new step has begun to wait."""
 
 
 class Journal:
@@ -42,6 +43,11 @@ class Journal:
     writer: Writer
     """These two exist once it `is_loaded`."""
     is_loaded = is_closed = has_failed = _has_changed = False
+    has_new_outcome = False
+    """Whether it has delivered an outcome that this run has produced, or began after one."""
+    deferred = 0
+    """How many early calls wait until a new wait has ended. They don't keep the job from parking."""
+    _may_defer, _early_since_s = True, math.inf
     check: Callable[[Collection[Call]], Exception | None] | None = None
     """Returns why some new calls must not begin, for `strict=True`."""
 
@@ -68,6 +74,8 @@ class Journal:
         """Those that have no stored outcome, and have not begun."""
         self._loose: list[tuple[int, int, Call]] = []
         """A heap of those with stored outcomes, as (rank, time of the call, call)."""
+        self._early: list[tuple[int, int, Call]] = []
+        """A heap of those that wait for their place in the former order, as (place, time, call)."""
         self._delivering: Call | None = None
         """The one that was given its outcome, and has not left yet."""
         self._others: set[Caller] = set()
@@ -82,10 +90,14 @@ class Journal:
 
     # ---- for the callers
 
+    @property
+    def open_calls(self) -> Collection[Call]:
+        """The ordered calls that were made and are not over."""
+        return self._open.values()
+
     def key_of(self, name: str) -> str:
         """Return the key of the next call with this name; see `Entry`."""
-        short = name if len(name) <= _NAME_MAX else name[:_NAME_MAX] + blake2b(name.encode()).hexdigest()[:32]
-        return f"{self._outcomes.get(name, 0)} {short}"
+        return f"{self._outcomes.get(name, 0)} {short_name(name)}"
 
     def pass_entry(self, name: str, kind: Kind, caller: Caller | None) -> bool:
         """Deliver a stored result at once, if straight-line code asks for the next entry. Return if it did.
@@ -104,6 +116,7 @@ class Journal:
     def add(self, call: Call, rank: int | None) -> None:
         """Register a call that the function has just made. `rank`: see `Call`."""
         call.rank, call.is_own = rank, call.caller is self._main
+        call.follows_new_outcome = self.has_new_outcome
         if not self.is_closed:
             self.errors.note_call(call)
         if self.is_closed or not (call.is_own or call.lineage):
@@ -115,11 +128,20 @@ class Journal:
         if not call.is_own and call.caller not in self._others:
             self._others.add(call.caller)
             call.lineage[-1].add_done_callback(self._others.discard)
-        if rank is None:
+        self._enqueue(call)
+        self._wake()
+
+    def _enqueue(self, call: Call) -> None:
+        former = self.record.former
+        place = former.place_of(call.key)
+        # With `strict=True`, new calls must come after all recorded ones anyway.
+        call.is_early = place > former.reached and self._may_defer and self.check is None
+        if call.is_early:
+            heapq.heappush(self._early, (place, call.made_at, call))
+        elif call.rank is None:
             self._new[call.key] = call
         else:
-            self._add_loose(call, self.record.ranks.get(call.key, rank))
-        self._wake()
+            self._add_loose(call, former.rank_of(call.key) or call.rank)
 
     def _add_loose(self, call: Call, rank: int) -> None:
         call.rank = rank
@@ -140,6 +162,8 @@ class Journal:
             call.rank = 0
             return True
         call.has_turn = False
+        if self._early:
+            self.pacer.stop_waiting()
         if not change.operations:
             self._add_loose(call, 0)
             self.pacer.tick_soon()
@@ -163,14 +187,32 @@ class Journal:
             self._new.pop(call.key, None)
             if is_cut or call.rank is None:
                 self.record.note_cut(call.key)
+            if call.waits:
+                self.record.former.rewind()
         if self._delivering is call:
             self._delivering = None
             self.pacer.note_delivery()
         self._wake()
 
+    def stop_deferring(self) -> None:
+        """Let the early calls go on, and all later ones."""
+        early, self._early, self._may_defer = sorted(self._early), [], False
+        for _, _, call in early:
+            if not (call.is_over or call.has_turn):
+                self._enqueue(call)
+        if early:
+            self._resume()
+
+    async def let_record_go_first(self, call: Call) -> None:
+        """Replay all that can be replayed before a new call goes on."""
+        if self._early and not self.is_closed and call.journal is self:
+            call.has_turn, self._new[call.key] = False, call
+        self.stop_deferring()
+        await call.wait_for_turn()
+
     def close(self) -> None:
         """Take note that the function has ended. Its open calls go on in any order."""
-        self.is_closed = True
+        self.is_closed, self.deferred = True, 0
         self.pacer.stop_waiting()
         if self.is_loaded:
             self.writer.close()
@@ -187,6 +229,7 @@ class Journal:
     def _wake(self) -> None:
         """Go on, once the function's tasks have reacted to what has happened."""
         self.pacer.stop_waiting()
+        self.deferred = 0
         if not self._is_alone():
             self.pacer.turns = TURNS
         self.pacer.tick_soon()
@@ -204,20 +247,25 @@ class Journal:
             self.writer.write_outcomes()
 
     def _advance(self) -> bool:
-        """Do the first of these that is due: deliver the next entry, give a loose outcome an entry, begin the
-        new calls, or commit new outcomes. Return False if the journal must wait.
+        """Do the first of these that is due: deliver the next entry, give a loose outcome an entry, let an
+        early call go on, begin the new calls, or commit new outcomes. Return False if the journal must wait.
         """
         if self.is_closed or self._delivering or self.writer.task or not (self._open or self.writer.ended):
             return False
         if (entry := self.record.next) is not None:
             return self._deliver_entry(entry)
-        while self._loose and (self._loose[0][2].is_over or self._loose[0][2].has_turn):
-            heapq.heappop(self._loose)
+        for heap in (self._loose, self._early):
+            while heap and (heap[0][2].is_over or heap[0][2].has_turn):
+                heapq.heappop(heap)
+        if self._early and not self._loose and self.record.former.advance(self._early[0][0]):
+            self._early_since_s = math.inf
+            self._enqueue(heapq.heappop(self._early)[2])
+            return True
         if not (self._loose or self._new):
             self.writer.write_outcomes()
-            return False
+            return bool(self._early) and self.writer.task is None and self._wait_for_former_calls()
         rank, unasked = self._loose[0][0] if self._loose else sys.maxsize, self.errors.unasked_ranks
-        if unasked and not self._is_alone() and min(unasked) < rank:
+        if unasked and not self._is_alone() and min(unasked) < rank and self.record.is_passed:
             return self.pacer.wait(journal.GAP_TIMEOUT_S, unasked.clear)
         if self._loose:
             call = self._loose[0][2]
@@ -245,24 +293,43 @@ class Journal:
         return True
 
     def _wait_for_calls(self, entry: Entry, missing: str) -> bool:
-        """Wait for the missing calls of an entry. If they don't come, drop the order from that entry on."""
+        """Wait for the missing calls of an entry. If they don't come, the rest becomes the former order."""
         is_inner = self.scope is not None
         absence = decisions.judge_absence(self.record, entry, self._open.values(), self._new, is_inner)
+        is_expected = absence.is_expected and self.errors.lost_class is None
 
         def give_up() -> None:
-            self.record.give_up(absence.is_expected)
-            self._loose = []
+            self.record.give_up(is_expected, self._open)
+            self._new, self._loose, self._early = {}, [], []
             for call in self._open.values():
-                if call.rank is not None:
-                    self._add_loose(call, self.record.ranks.get(call.key, call.rank))
-            if not absence.is_expected:
-                self._has_changed = True
-                name = missing.partition(" ")[2]
+                self._enqueue(call)
+            if not is_expected:
+                self._has_changed, name = True, name_in(missing)
                 log.warning("%s has not come to its call %r, so its code has changed", self._claim.what, name)
                 self.writer.notes.append(self._claim.entry(TimelineRow.of_change(name)))
 
         timeout_s = min(journal.GAP_TIMEOUT_S, self._timeout_s) if absence.is_expected else self._timeout_s
         return self.pacer.wait(LINGER_S if absence.is_certain else timeout_s, give_up)
+
+    def _wait_for_former_calls(self) -> bool:
+        """Wait for the missing calls before the first early one, or go on without them. Return False."""
+        former, place, now_s = self.record.former, self._early[0][0], time.monotonic()
+        others, makers = (
+            [it for it in self._open.values() if not it.is_early],
+            former.makers_of_missing(place),
+        )
+        is_race = bool(others) and awaits_race(self._main, {each.caller for each in self._open.values()})
+        self._early_since_s = min(self._early_since_s, now_s)
+        verdict = decisions.judge_early(
+            others, is_race, OWN in makers, now_s > self._early_since_s + FINISH_S
+        )
+        if verdict == "stay":
+            return self.pacer.wait(_STEP_POLL_S, lambda: None)
+        if verdict == "stay and park":
+            self.deferred = len(self._open) - len(others)
+            return False
+        go_on = former.overtake if verdict == "overtake" else former.remove_missing
+        return self.pacer.wait(LINGER_S if self._others or OTHER in makers else 0, lambda: go_on(place))
 
     def _begin_new(self) -> bool:
         """Let the new calls begin or refuse them. If a later run would need the order, store that first."""

@@ -7,6 +7,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from raftstate.models.queue.run.raised import Kind, Made
+from raftstate.models.queue.stored.wait_record import Parked
 
 if TYPE_CHECKING:
     from raftstate.models.queue.run.journal.delivery import Journal
@@ -24,6 +25,14 @@ class Call(Made):
     """Whether its outcome is stored as a caught error."""
     is_counted = True
     """Whether the next call of its name gets another key."""
+    is_early = False
+    """Whether it waits for its place in the former order."""
+    follows_new_outcome = False
+    """Whether it was made after an outcome that this run has produced. Then no earlier run has begun it."""
+    knows_of_cancel = is_spared = has_stopped = False
+    """Whether it has seen a tidy cancel; whether that passes over it; whether it is about to raise that."""
+    parked: Parked | None = None
+    """Its wait, while that is ready to park the job."""
     is_own = False
     """Whether the function's own task or thread has made it."""
     is_ordered = is_over = must_be_listed = False

@@ -10,6 +10,7 @@ order can replace a longer one without deleting the later pages.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from hashlib import blake2b
 from typing import NamedTuple
 
 import msgspec
@@ -17,13 +18,14 @@ import msgspec
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.claim import JobClaim
-from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.protocol.operations import Put
 
 PAGE_ENTRIES = 16
 """Smaller pages would make a replay read more rows. Larger ones would slow each commit, which rewrites the
 last page.
 """
+_NAME_MAX = 60
+"""The order holds only so many characters of a name, and a hash."""
 _CALLS_MAX = 50
 """How many calls an entry lists. A page must fit into a transaction beside a large result."""
 
@@ -48,6 +50,16 @@ class Entry(NamedTuple):
     """Whether the outcome is an error that a failed try may forget."""
 
 
+def short_name(name: str) -> str:
+    """Return a name as keys have it."""
+    return name if len(name) <= _NAME_MAX else name[:_NAME_MAX] + blake2b(name.encode()).hexdigest()[:32]
+
+
+def name_in(key: str) -> str:
+    """Return the `short_name` in a call's key."""
+    return key.partition(" ")[2]
+
+
 class Order:
     """The entries of one scope. `prefix`: what the keys of its pages begin with."""
 
@@ -61,9 +73,9 @@ class Order:
         return self._prefix + pack((page,))
 
     @classmethod
-    async def read(cls, claim: JobClaim, scope: Element) -> Order:
-        """Return the stored order of a scope."""
-        order, page = cls(claim.keys.of_run(StepRow.ORDER, scope)), 0
+    async def read(cls, claim: JobClaim, kind: str, scope: Element) -> Order:
+        """Return the stored order of a scope. `kind`: that of its rows."""
+        order, page = cls(claim.keys.of_run(kind, scope)), 0
         while len(order.entries) == page * PAGE_ENTRIES and (row := await claim.stored(order._key(page))):
             order.entries += codec.decode_row(row.value, list[Entry], f"the order of {claim.what}")
             page += 1
@@ -82,8 +94,18 @@ class Order:
 
     def drop_outcome(self, index: int) -> None:
         """Remove the outcome from an entry. It still lists its calls."""
-        self.entries[index] = Entry(None, self.entries[index].calls)
+        self.replace(index, Entry(None, self.entries[index].calls))
+
+    def replace(self, index: int, entry: Entry) -> None:
+        """Replace an entry."""
+        self.entries[index] = entry
         self.unsaved.add(index // PAGE_ENTRIES)
+
+    def replace_all(self, entries: Iterable[Entry]) -> None:
+        """Replace all entries."""
+        self.truncate(0)
+        for each in entries:
+            self.append(*each)
 
     def truncate(self, length: int) -> None:
         """Keep only the first `length` entries."""

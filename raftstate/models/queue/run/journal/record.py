@@ -5,13 +5,17 @@ This is bookkeeping only. It neither waits nor writes; the `journal` does that.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from raftstate.models.queue.run.journal.former import FormerOrder
 from raftstate.models.queue.run.journal.order import CUT, OTHER, OWN, Entry, Order
+from raftstate.protocol.operations import Put
 
 
 class Record:
     """One run's place in an order. Calls are known by their keys; see `Entry`."""
 
-    def __init__(self, order: Order) -> None:
+    def __init__(self, order: Order, former: Order) -> None:
         self.order = order
         self._at = 0
         """The index of the next entry to deliver."""
@@ -30,8 +34,7 @@ class Record:
         """The entries whose calls were cancelled just before their delivery."""
         self.has_gap = False
         """Whether an entry has lost its outcome in this run."""
-        self.ranks: dict[str | None, int] = {}
-        """The ranks of the outcomes that have lost their entries."""
+        self.former = FormerOrder(former, self._made)
 
     # ---- what is still to come
 
@@ -59,6 +62,20 @@ class Record:
     def has_lagged(self) -> bool:
         """Whether an earlier run has got further than this one, perhaps into the handler of an error."""
         return any(map(self.missing, self.rest))
+
+    @property
+    def is_passed(self) -> bool:
+        """Whether this run has made all recorded calls, also of the former order, except removed ones."""
+        return not (self.has_lagged or self.former.has_missing)
+
+    def unreplayed(self) -> list[str]:
+        """Return the recorded calls with outcomes that this run has not made, except removed ones."""
+        late = (each.key for each in self.rest if each.key is not None and each.key not in self._made)
+        return [*late, *self.former.unreplayed()]
+
+    def listed(self) -> set[str]:
+        """Return all calls that entries list, also former ones."""
+        return {key for each in (*self.order.entries, *self.former.order.entries) for key in each.calls}
 
     def optional_calls(self) -> set[str]:
         """Return the calls that unchanged code need not make. The set grows when the run gives up on more."""
@@ -107,18 +124,36 @@ class Record:
         calls, self.unlisted = self.unlisted, {}
         return self.order.append(key, calls, is_error)
 
-    def give_up(self, is_expected: bool) -> None:
-        """End the order before the next entry. `is_expected`: unchanged code may skip the missing calls."""
+    def give_up(self, is_expected: bool, open_calls: Iterable[str]) -> None:
+        """End the order before the next entry. The rest becomes the former order.
+
+        `is_expected`: unchanged code may skip the missing calls, so nothing waits for them.
+        """
         rest = self.rest
-        self.ranks = {each.key: at - len(rest) for at, each in enumerate(rest)}
-        self.order.truncate(self._at)
-        self._straight_from = 0
         if is_expected:
             skipped = dict.fromkeys((key for each in rest for key in self.missing(each)), CUT)
-            self.unlisted |= skipped
-            self._skipped.update(skipped)
+            rest = [it._replace(calls=it.calls | dict.fromkeys(self.missing(it), CUT)) for it in rest]
+        else:
+            skipped = {}
+        listed = Entry(None, {key: CUT for key in open_calls if key not in self.unlisted})
+        self.former.prepend([listed, *rest], self.order.entries)
+        self.order.truncate(self._at)
+        self._straight_from = 0
+        self.unlisted |= skipped
+        self._skipped.update(skipped)
 
     def drop_unseen(self) -> None:
         """Drop the outcomes that no caller has got, because an error had cancelled their calls."""
         for index in self._unseen:
             self.order.drop_outcome(index)
+
+    # ---- saving
+
+    def puts(self) -> list[Put]:
+        """Return the unsaved pages. The former order comes first, so that a crash loses nothing."""
+        return [*self.former.order.puts(), *self.order.puts()]
+
+    def note_saved(self) -> None:
+        """Take note that these pages are stored."""
+        self.order.unsaved.clear()
+        self.former.order.unsaved.clear()

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from raftstate.models.base.change import Change, batches
-from raftstate.models.queue.run.cancel import CancelCheck
+from raftstate.models.queue.run.cancel.check import CancelCheck
 from raftstate.models.queue.run.claim import JobClaim
 from raftstate.models.queue.run.journal.decisions import OUTCOME_BYTES_MAX, batch_length, size_of
 from raftstate.models.queue.run.journal.open_call import Call
@@ -122,8 +122,7 @@ class Writer:
         """Commit a change with the unsaved pages of the order. Pages that don't fit are written before it."""
         if self._is_closed:
             return not change.operations or await self.commit(change)
-        order = self._record.order
-        pages = list(batches([*self.notes, *order.puts()], _ROWS_MAX, _ROW_BYTES_MAX, size_of))
+        pages = list(batches([*self.notes, *self._record.puts()], _ROWS_MAX, _ROW_BYTES_MAX, size_of))
         is_large = size_of(change) > OUTCOME_BYTES_MAX  # it may just fit by itself
         last = pages.pop() if pages and not is_large else []
         for rows in pages:
@@ -131,7 +130,7 @@ class Writer:
         if is_stored := await self.commit(change + Change((), tuple(last))):
             self.has_order = True
             self.notes.clear()
-            order.unsaved.clear()
+            self._record.note_saved()
         return is_stored
 
     async def commit(self, change: Change) -> bool:

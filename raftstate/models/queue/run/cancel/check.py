@@ -1,8 +1,4 @@
-"""Checks before each new call whether the job was cancelled.
-
-After a *tidy* cancel (`cancel(tidy=True)`), the next new call raises `JobCancelledError`, and the function
-may still run steps that undo its work. A run is also stopped if its job's parent or another ancestor was
-cancelled.
+"""Checks before each new call whether the job was cancelled, or one of its ancestors.
 
 The commit of a step's result also checks that no cancel has come. If the next call follows at once, it need
 not ask the store again. So a step takes only one request.
@@ -11,18 +7,21 @@ not ask the store again. So a step takes only one request.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.store import Row
 from raftstate.models.queue import cancelling
 from raftstate.models.queue.run.claim import JobClaim
+from raftstate.models.queue.run.journal.open_call import Call
 from raftstate.models.queue.run.raised import Made
 from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.protocol.compare import Compare
 
 FRESH_S = 0.005
 """For how long after such a commit the next call may assume that the job was not cancelled."""
+DOUBTS_MAX = 3
 
 
 class CancelCheck:
@@ -32,6 +31,10 @@ class CancelCheck:
     """Whether `cancel(tidy=True)` was called."""
     is_told = False
     """Whether this run or an earlier one has got `JobCancelledError`."""
+    seen_s = math.inf
+    """When a new call of this run first saw the request, by `time.monotonic`."""
+    warning = ""
+    """The steps that the cancel may not have undone; see `warning`."""
     first_call: str | None = None
     """The name of the call that raised that error first, in an earlier run. None once it is replayed."""
 
@@ -42,6 +45,10 @@ class CancelCheck:
         self._no_request = Change((unmoved(claim.keys.tidy, None),))
         self.raised_in: set[str] = set()
         """The names of the calls that have raised `JobCancelledError` in this run."""
+        self.entered: set[str] = set()
+        """The steps that have begun after the request, only so that the calls within them get the cancel."""
+        self.doubts: list[str] = []
+        """What has happened in this run that may have kept a handler from its work."""
         self._above: list[bytes] = []
         """The rows that a cancel of an ancestor writes."""
         self._fresh_until_s = 0.0
@@ -52,6 +59,10 @@ class CancelCheck:
     def no_request(self) -> Change:
         """A compare that fails once a tidy cancel is requested. Empty if this run knows of a request."""
         return Change() if self.is_requested else self._no_request
+
+    def unseen_by(self, call: Call) -> Change:
+        """Return a compare that fails if there is a request that a call has not seen."""
+        return Change() if call.knows_of_cancel else self._no_request
 
     @property
     def compares(self) -> tuple[Compare, ...]:
@@ -68,22 +79,32 @@ class CancelCheck:
         if call.lineage:  # this runs as soon as the task awaits anything
             asyncio.get_running_loop().call_soon(setattr, self, "_prompt", None)
 
-    async def is_due(self, call: Made, wait: Row | None = None) -> bool:
-        """Return whether a new call must raise `JobCancelledError`. `wait`: its row, if it is a stored wait.
+    def doubt(self, text: str) -> None:
+        """Add to `doubts`. The first few are enough."""
+        if text not in self.doubts and len(self.doubts) < DOUBTS_MAX:
+            self.doubts.append(text)
 
-        The first call after the request raises it. So does each wait that was open at that time, because it
-        might never end. Later calls run as usual, so that the function can undo its work.
-        """
+    async def look(self, call: Made) -> bool:
+        """Return whether a tidy cancel is requested. Stop the run if an ancestor was cancelled."""
         claim, prompt, self._prompt = self._claim, self._prompt, None
         if prompt is not call.caller or time.monotonic() > self._fresh_until_s:
             if claim.record.parent is not None:
                 await self._stop_below_cancel()
             self.is_requested = self.is_requested or await claim.rows.store.get(claim.keys.tidy) is not None
+        if self.is_requested:
+            self.seen_s = min(self.seen_s, time.monotonic())
+        return self.is_requested
+
+    async def is_first_or_was_open(self, call: Made, wait: Row | None) -> bool:
+        """Return whether a call is the first after the request, or a wait that was open when that one raised.
+
+        Such a wait might never end. `wait`: its row.
+        """
         if not self.is_told:
-            return self.is_requested
+            return True
         if wait is None or call.name in self.raised_in:
             return False
-        told = await claim.rows.store.get(self.key)
+        told = await self._claim.rows.store.get(self.key)
         return told is not None and wait.create_revision < told.create_revision
 
     async def _stop_below_cancel(self) -> None:

@@ -1,0 +1,24 @@
+"""What a run does when its job is cancelled. `queue.cancelling` has the canceller's side.
+
+A hard cancel takes the claim away. A *tidy* cancel raises `JobCancelledError` in the function, which may then
+run steps that undo its work. The cancel *lands* when the first call raises it.
+
+With `cancel_scope="job"`:
+
+1. Nothing new begins. Running steps get a minute, and children that have begun may end.
+2. Then each task gets the cancel once, in its open call or in its next one.
+3. The cancel passes over the steps and children in an error's handler, which may be a refund.
+4. If a deploy has put a new call before recorded ones, the job is held.
+5. The job ends when all handlers have.
+
+With `cancel_scope="call"`, the first new call raises it, and so does each wait that was open then. Other
+tasks go on, and the job ends with its function.
+
+In both forms, a step that a lost worker may have begun finishes first. If work may not have been undone, a
+warning says so.
+
+- `check` finds out whether a cancel was requested.
+- `landing` decides which call raises it, and when.
+- `handlers` knows which tasks have got it. `groups` keeps a `TaskGroup` from cutting their handlers short.
+- `warning` names the steps that may not have been undone.
+"""

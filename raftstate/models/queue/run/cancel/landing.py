@@ -1,0 +1,162 @@
+"""Decides which calls raise a tidy cancel, and when. The package's docstring has the rules."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.filters import ms_of
+from raftstate.models.base.steps.running import FINISH_S
+from raftstate.models.base.store import Row
+from raftstate.models.codec import codec
+from raftstate.models.queue.run import outcomes
+from raftstate.models.queue.run.changes import hold
+from raftstate.models.queue.run.changes.unreplayed import finished_calls, read_history, unreplayed_calls
+from raftstate.models.queue.run.claim import Suspended
+from raftstate.models.queue.run.journal.open_call import Call
+from raftstate.models.queue.run.raised import WORK, Raised
+from raftstate.models.queue.run.state import JobRun
+from raftstate.models.queue.run.tasks import LINGER_S
+from raftstate.models.queue.stored.wait_record import merge_waits
+from raftstate.models.queue.timeline.events import TimelineRow, running_steps
+from raftstate.protocol.operations import Put
+
+
+async def check_cancel(run: JobRun, call: Call, wait: Row | None = None) -> None:
+    """Raise `JobCancelledError` in a new call, if that is due. `wait`: the row of its wait."""
+    while await is_due(run, call, wait):
+        await raise_cancel(run, call)
+
+
+async def is_due(run: JobRun, call: Call, wait: Row | None = None) -> bool:
+    """Return whether a new call must raise `JobCancelledError`. `wait`: its row, if it is a stored wait."""
+    cancels = run.calls.cancels
+    call.knows_of_cancel = await cancels.look(call)
+    if not call.knows_of_cancel or call.is_spared:
+        return False
+    await _meet_deploy(run, call)
+    is_whole = run.claim.rules.cancel_scope == "job"
+    if is_whole and call.is_ordered and (call.lineage or not run.calls.handlers.has_landed):
+        is_owed = run.calls.handlers.is_owed(call)
+    else:
+        is_owed = await cancels.is_first_or_was_open(call, wait)
+    if not is_owed or call.is_spared or await _may_have_begun(run, call, wait):
+        return False
+    call.is_spared = is_whole and await _passes_over(run, call)
+    return not call.is_spared
+
+
+async def _meet_deploy(run: JobRun, call: Call) -> None:
+    """Handle a new call that comes before recorded ones, whose handlers the cancel would not reach."""
+    calls = run.calls
+    if calls.handlers.has_landed or not call.is_ordered:
+        return
+    is_whole, is_known = run.claim.rules.cancel_scope == "job", call.journal.record.former.place_of(call.key)
+    if not is_whole:
+        await calls.journal.let_record_go_first(call)
+    if is_known or (is_whole and _runs_in_spared_step(run, call)):
+        return
+    if not (unreplayed := await unreplayed_calls(run)):
+        return
+    if not is_whole:
+        calls.cancels.doubt(f"a deploy has put {call.name!r:.80} before recorded calls")
+    elif await hold.ask_before_cancel(run, call, unreplayed):
+        call.is_spared = True
+        calls.cancels.entered.add(call.name)
+
+
+def _runs_in_spared_step(run: JobRun, call: Call) -> bool:
+    """Return whether a call is within a step that was running when the cancel came, and has time left."""
+    cancels, scope = run.calls.cancels, call.journal.scope
+    return scope is not None and scope not in cancels.entered and time.monotonic() < cancels.seen_s + FINISH_S
+
+
+async def _passes_over(run: JobRun, call: Call) -> bool:
+    """Return whether a call goes on, although its task has yet to get the cancel."""
+    if call.kind in WORK and (call.journal.errors.is_in_handler(call) or _runs_in_spared_step(run, call)):
+        return True
+    if call.kind != "step" or call.waits:
+        return False
+    # A step with finished inner steps runs again, so that the cancel reaches their handlers.
+    history = await read_history(run)
+    outer = (step.name for each in finished_calls(history) for step in history.outer_steps(each))
+    if call.name not in outer:
+        return False
+    run.calls.cancels.entered.add(call.name)
+    return True
+
+
+async def _may_have_begun(run: JobRun, call: Call, wait: Row | None) -> bool:
+    """Return whether an earlier run may have been interrupted in this step, which then has to finish."""
+    job = run.claim.record
+    if call.kind != "step" or wait is not None:
+        return False
+    last = job.attempts[-1] if job.attempts else None
+    if job.tries > 1 and last is not None and last.outcome == "lost" and not call.follows_new_outcome:
+        return True
+    # A slow step has left a row, as when its worker's `grace` was over. One that has timed out is over.
+    failed = [
+        (ms_of(it.started_at), ms_of(it.ended_at))
+        for it in job.attempts
+        if it.outcome == "failed" and it.ended_at
+    ]
+    return any(
+        step.name == call.name and not any(start <= ms_of(step.since) <= end for start, end in failed)
+        for step in await running_steps(run.claim.rows, job, None)
+    )
+
+
+async def raise_cancel(run: JobRun, call: Call) -> None:
+    """End a call with `JobCancelledError`. Return if another call has just become the first to do so."""
+    calls, claim = run.calls, run.claim
+    cancels, error = calls.cancels, outcomes.cancel_error(run)
+    await run.end_replay(call.name)
+    if call.journal.scope is None:
+        if claim.rules.cancel_scope == "job" and call.lineage:
+            await _until_all_tasks_stop(run, call)
+        await run.require_function()
+    if call.journal.errors.is_in_handler(call) and calls.handlers.is_owed(call):
+        cancels.doubt(f"the cancel has struck {call.name!r:.80} in an error's handler")
+    if cancels.is_told:
+        await outcomes.fail_call(run, call, Raised(call, error), Change())
+        raise error
+    puts = Put(cancels.key, codec.encode(call.name)), claim.entry(TimelineRow("cancel", call.name))
+    if not await call.journal.store(call, Change((unmoved(cancels.key, None),), puts)):
+        cancels.is_told = await claim.rows.store.get(cancels.key) is not None
+        return
+    cancels.is_told = True
+    await outcomes.end_call(run, call, Change())
+    raise outcomes.note_error(run, call.journal, Raised(call, error))
+
+
+async def _until_all_tasks_stop(run: JobRun, call: Call) -> None:
+    """Wait until each open call is about to raise the cancel, so that handlers see all finished work.
+
+    If only waits are left that the cancel doesn't end, such as those for children, this parks the job.
+    """
+    calls, journal, cancels = run.calls, call.journal, run.calls.cancels
+    call.has_stopped, seen = True, None
+    journal.stop_deferring()
+    while calls.tasks.is_shared and not cancels.is_told and time.monotonic() < cancels.seen_s + FINISH_S:
+        if seen == calls.tasks.changes:
+            going = [each for each in journal.open_calls if not each.has_stopped]
+            parked = {it.parked.waits[0].name: it.parked for it in going if it.parked and it.knows_of_cancel}
+            if not going:
+                break
+            if len(parked) == len(going):
+                run.suspend(merge_waits(parked, calls.pauses))
+        seen = calls.tasks.changes
+        await _pause(run)
+    # A task's handler may cancel the tasks that it has started, so those come first.
+    while any(it.has_stopped and call.caller in it.lineage[:-1] for it in journal.open_calls):
+        await _pause(run)
+
+
+async def _pause(run: JobRun) -> None:
+    await asyncio.sleep(LINGER_S)
+    await run.require_function()
+    if run.ending is not None:
+        raise Suspended
+    if run.calls.hold is not None:
+        run.suspend(run.calls.hold)

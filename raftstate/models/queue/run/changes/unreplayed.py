@@ -1,0 +1,38 @@
+"""Finds the finished calls that a run has not come to, although a deploy may not have removed them."""
+
+from __future__ import annotations
+
+from itertools import groupby
+
+from raftstate.models.queue.run.journal.order import name_in, short_name
+from raftstate.models.queue.run.state import JobRun
+from raftstate.models.queue.timeline.history import Call, History
+
+
+async def read_history(run: JobRun) -> History:
+    """Return the job's calls as they were when this run first asked."""
+    calls, claim = run.calls, run.claim
+    if calls.history is None:
+        calls.history = await History.read(claim.rows, claim.record, 0, None)
+    return calls.history
+
+
+def finished_calls(history: History) -> list[Call]:
+    """Return the steps that have results, and the children, in the order in which they began."""
+    return [call for call in history.in_order() if call.last("step") or call.last("child")]
+
+
+async def unreplayed_calls(run: JobRun) -> list[str]:
+    """Return their names. Long ones may be cut."""
+    calls = run.calls
+    record, asked = calls.journal.record, {*map(short_name, calls.order.began)}
+    names = [name_in(key) for key in record.unreplayed()]
+    if not calls.tasks.is_shared:  # steps that follow each other store no order until the first wait
+        listed = {name_in(key) for key in record.listed()}
+        steps = [each for each in finished_calls(await read_history(run)) if each.outer is None]
+        for _, of_run in groupby(steps, lambda each: each.began.run):
+            left: list[str] = []
+            for name in (short_name(each.map_name or each.name) for each in of_run):
+                left = [] if name in asked else [*left, name]  # a step before a replayed one was removed
+            names += (name for name in left if name not in listed)
+    return [name for name in dict.fromkeys(names) if name not in asked]

@@ -1,0 +1,101 @@
+"""`FormerOrder`: the entries that were still to come when a replay left the stored order.
+
+They are stored apart, and the order goes on from that point with what the new code does. So a replay never
+destroys the record, however often it fails or waits before it has passed the former entries.
+
+A recorded call is *early* while entries before its own still miss calls. Those may come after a new call,
+or the deploy may have removed them. The `journal` decides when to stop waiting for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Iterator
+
+from raftstate.models.queue.run.journal.order import CUT, Entry, Order
+
+
+class FormerOrder:
+    """The former entries of one scope, and how far this run has come in them. `made`: this run's calls."""
+
+    def __init__(self, order: Order, made: Container[str]) -> None:
+        self.order = order
+        self._made = made
+        self._index()
+
+    def _index(self) -> None:
+        entries = self.order.entries
+        self.reached = 0
+        """How many entries this run has passed."""
+        self._overtaken_at = len(entries)
+        self._places = {key: len(entries) for each in entries for key in each.calls}
+        self._places |= {each.key: at for at, each in reversed([*enumerate(entries, 1)]) if each.key}
+
+    def place_of(self, key: str) -> int:
+        """Return how many entries must be passed before a call goes on; 0: they don't know the call.
+
+        A call without an outcome was open at the end, or was cancelled, so it comes after all of them.
+        """
+        return self._places.get(key, 0)
+
+    def rank_of(self, key: str) -> int | None:
+        """Return the rank of a call's outcome, which is below that of all loose ones; None: it has none."""
+        entries, place = self.order.entries, self.place_of(key)
+        return place - len(entries) - 1 if place and entries[place - 1].key == key else None
+
+    def _missing(self, entries: Iterable[Entry]) -> Iterator[tuple[str, int]]:
+        for entry in entries:
+            yield from (each for each in entry.calls.items() if each[1] != CUT and each[0] not in self._made)
+
+    @property
+    def has_missing(self) -> bool:
+        """Whether this run has yet to make recorded calls that don't count as removed."""
+        return any(self._missing(self.order.entries))
+
+    def unreplayed(self) -> list[str]:
+        """Return those of them that have outcomes."""
+        return [key for key, _ in self._missing(self.order.entries) if self.rank_of(key) is not None]
+
+    def makers_of_missing(self, place: int) -> set[int]:
+        """Return who has yet to make a call before a place: OWN, OTHER, or both."""
+        return {how for _, how in self._missing(self.order.entries[self.reached : place])}
+
+    # ---- going on
+
+    def advance(self, place: int) -> bool:
+        """Pass the entries that miss no call, up to a place. Return whether that is reached."""
+        entries = self.order.entries
+        while self.reached < place and not any(self._missing([entries[self.reached]])):
+            self.reached += 1
+        return self.reached >= place
+
+    def remove_missing(self, place: int) -> None:
+        """Take the missing calls before a place as removed. Later runs don't wait for them either."""
+        for at in range(self.reached, place):
+            entry = self.order.entries[at]
+            if removed := {key: CUT for key, _ in self._missing([entry])}:
+                self.order.replace(at, entry._replace(calls=entry.calls | removed))
+
+    def overtake(self, place: int) -> None:
+        """Pass the entries before a place, although their missing calls may come after a new wait."""
+        self._overtaken_at = min(self._overtaken_at, self.reached)
+        self.reached = place
+
+    def rewind(self) -> None:
+        """Go back to the entries that were overtaken, because a new wait has ended."""
+        self.reached, self._overtaken_at = min(self.reached, self._overtaken_at), len(self.order.entries)
+
+    def prepend(self, entries: list[Entry], order: list[Entry]) -> None:
+        """Put entries first. Of the older ones, keep what is neither removed nor in the whole `order`."""
+        old, listed = self.order.entries, {key for each in order for key in each.calls}
+        removed = {key for each in old for key, how in each.calls.items() if how == CUT} - listed
+        gone = removed | {each.key for each in order}
+        kept = [
+            Entry(
+                None if each.key in gone else each.key,
+                {key: how for key, how in each.calls.items() if how != CUT and key not in listed},
+                each.is_error,
+            )
+            for each in old
+        ]
+        self.order.replace_all([each for each in (*entries, *kept) if each.key or each.calls])
+        self._index()
