@@ -1,0 +1,14 @@
+"""Runs small jobs under every single edit of their code and every fault, and judges a ledger of effects.
+
+    python -m tests.system.ledger --one-in 8
+
+shapes      the programs, each with the list of its calls
+cases       enumerates shapes, edits and faults
+release     one version of a shape's code, as definitions of jobs
+world       the bank, and the faults that strike within a step
+trial       takes one case to its end: it works, sends, deploys, cancels and restores
+judge       says what is wrong with a ledger, and gives the verdict
+runner      runs many cases at once, also on the code of an earlier commit
+
+Nothing is random. The name of a case says what happens in it, and `--match NAME` tells its story.
+"""

@@ -1,0 +1,145 @@
+"""Enumerates the cases: a shape, at most one edit of its code, and at most one fault.
+
+Unchanged code gets each fault at each place. Each edit is deployed at each wait after the edited call: alone,
+with a cancel that the new code meets, and after a cancel that the old code has begun to handle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+from tests.system.ledger import races, sizes  # noqa: F401 - they register their shapes
+from tests.system.ledger.shapes import SHAPES, Shape
+
+ADDITIONS = ("add a step before", "add a flaky step before", "add a wait before", "add a child before")
+EDITS = (*ADDITIONS, "remove", "rename", "swap", "nest", "un-nest", "make a child of", "rename the error of")
+KILLS = ("kill before", "kill after")
+CANCELS = ("cancel at", "kill and cancel before", "kill and cancel after")
+FAULTS = (*CANCELS, *KILLS, "late worker at", "restore at", "bug at", "message during", "retry at")
+START = "the start"
+"""The place before the first worker."""
+
+
+@dataclass(frozen=True)
+class Case:
+    """One run of a shape."""
+
+    shape: Shape
+    edit: str = ""
+    edited: str = ""
+    """The call that the edit applies to."""
+    deploy: str = ""
+    """The wait at which the new code comes, with its edit or its bug."""
+    fault: str = ""
+    place: str = ""
+    """The call at which the fault strikes."""
+    has_option: bool = False
+    """Whether the job has `cancel_scope="job"`."""
+
+    @property
+    def name(self) -> str:
+        deploy = self.deploy and f"deploy at {self.deploy}"
+        parts = self.shape.name, f"{self.edit} {self.edited}", deploy, f"{self.fault} {self.place}"
+        return " | ".join(filter(str.strip, parts)) + " | with the option" * self.has_option
+
+    @property
+    def has_cancel(self) -> bool:
+        return self.fault in CANCELS
+
+    @property
+    def may_answer_yes(self) -> bool:
+        """Whether yes is the true answer to a hold: a call was only added, and no race depends on it."""
+        return self.edit in ADDITIONS and not self.shape.racing
+
+
+def verb_of(call: str) -> str:
+    return call.partition(" ")[0]
+
+
+def is_wait(call: str) -> bool:
+    return verb_of(call) == "wait"
+
+
+def is_step(call: str) -> bool:
+    return verb_of(call) not in ("wait", "block")
+
+
+def all_cases() -> list[Case]:
+    """Return all cases, always in the same order."""
+    found = []
+    for shape in SHAPES.values():
+        for case in (Case(shape), *_faults(shape), *_bugs(shape), *_deploys(shape)):
+            found += [case, replace(case, has_option=True)] if case.has_cancel else [case]
+    return found
+
+
+def quick_cases(cases: list[Case]) -> list[Case]:
+    """Return a case of each shape, each edit and each fault, and of each kind of cancel with the option."""
+    groups: dict[object, list[Case]] = {}
+    for case in cases:
+        for key in (case.shape.name, case.edit, (case.fault, case.has_option)):
+            groups.setdefault(key, []).append(case)
+    return list(dict.fromkeys(group[len(group) // 2] for group in groups.values()))
+
+
+def _can_undo(shape: Shape) -> bool:
+    return any(verb_of(call) in ("charge", "ship") for call in (*shape.path, *shape.owes))
+
+
+def _faults(shape: Shape) -> Iterator[Case]:
+    for call in shape.path:
+        faults = []
+        if is_step(call):
+            faults += [*KILLS, *CANCELS * _can_undo(shape), *["message during"] * shape.by_send_or_add]
+        elif is_wait(call):
+            faults += [
+                "restore at",
+                *["cancel at"] * _can_undo(shape),
+                *["retry at"] * bool(shape.retry_from),
+            ]
+        yield from (Case(shape, fault=fault, place=call) for fault in faults)
+    if shape.has_deadline:
+        yield from (Case(shape, fault="late worker at", place=place) for place in (START, "wait a"))
+
+
+def _bugs(shape: Shape) -> Iterator[Case]:
+    """Yield a bug at each call, deployed at the next wait, or else at the last one."""
+    waits = [at for at, call in enumerate(shape.path) if is_wait(call)]
+    for at, call in enumerate(shape.path):
+        if waits and call not in shape.in_child:
+            deploy = next((wait for wait in waits if wait >= at), waits[-1])
+            yield Case(shape, deploy=shape.path[deploy], fault="bug at", place=call)
+
+
+def _edits(shape: Shape) -> Iterator[tuple[str, str]]:
+    for call in shape.edited:
+        edits = ["nest", "un-nest"] if verb_of(call) == "block" else list(ADDITIONS)
+        if is_step(call):
+            edits += ["nest", "un-nest", "make a child of"]
+        if verb_of(call) in ("note", "wait") and not shape.by_send_or_add:
+            edits.append("remove")
+        if is_wait(call):
+            edits.append("rename")
+        yield from ((edit, call) for edit in edits)
+    if shape.swapped:
+        yield "swap", shape.swapped
+    if len(shape.fails) == 1:
+        yield "rename the error of", shape.fails[0]
+
+
+def _deploys(shape: Shape) -> Iterator[Case]:
+    path = shape.path
+    for edit, edited in _edits(shape):
+        later = path[path.index(edited) :] if edited in path else ()
+        for wait in filter(is_wait, later):
+            case = Case(shape, edit, edited, wait)
+            yield case
+            if not _can_undo(shape):
+                continue
+            yield replace(case, fault="cancel at", place=wait)
+            following = path[path.index(wait) + 1 :]
+            if following and verb_of(following[0]) == "ship":
+                yield replace(case, fault="cancel at", place=following[0])
+        for wait in filter(is_wait, shape.handler):
+            yield Case(shape, edit, edited, wait, "cancel at", next(filter(is_wait, path)))

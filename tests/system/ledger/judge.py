@@ -1,0 +1,127 @@
+"""Says what is wrong with the books of a case, and gives its verdict.
+
+right       the ledger is right
+held        the job has stopped to ask, and its ledger is right after a rollback, and after a true yes
+named       a cancel without the option has left the ledger wrong, and the log and the timeline name the steps
+excepted    the ledger is wrong after one of the three things that the manual doesn't promise
+wrong       anything else
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from tests.system.ledger.cases import Case, verb_of
+
+VERDICTS = ("right", "held", "named", "excepted", "wrong")
+WARNING = "may not have been undone"
+
+
+@dataclass
+class Books:
+    """What a case has left behind."""
+
+    effects: dict[str, str] = field(default_factory=dict)
+    """The bank's ledger: the first effect under each idempotency key."""
+    step_names: dict[str, str] = field(default_factory=dict)
+    """The name of the step that has each effect."""
+    is_cancelled: bool = False
+    after_cancel: list[str] = field(default_factory=list)
+    """The charges and shipments that began after the cancel, and had not been tried before it."""
+    accepted: set[int] = field(default_factory=set)
+    read: set[int] = field(default_factory=set)
+    listed: set[int] = field(default_factory=set)
+    """Messages: those that were accepted, that a wait has returned, and that the timeline lists as unread."""
+    was_in_time: bool = True
+    """False if this machine was too slow to send a message before its deadline."""
+    was_held: bool = False
+    status: str = "done"
+    error: str = ""
+    mishap: str = ""
+    """Why the trial could not take the job to its end."""
+    logged: list[str] = field(default_factory=list)
+    timeline_errors: list[str] = field(default_factory=list)
+
+
+class Problem(NamedTuple):
+    """`not_undone`: the effect whose step a warning must name; None: no warning can excuse this."""
+
+    why: str
+    not_undone: str | None = None
+
+
+def verdict(case: Case, books: Books) -> str:
+    """Return one of `VERDICTS`. After "wrong" and "excepted" come a colon and the reason."""
+    found = list(problems(case, books))
+    if not found:
+        return "held" if books.was_held else "right"
+    if case.has_cancel and not case.has_option and all(_is_named(each, books) for each in found):
+        return "named"
+    return f"{'excepted' if is_excepted(case) else 'wrong'}: {found[0].why}"
+
+
+def is_excepted(case: Case) -> bool:
+    """Return whether a case does one of the three things that the manual doesn't promise."""
+    edits_decided_race = case.edited in case.shape.racing
+    orders_done_tasks = case.shape.exception == "tasks that are done"
+    undoes_after_unread_race = case.shape.exception == "a race that nobody reads" and case.has_cancel
+    return edits_decided_race or orders_done_tasks or undoes_after_unread_race
+
+
+def problems(case: Case, books: Books) -> Iterator[Problem]:
+    """Yield all that is wrong, the gravest first."""
+    counts = Counter(books.effects.values())
+    yield from (Problem(f"{effect} twice") for effect, count in counts.items() if count > 1)
+    if sum(verb_of(effect) == "buy" for effect in counts) > 1:
+        yield Problem("bought from both")
+    if books.mishap:
+        yield Problem(books.mishap)
+    yield from _wrong_end(case, books)
+    yield from _unsettled(counts)
+    if case.has_option:
+        yield from (Problem(f"{effect} began after the cancel") for effect in books.after_cancel)
+    if not books.is_cancelled and books.was_in_time:
+        yield from (Problem(f"{effect} is missing") for effect in _owed(case, books) if not counts[effect])
+    for message in sorted(books.accepted - books.read - books.listed):
+        yield Problem(f"message {message} is neither read nor listed")
+
+
+def _wrong_end(case: Case, books: Books) -> Iterator[Problem]:
+    if case.shape.dies_of is not None:
+        is_planned = books.status == "dead" and case.shape.dies_of in books.error
+    else:
+        is_planned = books.status == "done" or (books.status == "cancelled" and books.is_cancelled)
+    if not is_planned:
+        yield Problem(f"the job is {books.status}: {books.error:.200}".removesuffix(": "))
+
+
+def _unsettled(counts: Counter[str]) -> Iterator[Problem]:
+    parts = {each.partition(" ")[2] for each in counts if verb_of(each) in ("charge", "ship", "refund")}
+    for part in sorted(parts):
+        charged, shipped, refunded = (counts[f"{verb} {part}"] for verb in ("charge", "ship", "refund"))
+        if not charged:
+            yield Problem(f"{part} is {'shipped' if shipped else 'refunded'} without a charge")
+        elif shipped and refunded:
+            yield Problem(f"{part} is shipped and refunded", f"ship {part}")
+        elif not (shipped or refunded):
+            yield Problem(f"{part} is neither shipped nor refunded", f"charge {part}")
+
+
+def _owed(case: Case, books: Books) -> list[str]:
+    owed = [*case.shape.owes, *(call for call in case.shape.path if verb_of(call) in ("charge", "pay"))]
+    if case.shape.by_send_or_add:
+        owed += [f"book {message}" for message in sorted(books.accepted)]
+    return owed
+
+
+def _is_named(problem: Problem, books: Books) -> bool:
+    if problem.not_undone is None:
+        return False
+    name = books.step_names.get(problem.not_undone, problem.not_undone)
+    return all(
+        any(WARNING in text and name in text for text in texts)
+        for texts in (books.logged, books.timeline_errors)
+    )
