@@ -127,7 +127,8 @@ chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, and slow 
 	@$(PY) -m chaos run discovery --seconds 135 --out out/discovery
 
 .PHONY: replays
-replays: $(VENV)/.all  ## Replay 3,000 random concurrent jobs on SQLite, and 200 each on three nodes and PostgreSQL (ten minutes).
+replays: $(VENV)/.all  ## Judge the ledgers of jobs under each edit and fault. Replay 3,000 random concurrent jobs on SQLite, and 200 each on three nodes and PostgreSQL (15 minutes).
+	@$(PY) -m tests.system.ledger --processes 2 --against 434de23a
 	@$(PY) -m tests.system.replays --programs 3000 --store sqlite
 	@$(PY) -m tests.system.replays --programs 200 --store cluster --first-seed 3000
 	@$(PY) -m tests.system.replays --programs 200 --store postgres --first-seed 3200

@@ -2,7 +2,9 @@
 
     python -m tests.system.ledger --one-in 8
 
-shapes      the programs, each with the list of its calls
+shapes      the programs, each with the list of its calls: sagas, branches and children
+races       more programs: races, pay runs, loops and messages
+sizes       more programs, each just past one of the library's limits
 cases       enumerates shapes, edits and faults
 release     one version of a shape's code, as definitions of jobs
 world       the bank, and the faults that strike within a step

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from raftstate.errors import FailedPreconditionError
-from tests.system.ledger.cases import Case, all_cases, quick_cases
+from tests.system.ledger.cases import Case, all_cases, quick_cases, sample
 from tests.system.ledger.judge import VERDICTS
 from tests.system.ledger.release import HAS_OPTION
 from tests.system.ledger.runner import Result, regressions, run_apart, run_here
@@ -47,12 +47,9 @@ def _chosen(given: argparse.Namespace) -> list[Case]:
     if not HAS_OPTION:
         print("This release has no cancel_scope=, so the cases with the option are left out.")
         cases = [case for case in cases if not case.has_option]
-    named = [case for case in cases if case.name in given.match and " | " in case.name]
+    named = [case for case in cases if case.name in given.match]
     cases = named or [case for case in cases if all(text in case.name for text in given.match)]
-    if given.quick:
-        return quick_cases(cases)
-    # The offset moves on, because cases come in pairs: without the option, and with it.
-    return [case for at, case in enumerate(cases) if at % given.one_in == at // given.one_in % given.one_in]
+    return quick_cases(cases) if given.quick else sample(cases, given.one_in)
 
 
 def _details(name: str, result: Result, with_story: bool) -> Iterator[str]:
@@ -72,7 +69,7 @@ def _table(cases: list[Case], results: dict[str, Result]) -> Iterator[str]:
 
 
 def _is_no_worse(given: argparse.Namespace, cases: list[Case], results: dict[str, Result]) -> bool:
-    from chaos.live.released import released_command  # noqa: PLC0415 - it needs today's raftstate
+    from chaos.live.released import released_command  # not at the top, which also runs on that commit
 
     with tempfile.TemporaryDirectory(prefix="raftstate-ledger-") as folder:
         code = Path(folder, "release")

@@ -6,7 +6,7 @@ with a cancel that the new code meets, and after a cancel that the old code has 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
 from tests.system.ledger import races, sizes  # noqa: F401 - they register their shapes
@@ -41,6 +41,8 @@ class Case:
     def name(self) -> str:
         deploy = self.deploy and f"deploy at {self.deploy}"
         parts = self.shape.name, f"{self.edit} {self.edited}", deploy, f"{self.fault} {self.place}"
+        if not (self.edit or self.fault):
+            return f"{self.shape.name} | undisturbed"
         return " | ".join(filter(str.strip, parts)) + " | with the option" * self.has_option
 
     @property
@@ -75,12 +77,26 @@ def all_cases() -> list[Case]:
 
 
 def quick_cases(cases: list[Case]) -> list[Case]:
-    """Return a case of each shape, each edit and each fault, and of each kind of cancel with the option."""
-    groups: dict[object, list[Case]] = {}
-    for case in cases:
-        for key in (case.shape.name, case.edit, (case.fault, case.has_option)):
-            groups.setdefault(key, []).append(case)
-    return list(dict.fromkeys(group[len(group) // 2] for group in groups.values()))
+    """Return few cases that have each shape, each edit and each fault, also with the option."""
+    chosen: dict[Case, None] = {}
+    traits: list[Callable[[Case], object]] = [
+        lambda case: case.edit,
+        lambda case: (case.fault, case.has_option),
+        lambda case: case.shape.name,
+    ]
+    for trait in traits:
+        for value in dict.fromkeys(map(trait, cases)):
+            if value not in map(trait, chosen):
+                shapes = {case.shape.name for case in chosen}
+                fitting = [case for case in cases if trait(case) == value]
+                fitting = [case for case in fitting if case.shape.name not in shapes] or fitting
+                chosen[fitting[len(fitting) // 2]] = None
+    return list(chosen)
+
+
+def sample(cases: list[Case], one_in: int) -> list[Case]:
+    """Return a fixed share. The offset moves, because cases come in pairs: without and with the option."""
+    return [case for at, case in enumerate(cases) if at % one_in == at // one_in % one_in]
 
 
 def _can_undo(shape: Shape) -> bool:
@@ -143,3 +159,5 @@ def _deploys(shape: Shape) -> Iterator[Case]:
                 yield replace(case, fault="cancel at", place=following[0])
         for wait in filter(is_wait, shape.handler):
             yield Case(shape, edit, edited, wait, "cancel at", next(filter(is_wait, path)))
+            if path[0] == "charge a" and not shape.together:
+                yield Case(shape, edit, edited, wait, "cancel at", path[0])

@@ -41,7 +41,7 @@ class Books:
     status: str = "done"
     error: str = ""
     mishap: str = ""
-    """Why the trial could not take the job to its end."""
+    """Why the trial could not take the job to its end. No exception excuses that."""
     logged: list[str] = field(default_factory=list)
     timeline_errors: list[str] = field(default_factory=list)
 
@@ -60,6 +60,8 @@ def verdict(case: Case, books: Books) -> str:
         return "held" if books.was_held else "right"
     if case.has_cancel and not case.has_option and all(_is_named(each, books) for each in found):
         return "named"
+    if books.mishap:
+        return f"wrong: {found[0].why}"
     return f"{'excepted' if is_excepted(case) else 'wrong'}: {found[0].why}"
 
 

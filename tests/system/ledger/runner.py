@@ -48,7 +48,7 @@ class _Logs(logging.Handler):
 
 @contextmanager
 def _prepared(logs: _Logs) -> Generator[None]:
-    """Catch the logs of planned failures, and shorten a replay's wait for a call that a deploy has removed."""
+    """Catch the logs of planned failures, and shorten a replay's wait for a removed call."""
     loggers = [logging.getLogger(name) for name in ("raftstate", "asyncio")]
     timeouts_s = journal.CALL_TIMEOUT_S, journal.GAP_TIMEOUT_S
     journal.CALL_TIMEOUT_S, journal.GAP_TIMEOUT_S = 1.0, 0.5
@@ -126,6 +126,7 @@ def regressions(
 ) -> list[Case]:
     """Return the cases without the option that are not right now, but are right each time on a release."""
     left = [case for case in cases if not case.has_option and results[case.name]["verdict"] != "right"]
+    left = [case for case in left if case.shape.exception != "tasks that are done"]  # right only by chance
     for _ in range(_TIMES_ON_RELEASE):
         if left:
             released = run_release(left)

@@ -1,7 +1,7 @@
 """Takes one case to its end, on a SQLite file of its own.
 
 A worker runs until the job waits. Then the trial deploys, lets a fault strike or answers a wait, and starts
-the next worker. From a kill on, the worker's client can only end its lease, so the next one takes over at once.
+the next worker. From a kill on, a worker's client can only end its lease, so the next one takes over at once.
 """
 
 from __future__ import annotations
@@ -139,7 +139,11 @@ class Trial:
             if self.job.status != "waiting":
                 await self._read_timelines()
                 return
-            await self._go_on()
+            held = [wait for wait in self.job.waiting_for if wait.topic == HELD]
+            if not held:
+                await self._go_on()
+            elif not await self._free(held[0].question):
+                return
         raise StuckError(f"it has not ended after {_WORKERS_MAX} workers")
 
     async def _work(self) -> bool:
@@ -189,9 +193,6 @@ class Trial:
 
     async def _go_on(self) -> None:
         case, world = self.case, self.world
-        if held := [wait for wait in self.job.waiting_for if wait.topic == HELD]:
-            await self._free(held[0].question)
-            return
         topics = {wait.topic for wait in self.job.waiting_for if wait.topic and is_wait(wait.topic)}
         if not topics:
             raise StuckError(f"it waits for {[wait.name for wait in self.job.waiting_for]}")
@@ -216,7 +217,8 @@ class Trial:
             if fault == "late worker at":
                 await self._pass_deadline()
 
-    async def _free(self, question: object) -> None:
+    async def _free(self, question: object) -> bool:
+        """Answer a hold, or roll back. Return False if there is nothing to roll back."""
         self._tell(f"HELD: {question}")
         self.books.was_held = True
         if not question:
@@ -228,7 +230,9 @@ class Trial:
             self._tell("ROLLBACK")
             self._release = self._old
         else:
-            raise StuckError(f"the old code holds it: {question!s:.200}")
+            self.books.status, self.books.error = "held by the old code", str(question)
+            return False
+        return True
 
     async def _send(self, topic: str) -> None:
         self._sent += 1

@@ -1,0 +1,141 @@
+"""Deploys, cancels, kills and restores keep the books right. The judge rejects books that are not."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+from tests.system.ledger.cases import CANCELS, EDITS, FAULTS, Case, all_cases, quick_cases, sample
+from tests.system.ledger.judge import Books, verdict
+from tests.system.ledger.release import HAS_OPTION
+from tests.system.ledger.runner import Result, regressions, run_apart
+from tests.system.ledger.shapes import SHAPES
+
+SAGA = SHAPES["saga"]
+CANCEL = Case(SAGA, fault="cancel at", place="wait a")
+CANCEL_WITH_OPTION = Case(SAGA, fault="cancel at", place="wait a", has_option=True)
+TOLD = "these steps may not have been undone: 'charge a'"
+
+
+def wrong_ones(cases: list[Case]) -> dict[str, str]:
+    results = run_apart([case for case in cases if HAS_OPTION or not case.has_option], lanes=16, processes=1)
+    return {name: each["verdict"] for name, each in results.items() if each["verdict"].startswith("wrong")}
+
+
+@pytest.mark.sqlite
+def test_a_case_of_each_shape_edit_and_fault_keeps_the_books_right() -> None:
+    assert wrong_ones(quick_cases(all_cases())) == {}
+
+
+@pytest.mark.gate
+@pytest.mark.sqlite
+def test_a_share_of_all_cases_keeps_the_books_right() -> None:
+    assert wrong_ones(sample(all_cases(), 11)) == {}
+
+
+def test_there_are_thousands_of_cases_with_names_of_their_own() -> None:
+    cases = all_cases()
+
+    assert len({case.name for case in cases}) == len(cases) >= 2_000
+
+
+def test_the_quick_cases_have_each_shape_edit_and_fault() -> None:
+    cases = quick_cases(all_cases())
+
+    assert {case.shape.name for case in cases} == set(SHAPES)
+    assert {case.edit for case in cases} == {"", *EDITS}
+    assert {case.fault for case in cases} == {"", *FAULTS}
+    assert {case.fault for case in cases if case.has_option} == set(CANCELS)
+
+
+def books(*effects: str, **facts: Any) -> Books:
+    return Books({f"key {number}": effect for number, effect in enumerate(effects)}, **facts)
+
+
+def cancelled(*effects: str, **facts: Any) -> Books:
+    return books(*effects, is_cancelled=True, status="cancelled", **facts)
+
+
+@pytest.mark.parametrize(
+    ("found", "expected"),
+    [
+        (books("charge a", "ship a"), "right"),
+        (books("charge a", "refund a", was_held=True), "held"),
+        (books("charge a", "charge a", "ship a"), "wrong: charge a twice"),
+        (books("charge a", "charge a", "ship a", was_held=True), "wrong: charge a twice"),
+        (books("charge a"), "wrong: a is neither shipped nor refunded"),
+        (books("charge a", "ship a", "refund a"), "wrong: a is shipped and refunded"),
+        (books("refund a"), "wrong: a is refunded without a charge"),
+        (books(), "wrong: charge a is missing"),
+        (books("buy fast", "buy slow"), "wrong: bought from both"),
+        (books("charge a", "ship a", status="dead", error="Oops"), "wrong: the job is dead: Oops"),
+        (books("charge a", "ship a", status="cancelled"), "wrong: the job is cancelled"),
+        (books("charge a", "ship a", mishap="stuck: it hangs"), "wrong: stuck: it hangs"),
+        (books("charge a", "ship a", accepted={1, 2}, read={1}, listed={2}), "right"),
+        (
+            books("charge a", "ship a", accepted={1, 2}, read={1}),
+            "wrong: message 2 is neither read nor listed",
+        ),
+    ],
+)
+def test_the_judge_rejects_wrong_books(found: Books, expected: str) -> None:
+    assert verdict(Case(SAGA), found) == expected
+
+
+def test_only_the_option_forbids_a_shipment_after_the_cancel() -> None:
+    found = cancelled("charge a", "ship a", after_cancel=["ship a"])
+
+    assert verdict(CANCEL, found) == "right"
+    assert verdict(CANCEL_WITH_OPTION, found) == "wrong: ship a began after the cancel"
+
+
+def test_a_warning_excuses_a_missing_refund_only_after_a_cancel_without_the_option() -> None:
+    found = cancelled("charge a", logged=[TOLD], timeline_errors=[TOLD])
+
+    assert verdict(CANCEL, found) == "named"
+    assert verdict(CANCEL_WITH_OPTION, found) == "wrong: a is neither shipped nor refunded"
+    assert verdict(Case(SAGA), found) == "wrong: a is neither shipped nor refunded"
+
+
+@pytest.mark.parametrize(
+    "found",
+    [
+        cancelled("charge a", logged=[TOLD]),
+        cancelled("charge a", timeline_errors=[TOLD]),
+        cancelled("charge a", logged=["charge a"], timeline_errors=["charge a"]),
+        cancelled("charge a", "charge b", logged=[TOLD], timeline_errors=[TOLD]),
+        cancelled("charge a", "charge a", logged=[TOLD], timeline_errors=[TOLD]),
+    ],
+)
+def test_the_log_and_the_timeline_must_both_name_each_step(found: Books) -> None:
+    assert verdict(CANCEL, found).startswith("wrong")
+
+
+@pytest.mark.parametrize(
+    ("shape", "edited", "expected"),
+    [
+        ("race", "note fast 2", "excepted"),
+        ("race", "note a", "wrong"),
+        ("race with a stored winner", "note fast 2", "wrong"),
+    ],
+)
+def test_only_an_edit_within_a_race_without_a_stored_winner_is_excepted(
+    shape: str, edited: str, expected: str
+) -> None:
+    case = Case(SHAPES[shape], "add a step before", edited, "wait end")
+
+    assert verdict(case, books("buy fast", "buy slow")) == f"{expected}: bought from both"
+
+
+@pytest.mark.parametrize(
+    ("then", "worse"), [(["right", "right", "right"], [CANCEL]), (["right", "right", "wrong: why"], [])]
+)
+def test_a_case_is_worse_only_if_a_release_has_it_right_each_time(then: list[str], worse: list[Case]) -> None:
+    def results(cases: Sequence[Case], found: str) -> dict[str, Result]:
+        return {case.name: Result(verdict=found, ledger=[], story=[]) for case in cases}
+
+    cases, verdicts = [CANCEL, CANCEL_WITH_OPTION], iter(then)
+
+    assert regressions(cases, results(cases, "held"), lambda left: results(left, next(verdicts))) == worse
