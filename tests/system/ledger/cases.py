@@ -120,12 +120,12 @@ def _faults(shape: Shape) -> Iterator[Case]:
 
 
 def _bugs(shape: Shape) -> Iterator[Case]:
-    """Yield a bug at each call, deployed at the next wait, or else at the last one."""
-    waits = [at for at, call in enumerate(shape.path) if is_wait(call)]
+    """Yield a bug at each call. It is deployed at the next wait if the replay comes to it, else before."""
     for at, call in enumerate(shape.path):
-        if waits and call not in shape.in_child:
-            deploy = next((wait for wait in waits if wait >= at), waits[-1])
-            yield Case(shape, deploy=shape.path[deploy], fault="bug at", place=call)
+        later = () if call in shape.unreplayed else shape.path[at:]
+        deploy = next(filter(is_wait, (*later, *reversed(shape.path[:at]))), None)
+        if deploy is not None and call not in shape.in_child:
+            yield Case(shape, deploy=deploy, fault="bug at", place=call)
 
 
 def _edits(shape: Shape) -> Iterator[tuple[str, str]]:

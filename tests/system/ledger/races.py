@@ -170,16 +170,16 @@ async def bill(do: Calls) -> None:
     await do.job.again(period + 1)
 
 
-_PERIODS = "charge 0, wait 0, ship 0, charge 1, wait 1"
+_PERIODS = {"path": "charge 0, wait 0, ship 0, charge 1, wait 1", "unreplayed": "ship 0"}
 
 
-@shape("again", _PERIODS, edited="charge 1")
+@shape("again", **_PERIODS, edited="charge 1")
 async def again(do: Calls) -> None:
     if do.data < 2:
         await bill(do)
 
 
-@shape("again beside a listener", _PERIODS)
+@shape("again beside a listener", **_PERIODS)
 async def again_beside_a_listener(do: Calls) -> None:
     if do.data < 2:
         await asyncio.gather(bill(do), do("listen for a notice"))

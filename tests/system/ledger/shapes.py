@@ -48,6 +48,8 @@ class Shape:
     """The calls of a race whose winner no step stores."""
     in_child: tuple[str, ...] = ()
     """The calls that a child's function makes."""
+    unreplayed: tuple[str, ...] = ()
+    """The calls that no replay comes to, because they are within a finished step or an earlier round."""
     owes: tuple[str, ...] = ()
     """Effects that it must have had, unless it was cancelled. Its charges and payments count, too."""
     retry_from: str | None = None
@@ -66,7 +68,7 @@ SHAPES: dict[str, Shape] = {}
 
 def shape(name: str, path: str, **traits: Any) -> Callable[[Program], Program]:
     """Register a program. Lists of calls are given as one text, with commas."""
-    for key in ("handler", "edited", "fails", "together", "racing", "in_child", "owes"):
+    for key in ("handler", "edited", "fails", "together", "racing", "in_child", "unreplayed", "owes"):
         if key in traits:
             traits[key] = tuple(traits[key].split(", "))
 
@@ -274,12 +276,17 @@ async def background(do: Calls) -> None:
         reminder.cancel()
 
 
-@shape("inner steps", "note a, charge a, wait a, ship a, wait end", edited="charge a")
+@shape(
+    "inner steps",
+    "note a, charge a, wait a, note b, ship a, wait end",
+    edited="charge a",
+    unreplayed="note a, charge a, note b, ship a",
+)
 async def inner_steps(do: Calls) -> None:
     await do.outer("payment", "note a", "charge a")
     try:
         await do("wait a")
-        await do.outer("delivery", "ship a", "note b")
+        await do.outer("delivery", "note b", "ship a")
     except JobCancelled:
         await do.outer("undoing", "note undo", "refund a")
         raise

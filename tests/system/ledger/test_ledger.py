@@ -9,7 +9,6 @@ import pytest
 
 from tests.system.ledger.cases import CANCELS, EDITS, FAULTS, Case, all_cases, quick_cases, sample
 from tests.system.ledger.judge import Books, verdict
-from tests.system.ledger.release import HAS_OPTION
 from tests.system.ledger.runner import Result, regressions, run_apart
 from tests.system.ledger.shapes import SHAPES
 
@@ -19,20 +18,22 @@ CANCEL_WITH_OPTION = Case(SAGA, fault="cancel at", place="wait a", has_option=Tr
 TOLD = "these steps may not have been undone: 'charge a'"
 
 
-def wrong_ones(cases: list[Case]) -> dict[str, str]:
-    results = run_apart([case for case in cases if HAS_OPTION or not case.has_option], lanes=16, processes=1)
-    return {name: each["verdict"] for name, each in results.items() if each["verdict"].startswith("wrong")}
+def assert_none_is_wrong(cases: list[Case]) -> None:
+    results = run_apart(cases, lanes=16, processes=1)
+    verdicts = {name: each["verdict"] for name, each in results.items()}
+    wrong = [f"{name} => {found}" for name, found in verdicts.items() if found.startswith("wrong")]
+    assert not wrong, "\n".join(["For a story, run: python -m tests.system.ledger --match NAME", *wrong])
 
 
 @pytest.mark.sqlite
 def test_a_case_of_each_shape_edit_and_fault_keeps_the_books_right() -> None:
-    assert wrong_ones(quick_cases(all_cases())) == {}
+    assert_none_is_wrong(quick_cases(all_cases()))
 
 
 @pytest.mark.gate
 @pytest.mark.sqlite
 def test_a_share_of_all_cases_keeps_the_books_right() -> None:
-    assert wrong_ones(sample(all_cases(), 11)) == {}
+    assert_none_is_wrong(sample(all_cases(), 11))
 
 
 def test_there_are_thousands_of_cases_with_names_of_their_own() -> None:
