@@ -31,7 +31,7 @@ def _arguments() -> argparse.Namespace:
     )
     add("--one-in", type=int, default=1, metavar="N", help="run a fixed sample of this share")
     add("--quick", action="store_true", help="run a case of each shape, edit and fault")
-    add("--lanes", type=int, default=16, metavar="N", help="how many cases overlap in a process")
+    add("--lanes", type=int, default=8, metavar="N", help="how many cases overlap in a process")
     add("--processes", type=int, default=1, metavar="N")
     add("--json", type=Path, metavar="FILE", help="write the results to this file")
     add("--reuse", type=Path, metavar="FILE", help="take the results from the --json of an earlier run")

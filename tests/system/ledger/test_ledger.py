@@ -19,7 +19,7 @@ TOLD = "these steps may not have been undone: 'charge a'"
 
 
 def assert_none_is_wrong(cases: list[Case]) -> None:
-    results = run_apart(cases, lanes=16, processes=1)
+    results = run_apart(cases, lanes=8, processes=1)
     verdicts = {name: each["verdict"] for name, each in results.items()}
     wrong = [f"{name} => {found}" for name, found in verdicts.items() if found.startswith("wrong")]
     assert not wrong, "\n".join(["For a story, run: python -m tests.system.ledger --match NAME", *wrong])
