@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from types import FrameType
 from typing import Any, Literal
@@ -35,13 +36,14 @@ class GroupShield:
     def shield_tasks(self) -> None:
         """Shield the tasks that the handlers know by now."""
         for task in self._handlers.tasks - self._shielded:
-            self._shielded.add(task)
-            vars(task)["cancel"] = partial(self._cancel, task)
+            with suppress(AttributeError):  # a task of another class may refuse; then `warning` tells
+                task.cancel = partial(self._cancel, task)  # type: ignore[method-assign]
+                self._shielded.add(task)
 
     def close(self) -> None:
         """Shield no task any more."""
         while self._shielded:
-            del vars(self._shielded.pop())["cancel"]
+            del self._shielded.pop().cancel
 
     def _cancel(self, task: Task, msg: Any = None) -> bool:
         role = _role_in_group(sys._getframe(1))
