@@ -44,6 +44,8 @@ from raftstate.models.queue.timeline.events import TimelineRow
 EMPTY = Data(b"")
 ERROR = "error"
 """The data of a dead job's error. They are a row in an export, because earlier releases refuse new fields."""
+WARNING = "warning"
+"""The warning of a cancelled job. It is a row for the same reason."""
 NOTES = "notes"
 """Precedes the key of a value in the line of its notes. Earlier releases import any row, but no new field."""
 
@@ -53,6 +55,7 @@ _TYPES: dict[Element, Any] = {
     StepRow.CHILD_OUTCOME: ChildOutcome,
     StepRow.ERROR: Caught,
     ERROR: Caught,
+    WARNING: str,
     StepRow.CAUSES: Causes,
     StepRow.ORDER: list[Entry],
     StepRow.FORMER_ORDER: list[Entry],

@@ -236,6 +236,9 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
         details = found.pop((job_rows.ERROR,), b"")
         if job.failure is not None:
             job = replace(job, failure=replace(job.failure, details=details))
+        warning = found.pop((job_rows.WARNING,), b"")
+        if warning and job.status == "cancelled":
+            job = replace(job, warning=codec.decode(warning))
         found = {key: attach(raw, found.get((NOTES, *key), b"")) for key, raw in found.items()}
         job = job.with_data(data := found.pop(("data",))).with_result(found.pop(("result",)))
         values = {key: value for key, value in found.items() if key[0] != NOTES}
@@ -413,6 +416,9 @@ async def _job_lines(rows: JobRows, job: JobRecord) -> list[Line]:
         rebuilt = rebuild_exception(job.failure) or Exception()  # most errors need no more than the line
         if job.status == "dead" and job.failure.details not in (b"", encode_error(rebuilt).details):
             values[job_rows.ERROR,] = job.failure.details
+    values.pop((job_rows.WARNING,), None)  # an earlier release has imported it, and may have retried the job
+    if job.warning:
+        values[job_rows.WARNING,] = codec.encode(job.warning)
     line = JobLine(
         queue=str(rows.name),
         id=job.id,

@@ -36,8 +36,10 @@ async def clear_queues(store: Store, timeout: Timeout) -> int:
 
 
 async def _delete_stale_rows(rows: JobRows, timeout: Timeout) -> None:
-    """Delete the list rows that deleted jobs have left. Earlier releases don't know these lists."""
+    """Delete the list rows that deleted or retried jobs have left. Earlier releases don't know them."""
     store = rows.store
+    async for row in scan(store, *rows.span("warned"), keys_only=True, timeout=timeout):
+        await rows.repair([row.key])
     guarded = rows.key("guarded"), rows.span("guarded by key")[1]
     by_id = rows.span("label"), rows.span("adopting")
     if not any([await has_keys(store, *span, timeout) for span in (guarded, *by_id)]):

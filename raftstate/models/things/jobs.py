@@ -30,7 +30,7 @@ from raftstate.models.queue.stored.wait_record import JobLink, Parent
 from raftstate.models.things.model import Names, RecordModel
 from raftstate.protocol.operations import Delete, Put
 
-_OTHER_LISTS = "waiting turn", "ended", *BY_KEY, "slot", "owner", "parked", "parked on", "label"
+_OTHER_LISTS = "waiting turn", "ended", *BY_KEY, "slot", "owner", "parked", "parked on", "label", "warned"
 _NO_WORKER = -1
 """No lease has this id, so workers treat the job as that of a dead worker."""
 

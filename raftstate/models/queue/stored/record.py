@@ -36,6 +36,8 @@ WHOLE_QUEUE = b""
 """Takes the place of a key's hash in the rows that count for the whole queue."""
 _ATTEMPTS_KEPT, _ATTEMPT_ERROR_MAX = 20, 300
 """Limits on the history of tries. It is part of the record, which is rewritten at each change of state."""
+_WARNING_MAX = 4_000
+"""The record must stay small enough to be stored. The timeline has the whole text."""
 
 
 class Types(Protocol):
@@ -163,6 +165,8 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     overlap: Overlap = "allow"
     last_times: tuple[tuple[int, bool], ...] = ()
     """The last times at which a schedule was due, and whether it has skipped them."""
+    warning: str = ""
+    """For a cancelled job: the steps that its tidy cancel may not have undone."""
 
     @property
     def family(self) -> str:
@@ -236,7 +240,7 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
             self, attempts=attempts, failure=failure or self.failure, resumes_after=None, timed_wait=None
         )
 
-    def ended(self, status: Status, keep_s: float) -> JobRecord:
+    def ended(self, status: Status, keep_s: float, warning: str = "") -> JobRecord:
         """Return a copy that has ended now with this status, and expires after `keep_s`."""
         now = now_ms()
         until_ms = now + int(keep_s * 1e3)
@@ -248,6 +252,7 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
             waits=(),
             ended_ms=now,
             until_ms=until_ms,
+            warning=warning[:_WARNING_MAX],
             resumes_after=None,
             timed_wait=None,
         )
@@ -296,6 +301,7 @@ def lists_of(job: JobRecord) -> tuple[ListRow, ...]:
         rows = ((waiting, "cron", job.due_ms),)
     elif job.status != "waiting":
         rows = (("ended", job.status, -job.until_ms),)
+        rows += (("warned", -job.until_ms),) if job.warning else ()
     elif job.turn and job.group is not None:
         rows = (("waiting turn", group_component(job.group), job.turn),)
     elif job.due_ms:

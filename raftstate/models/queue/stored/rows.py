@@ -25,6 +25,12 @@ keeps, and ignore a schedule's `overlap` and labels. So such jobs and their chil
 "guarded" in place of "restricted" in the names of their lists. "waiting", "restricted" and "guarded" are the
 *families* of lists.
 
+A cancelled job with a warning is in one more list. Earlier releases drop the warning when they retry the
+job. They leave this row behind then, and after a delete. So readers check the record, and `upkeep`
+deletes such rows.
+
+    ("warned", -deadline, id)                 its tidy cancel may not have undone all steps
+
 The other rows:
 
     ("workers", worker)                       a worker is alive; the row ends with its lease
@@ -75,7 +81,7 @@ from raftstate.models.queue.stored.record import (
     owner_hashes,
 )
 from raftstate.models.queue.stored.wait_keys import MESSAGE_COUNT, JobKeys
-from raftstate.models.queue.stored.wait_record import NEVER_MS
+from raftstate.models.queue.stored.wait_record import HELD, NEVER_MS
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Delete, Put
 from raftstate.protocol.types import RangeResult
@@ -138,6 +144,16 @@ class JobRows(Records[JobRecord]):
     def live_workers(self) -> tuple[bytes, bytes]:
         """The interval with the rows of the live workers. Their ids sort after the other "workers" rows."""
         return self.key("workers", 0), self.span("workers")[1]
+
+    @property
+    def held(self) -> tuple[bytes, bytes]:
+        """The interval that lists the jobs that are on hold."""
+        return self.span("parked on", HELD)
+
+    @property
+    def warned(self) -> tuple[bytes, bytes]:
+        """The interval that lists the cancelled jobs with a warning, except expired ones."""
+        return self.span("warned")[0], self.key("warned", -now_ms())
 
     def keys_of(self, job: _JobGeneration) -> JobKeys:
         """Return the keys of a job's steps, waits and messages."""
@@ -294,6 +310,8 @@ class JobRows(Records[JobRecord]):
             if old.parent is not None and not (goes_on and new and new.parent):  # it ends, or is replaced
                 change += await notify_parent(self, old, new, timeout)
         elif new is not None and new.is_under_way:  # it is added, or retried
+            if new.warning:
+                new = replace(new, warning="")
             if new.group is not None:
                 new, change = await self._join_group(new, new.group, timeout)
             if old is not None and new.parent is not None:

@@ -51,7 +51,8 @@ class Recorder:
             requeued = replace(outcomes.after_requeue(job), resumes_after=ending.calls)
             await self._rows.move(job, outcomes.delay_until(requeued, ending.not_before_ms))
         elif isinstance(ending, Tidied):
-            await self.record(job, job.with_outcome("cancelled").ended("cancelled", self._rules.keep_s), data)
+            cancelled = job.with_outcome("cancelled").ended("cancelled", self._rules.keep_s, ending.warning)
+            await self.record(job, cancelled, data)
         else:
             await self._fail_if_unstorable(job, self._suspend(job, ending), data)
 
