@@ -296,3 +296,10 @@ groups:
         annotations:
           summary: "A job of the queue {{ $labels.queue }} has waited for a worker for {{ $value | humanizeDuration }}."
           action: "Run raftstate queue list. If the queue has no workers, start them; if all are busy, add some."
+      - alert: RaftstateJobsHeld
+        expr: raftstate_queue_held_jobs > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The queue {{ $labels.queue }} has jobs on hold ({{ $value }}), because new code would replay them wrongly."
+          action: "Run raftstate doctor for the reason. Roll back the deploy, or let each job go on with the command that it prints."

@@ -39,7 +39,8 @@ from raftstate.supervisor import LocalCluster
 def raftstate_jobs() -> JobDriver:
     """Runs jobs to their ends, and skips the time for which they wait; see `JobDriver`.
 
-    Set `raftstate_jobs.replay = True` to find effects outside steps.
+    Set `raftstate_jobs.replay = True` to find effects outside steps. A job that ends up on hold causes a
+    `RuntimeWarning`.
     """
     return JobDriver()
 

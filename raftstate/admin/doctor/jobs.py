@@ -1,4 +1,4 @@
-"""Checks the queues: jobs that no worker takes, and messages that no job reads."""
+"""Checks the queues: jobs that are held or that no worker takes, and messages that no job reads."""
 
 from __future__ import annotations
 

@@ -33,7 +33,9 @@ from raftstate.cli.models.queue_metrics import metrics
 from raftstate.cli.models.queue_work import work
 from raftstate.errors import NotFoundError
 from raftstate.models import Job, Queue, QueueLimits, Wait
+from raftstate.models.queue.diagnosis.held import go_on_command, hold_reason
 from raftstate.models.queue.diagnosis.hints import hints_for_job
+from raftstate.models.queue.stored.wait_record import HELD
 from raftstate.models.queue.timeline.dialogue import ModelTurn
 
 app = group("queue", "Look at jobs, answer, retry or cancel them, set limits, and run workers.")
@@ -114,7 +116,10 @@ def _list_jobs(options: ClusterOptions, jobs: list[Job], *, shows_queue: bool) -
     with options.listing(*headings, right=["tries"]) as add_row:
         for job in jobs:
             names = [cell(job.queue), cell(job.id)] if shows_queue else [cell(job.id)]
-            texts = [short_cell(json_text(job.data)), short_cell(job.error or "")]
+            texts = [
+                short_cell(json_text(job.data)),
+                short_cell(job._async._record.warning or job.error or ""),
+            ]
             if waits:
                 texts.append(short_cell("; ".join(map(_describe_wait, job.waiting_for)), 120))
             fields = _fields(job) | {"cursor": job.cursor}
@@ -142,12 +147,10 @@ def _show_job(options: ClusterOptions, job: Job) -> None:
     for run in runs:
         _print_field("run", printable(f"{format_time(run.due_at)}  {run.status}  {run.id or ''}".encode()))
     for wait in job.waiting_for:
-        _print_field("waits for", printable(_describe_wait(wait).encode()))
-        if wait.topic is not None and wait.schema == {"type": "boolean"}:
-            command = shlex.join(("raftstate", "queue", "send", job.queue, job.id, wait.topic))
-            _print_field("to answer", f"{printable(command.encode())} true  # or false")
+        _print_wait(job, wait)
     for hint in hints:
-        _print_field("hint", printable(str(hint).encode()))
+        if (hint.kind, hint.queue, hint.id) != ("held", job.queue, job.id):  # its fields have said that
+            _print_field("hint", printable(str(hint).encode()))
     for each in attempts:
         outcome = f"{each.outcome}  {each.worker}  {each.error or ''}".rstrip()
         print_text(f"{format_time(each.started_at)}  try {each.number}  {printable(outcome.encode())}")
@@ -158,11 +161,24 @@ def _show_job(options: ClusterOptions, job: Job) -> None:
         print_text(printable(text.encode()))
 
 
+def _print_wait(job: Job, wait: Wait) -> None:
+    if wait.topic == HELD:
+        _print_field("to free it", "roll back the deploy, or let it go on with the new code:")
+        _print_field("", printable(go_on_command(job.queue, job.id).encode()))
+        return
+    _print_field("waits for", printable(_describe_wait(wait).encode()))
+    if wait.topic is not None and wait.schema == {"type": "boolean"}:
+        command = shlex.join(("raftstate", "queue", "send", job.queue, job.id, wait.topic))
+        _print_field("to answer", f"{printable(command.encode())} true  # or false")
+
+
 def _print_field(name: str, text: str) -> None:
     print_text(f"{name:<11} {text}")
 
 
 def _describe_wait(wait: Wait) -> str:
+    if wait.topic == HELD:
+        return f"held: {wait.question}"
     until = "" if wait.until is None else f" until {format_time(wait.until)}"
     question = "" if wait.question is None else f": {json_text(wait.question)}"
     return f"{wait.kind} {wait.topic or wait.name}{until}{question}"
@@ -192,7 +208,8 @@ def timeline(
                     text = "" if each.result is None else json_text(each.result)
                 what = each.kind if each.number is None else f"{each.kind} {each.number}"
                 what += " (dropped)" * each.is_dropped
-                more = short_cell(each.error or text)
+                is_remark = each.kind in ("held", "warning")  # its end says what to do, so it is not cut
+                more = (cell if is_remark else short_cell)(each.error or text)
                 table.add_row(format_time(each.started_at), what, cell(each.name), each.status, more)
                 if isinstance(turn := agent_result(each.result), ModelTurn):
                     table.add_row("", "", "", "tokens", f"{turn.input_tokens} in, {turn.output_tokens} out")
@@ -466,4 +483,6 @@ def _fields(job: Job) -> dict[str, Any]:
     fields: dict[str, Any] = plain(
         {name: getattr(job, name) for name in (*_FIELDS, "error", *_TIMES, *_LINKS)}
     )
-    return fields | {"overlap": job.overlap if job.cron else None}
+    record = job._async._record
+    fields["overlap"] = job.overlap if job.cron else None
+    return fields | {"held": hold_reason(record), "warning": record.warning or None}

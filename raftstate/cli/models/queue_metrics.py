@@ -16,6 +16,7 @@ STATUSES = ("waiting", "delayed", "running", "done", "dead", "cancelled")
 JOBS = "raftstate_queue_jobs"
 FIGURES = {
     "raftstate_queue_workers": ("workers", "Workers that are alive."),
+    "raftstate_queue_held_jobs": ("held", "Jobs that are on hold until a rollback, or a person's answer."),
     "raftstate_queue_oldest_seconds": ("oldest_s", "For how long a job that could run has waited at most."),
     "raftstate_queue_mean_seconds": ("mean_s", "Mean time of the last 100 jobs that are done."),
 }
@@ -46,7 +47,7 @@ def metrics(options: ClusterOptions, listen: ListenOption = None) -> None:
     Each gauge has the label `queue`. `raftstate_queue_jobs` counts jobs by `status`, and
     `raftstate_queue_workers` the workers that are alive. `raftstate_queue_oldest_seconds` is the longest wait
     of a job that is ready to run. `raftstate_queue_mean_seconds` is the mean time of the last 100 jobs that
-    are done.
+    are done. `raftstate_queue_held_jobs` counts the jobs that are on hold after a deploy.
     """
     if options.json:
         raise typer.BadParameter("`raftstate queue list --json` has these figures as JSON")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import warnings
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
 from datetime import timedelta
@@ -27,12 +28,13 @@ from raftstate.models.codec import codec
 from raftstate.models.codec.datetimes import is_datetime
 from raftstate.models.queue import inbox
 from raftstate.models.queue.definition import Definition
+from raftstate.models.queue.diagnosis.hints import hints_for_hold
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.queue import GRACE_S, TTL_S, AsyncQueue
 from raftstate.models.queue.stored.limits import Usage, age_starts
 from raftstate.models.queue.stored.record import WHOLE_QUEUE
 from raftstate.models.queue.stored.rows import WAITING, JobRows
-from raftstate.models.queue.stored.wait_record import NEVER_MS, WaitRecord
+from raftstate.models.queue.stored.wait_record import HELD, NEVER_MS, WaitRecord
 from raftstate.models.queue.sync import Job, Queue, Worker
 from raftstate.models.queue.worker.lifecycle import AsyncWorker
 from raftstate.protocol.operations import Put
@@ -133,6 +135,8 @@ class JobDriver:
     While a function runs, time passes at its real speed. That includes waits of less than a second, and short
     waits between the attempts of a step. `skip` doesn't stop at them.
 
+    If a run ends with a job on hold, a `RuntimeWarning` names the job and the reason.
+
     Args:
         replay: run each function again from its start after every step, wait or child. An effect outside a
             step then happens more than once, so your test can find it. You can also set the attribute.
@@ -161,6 +165,7 @@ class JobDriver:
             serving = Serving(functions, definitions, has_schedules=False)
             if any(each._is_async for each in definitions):
                 asyncio.run(self._run_with_async_client(functions, definitions, skip))
+                _warn_of_holds(functions._run(_describe_holds(serving.queues)))
                 return
             queues, workers = serving.queues, [Worker(_worker(serving, 1), functions._run)]
         else:
@@ -175,12 +180,14 @@ class JobDriver:
             for worker in workers:
                 stack.enter_context(worker)
             run(self._drive(queues, async_workers, skip))
+        _warn_of_holds(run(_describe_holds(queues)))
 
     async def _run_with_async_client(
         self, store: Client, definitions: Sequence[Definition], skip: float | timedelta
     ) -> None:
         async with cast(AsyncClient, Clients(store, store._async._connect_again).get(is_async=True)) as other:
-            await self.run_async(other, *definitions, skip=skip)
+            serving = Serving(other, definitions, has_schedules=False)
+            await self._run_workers(serving.queues, [_worker(serving, 8)], skip)
 
     async def run_async(
         self,
@@ -197,6 +204,12 @@ class JobDriver:
             queues, workers = list(functions), [queue.worker(each) for queue, each in functions.items()]
         if not workers:
             return
+        await self._run_workers(queues, workers, skip)
+        _warn_of_holds(await _describe_holds(queues))
+
+    async def _run_workers(
+        self, queues: Sequence[AsyncQueue], workers: Sequence[AsyncWorker], skip: float | timedelta
+    ) -> None:
         await self._prepare(queues, workers)
         async with AsyncExitStack() as stack:
             for worker in workers:
@@ -251,6 +264,21 @@ class JobDriver:
 
 def _worker(serving: Serving, size: int) -> AsyncWorker:
     return serving.worker(serving.pool(size, None, None), TTL_S, GRACE_S, False)
+
+
+async def _describe_holds(queues: Sequence[AsyncQueue]) -> list[str]:
+    """Return a text for each job that is on hold."""
+    return [
+        f"{hint.found}. To free it, run the earlier code again, or call job.send({HELD!r}, True)"
+        for rows in (queue._rows for queue in queues)
+        async for job in rows.listed(*rows.held)
+        for hint in hints_for_hold(rows, job, rows.name_of(job.id))
+    ]
+
+
+def _warn_of_holds(texts: list[str]) -> None:
+    for text in texts:
+        warnings.warn(text, RuntimeWarning, stacklevel=3)  # the test's call of `run`
 
 
 def _require_queues(queues: object, kind: type, definitions: Sequence[object]) -> None:

@@ -27,7 +27,7 @@ from raftstate.models.base.store import Timeout
 from raftstate.models.codec import codec
 from raftstate.models.queue import cancelling, inbox
 from raftstate.models.queue.definition import In, Out, Topic
-from raftstate.models.queue.diagnosis.hints import Hint, hints_for_job
+from raftstate.models.queue.diagnosis.hints import Hint, hints_for_hold, hints_for_job
 from raftstate.models.queue.follow import follow
 from raftstate.models.queue.retry.plan import RetryPlan
 from raftstate.models.queue.retry.remedy import causes_of
@@ -250,7 +250,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
             if record.status == "scheduled":
                 raise FailedPreconditionError(f"{self._what} is a schedule; only the jobs that it adds end")
             if record.status not in ENDED and timeout_s == 0:
-                raise self._timeout_error([])  # programs poll this way, so skip the reads for hints
+                # Programs poll this way, so skip the hints that need reads.
+                raise self._timeout_error(hints_for_hold(self._rows, record, "it"))
             ended = record if record.status in ENDED else await self._until_ended(revision, end)
             if ended is not None:
                 return self._result_of(ended)

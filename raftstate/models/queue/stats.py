@@ -25,7 +25,8 @@ class QueueStats(msgspec.Struct, frozen=True):
     `waiting`: jobs that wait for a worker or for their turn. `delayed`: those that are not due yet, retries
     included. `done`, `dead`, `cancelled`: those that are still kept. `oldest_s`: for how long a job that
     could run has waited at most; with more than 10 priorities, the lowest may be left out. `mean_s`: the mean
-    time of the last try, over the last 100 jobs that are done.
+    time of the last try, over the last 100 jobs that are done. `held`: jobs that are on hold after a deploy;
+    they count as delayed, too.
     """
 
     waiting: int
@@ -38,6 +39,7 @@ class QueueStats(msgspec.Struct, frozen=True):
     workers: int
     oldest_s: float
     mean_s: float | None
+    held: int = 0
 
 
 async def stats_of(rows: JobRows, timeout: Timeout) -> QueueStats:
@@ -53,8 +55,8 @@ async def stats_of(rows: JobRows, timeout: Timeout) -> QueueStats:
     not_due = {end: start for start, end in spans["delayed"]}
     spans["waiting"] = [(start, not_due.get(end, end)) for start, end in spans["waiting"]]
     workers = await count([rows.live_workers])  # the first read chooses the revision, so it goes alone
-    counts = await asyncio.gather(*map(count, spans.values()))
-    waiting, delayed, running, done, dead, cancelled, schedules = counts
+    counts = await asyncio.gather(*map(count, [*spans.values(), [rows.held]]))
+    waiting, delayed, running, done, dead, cancelled, schedules, held = counts
     last = await rows.store.range(*rows.kept("done"), limit=_MEAN_OF, skip_count=True, timeout=timeout)
     took_s = [(job.ended_ms - job.started_ms) / 1_000 for job in await rows.of(last.kvs, timeout=timeout)]
     since_ms = min(await asyncio.gather(*(_oldest_ms(rows, name, timeout) for name in WAITING)))
@@ -62,6 +64,7 @@ async def stats_of(rows: JobRows, timeout: Timeout) -> QueueStats:
         *(waiting, delayed, running, done, dead, cancelled, schedules, workers),
         oldest_s=(now_ms() - since_ms) / 1_000 if waiting or schedules else 0.0,
         mean_s=statistics.fmean(took_s) if took_s else None,
+        held=held,
     )
 
 

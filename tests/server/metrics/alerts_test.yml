@@ -419,3 +419,20 @@ tests:
       - expr: ALERTS{alertname="RaftstateQueueStuck", alertstate="firing", job="raftstate-RaftstateQueueStuck"}
         eval_time: 30m
         exp_samples: []
+  - name: fire, held jobs
+    interval: 1m
+    input_series:
+      - {series: 'raftstate_queue_held_jobs{job="raftstate-RaftstateJobsHeld", queue="mail"}', values: '1x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="RaftstateJobsHeld", alertstate="firing", job="raftstate-RaftstateJobsHeld"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="RaftstateJobsHeld", alertstate="firing", job="raftstate-RaftstateJobsHeld", queue="mail", severity="warning"}', value: 1}
+  - name: quiet, held jobs
+    interval: 1m
+    input_series:
+      - {series: 'raftstate_queue_held_jobs{job="raftstate-RaftstateJobsHeld", queue="mail"}', values: '0x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="RaftstateJobsHeld", alertstate="firing", job="raftstate-RaftstateJobsHeld"}
+        eval_time: 30m
+        exp_samples: []

@@ -1,5 +1,5 @@
-"""Finds out why jobs make no progress: their queue has no worker or is paused, or nobody reads their
-messages.
+"""Finds out why jobs make no progress: they are on hold, their queue has no worker or is paused, or nobody
+reads their messages.
 
 A search reads only a sample of a large tree or queue, so it may miss something. It never raises: after a
 missing permission, an outage or its time limit, it returns the hints that it has found so far.
@@ -19,14 +19,15 @@ from raftstate.errors import RaftstateError
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import has_keys, read_keys
 from raftstate.models.base.tuples import Element
+from raftstate.models.queue.diagnosis.held import go_on_command, hold_reason, oldest_held
 from raftstate.models.queue.stored.parents import link_in
 from raftstate.models.queue.stored.record import ENDED, JobRecord
 from raftstate.models.queue.stored.rows import WAITING, JobRows
 from raftstate.models.queue.stored.wait_keys import StepRow, below
-from raftstate.models.queue.stored.wait_record import JobLink
+from raftstate.models.queue.stored.wait_record import JobLink, Parent
 
 Stall = Literal["no worker", "paused"]
-Kind = Literal[Stall, "unread", "never read"]
+Kind = Literal["held", Stall, "unread", "never read"]
 _KINDS = get_args(Kind)
 
 _JOBS_MAX = 20
@@ -44,7 +45,8 @@ _STALLS: dict[Stall, tuple[str, str]] = {
 class Hint(msgspec.Struct, frozen=True):
     """Why work does not move.
 
-    `kind`: "unread" if a job that waits has unread messages, and "never read" if it has ended with them.
+    `kind`: "held" if a job is on hold after a deploy, "unread" if a job that waits has unread messages, and
+    "never read" if it has ended with them.
     `queue`, `id`: where the cause is; without an id, it is the whole queue. `found`, `advice`: for people.
     `topics`: the unread messages, counted by topic.
     """
@@ -60,8 +62,18 @@ class Hint(msgspec.Struct, frozen=True):
         return f"{self.found[0].upper()}{self.found[1:]}; {self.advice}"
 
 
+def hints_for_hold(rows: JobRows, job: JobRecord, subject: str) -> list[Hint]:
+    """Return the hint for a job that is on hold, or none. This reads nothing. `subject`: the job's name."""
+    reason = hold_reason(job)
+    if reason is None:
+        return []
+    queue = str(rows.name)
+    advice = f"roll back the deploy, or let the job go on with the new code ({go_on_command(queue, job.id)})"
+    return [Hint("held", queue, job.id, f"{subject} is held: {reason.removesuffix('.')}", advice)]
+
+
 async def hints_for_job(rows: JobRows, job: JobRecord, limit_s: float) -> list[Hint]:
-    """Return hints about a job and its descendants: stalls and unread messages. Takes `limit_s` at most."""
+    """Return hints about a job and its descendants: holds, stalls and unread messages. Ends in `limit_s`."""
     search = _Search()
     return await search.run(limit_s, search.tree(rows, job, "it"))
 
@@ -77,7 +89,7 @@ async def hints_for_queue(rows: JobRows, sample: int, limit_s: float) -> list[Hi
 
 
 def distinct(hints: Iterable[Hint]) -> list[Hint]:
-    """Return the hints of several searches, with one for each cause. Stalls come first."""
+    """Return the hints of several searches, with one for each cause. Holds and stalls come first."""
     found: dict[tuple[str, str, str | None], Hint] = {}
     for each in sorted(hints, key=lambda each: (_KINDS.index(each.kind), each.queue, each.id or "")):
         found.setdefault((each.kind, each.queue, None if each.kind in _STALLS else each.id), each)
@@ -101,10 +113,17 @@ class _Search:
 
     async def queue(self, rows: JobRows, sample: int) -> None:
         # This comes first, because its hint covers the children in this queue.
-        await _run_all([self._check_due_jobs(rows)])
+        await _run_all([self._check_held_jobs(rows), self._check_due_jobs(rows)])
         spans = rows.span("parked", "message"), rows.kept("done")
         inboxes = [self._check_inboxes(rows, span, sample) for span in spans]
         await _run_all([*inboxes, self._check_parents(rows)])
+
+    async def _check_held_jobs(self, rows: JobRows) -> None:
+        """Add one hint for the oldest. A deploy may hold thousands of jobs for the same reason."""
+        for job in (await oldest_held(rows))[:1]:
+            count = (await rows.store.range(*rows.held, limit=1, keys_only=True)).count
+            others = f", the oldest of {count:,} such jobs," if count > 1 else ""
+            self._hints += hints_for_hold(rows, job, rows.name_of(job.id) + others)
 
     async def _check_due_jobs(self, rows: JobRows) -> None:
         if (stall := await self._find_stall(rows)) is None:
@@ -140,6 +159,7 @@ class _Search:
 
     async def tree(self, rows: JobRows, job: JobRecord, subject: str) -> None:
         """Check a job and its descendants. `subject`: the job's name in the hints."""
+        self._hints += hints_for_hold(rows, job, subject)
         checks = self._check_due_job, self._check_unread, self._check_children
         await _run_all(check(rows, job, subject) for check in checks)
 
@@ -154,18 +174,27 @@ class _Search:
         async def child(link: JobLink) -> None:
             child_rows = rows.of_queue(link.queue)
             if (found := await child_rows.get(link.id)) is not None and found.is_under_way:
-                name = f"child {link.name!r:.80}"
-                child_subject = f"its {name}" if subject == "it" else f"{name} of {subject}"
-                await self.tree(child_rows, found, child_subject)
+                await self.tree(child_rows, found, _name_of_child(link.name, subject))
+
+        async def held_child(queue: str) -> None:
+            child_rows = rows.of_queue(queue)
+            for each in await oldest_held(child_rows):
+                if each.parent and each.parent == Parent(
+                    str(rows.name), job.id, job.generation, each.parent.name
+                ):
+                    self._hints += hints_for_hold(child_rows, each, _name_of_child(each.parent.name, subject))
+                    return
 
         if self._jobs_left and any(each.kind == "children" for each in job.waits):
             links = (await _open_children(rows, job))[: self._jobs_left]
             self._jobs_left -= len(links)
             await _run_all(map(child, links))
+            # The links are a sample, and would miss one held child among the many of a `map`.
+            await _run_all(map(held_child, {link.queue for link in links}))
 
     async def _check_unread(self, rows: JobRows, job: JobRecord, subject: str) -> None:
         wanted = sorted({each.topic for each in job.waits if each.topic is not None})
-        if not wanted and job.status not in ENDED:
+        if job.hold is not None or (not wanted and job.status not in ENDED):
             return  # a message may come before the job waits for it
         span = below(rows.keys_of(job).messages)
         page = await read_keys(rows.store, *span, _MESSAGES_MAX)
@@ -201,6 +230,10 @@ class _Search:
         state, advice = _STALLS[stall]
         found = f"{subject} due in queue {rows.name!r:.80}, which {state}"
         self._hints.append(Hint(stall, str(rows.name), id, found, advice))
+
+
+def _name_of_child(name: str, parent: str) -> str:
+    return f"its child {name!r:.80}" if parent == "it" else f"child {name!r:.80} of {parent}"
 
 
 async def _open_children(rows: JobRows, job: JobRecord) -> list[JobLink]:

@@ -1,0 +1,35 @@
+"""Finds the jobs that are on hold, and says why they are, and how to let them go on."""
+
+from __future__ import annotations
+
+import shlex
+
+from raftstate.errors import DataLossError
+from raftstate.models.base.scan import read_keys
+from raftstate.models.codec import codec
+from raftstate.models.queue.stored.record import JobRecord
+from raftstate.models.queue.stored.rows import JobRows
+from raftstate.models.queue.stored.wait_record import HELD
+
+_SAMPLE = 20
+
+
+def hold_reason(job: JobRecord) -> str | None:
+    """Return why a job is on hold, and what happens if it goes on; None: it is not on hold."""
+    if job.hold is None:
+        return None
+    try:
+        return str(codec.decode(job.hold.question))
+    except DataLossError:
+        return "The reason can't be read."
+
+
+def go_on_command(queue: str, id: str) -> str:
+    """Return the command that lets a held job go on with the present code."""
+    end_of_options = ["--"] if queue.startswith("-") or id.startswith("-") else []
+    return shlex.join(("raftstate", "queue", "send", *end_of_options, queue, id, HELD, "true"))
+
+
+async def oldest_held(rows: JobRows) -> list[JobRecord]:
+    """Return a sample of a queue's held jobs, the oldest first."""
+    return await rows.of((await read_keys(rows.store, *rows.held, _SAMPLE)).kvs)
