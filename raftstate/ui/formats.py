@@ -21,6 +21,7 @@ import msgspec
 from raftstate.admin.follower_lag import lag_text
 from raftstate.admin.plural import counted
 from raftstate.models import Wait
+from raftstate.models.queue.stored.wait_record import HELD
 from raftstate.ui.events import as_json
 from raftstate.ui.status_poller import KEPT_S, Sample
 
@@ -235,6 +236,8 @@ def waiting_for(wait: Wait) -> str:
     """Return what a job does in a wait, such as "waits for its children"."""
     if wait.kind != "message":
         return f"sleeps in “{wait.name}”" if wait.kind == "sleep" else "waits for its children"
+    if wait.topic == HELD:
+        return "is held"
     text = asked(wait.question).text
     return f"asks “{cut(text, 200)}”" if text else f"waits for the message “{wait.topic}”"
 

@@ -1,4 +1,4 @@
-"""Collects the problems that the home page shows: open questions, dead or stuck jobs, failed workflows."""
+"""Collects the problems that the home page shows: questions, held, dead or stuck jobs, failed workflows."""
 
 from __future__ import annotations
 
@@ -44,7 +44,9 @@ class Attention(msgspec.Struct, frozen=True):
 
     `questions` are waiting for an answer. `dead` has the queues with the most dead jobs. `failed` has the
     workflows of the last week whose last run failed or was abandoned. `hints` explain why jobs are stuck.
-    Each of these lists has at most five items, and `more` names the lists that were cut short.
+    `held` jobs wait for a rollback, or for the answer yes. `warned` jobs were cancelled, and may not have
+    undone all their steps. Each of these lists has at most five items, and `more` names the lists that
+    were cut short.
     """
 
     questions: list[Question]
@@ -52,12 +54,16 @@ class Attention(msgspec.Struct, frozen=True):
     failed: list[WorkflowLine]
     more: list[str]
     hints: list[Hint]
+    held: list[JobLine]
+    warned: list[JobLine]
 
     @property
     def is_empty(self) -> bool:
         """Whether there is nothing to look at. Hints of the kind "never read" don't count."""
         return not (
             self.questions
+            or self.held
+            or self.warned
             or self.dead
             or self.failed
             or any(each.kind != "never read" for each in self.hints)
@@ -67,22 +73,28 @@ class Attention(msgspec.Struct, frozen=True):
 async def attention(visitor: Visitor, known: list[Queue]) -> Attention:
     """Return the jobs and workflows that a person should look at. `known`: the queues with their stats."""
     with_dead = sorted((each for each in known if each.stats.dead), key=lambda each: -each.stats.dead)
-    asking_jobs, failed, dead, hints = await asyncio.gather(
+    asking_jobs, held, warned, failed, dead, hints = await asyncio.gather(
         queues.jobs(visitor, waiting_for="question", limit=_SHOWN_MAX),
+        queues.jobs(visitor, concern="held", limit=_SHOWN_MAX),
+        queues.jobs(visitor, concern="warning", limit=_SHOWN_MAX),
         workflows.gone_wrong(visitor, FAILED_SINCE, _SHOWN_MAX),
         asyncio.gather(*(_dead(visitor, each) for each in with_dead[:_SHOWN_MAX])),
         _hints(visitor, known),
     )
     questions = await asyncio.gather(*(_question(visitor, each) for each in asking_jobs.items))
-    overflow = {"questions": asking_jobs.next, "dead": with_dead[_SHOWN_MAX:], "failed": failed.next}
-    more = [name for name, left_out in {**overflow, "hints": hints[_SHOWN_MAX:]}.items() if left_out]
-    return Attention([*filter(None, questions)], dead, failed.items, more, hints[:_SHOWN_MAX])
+    overflow: dict[str, object] = {"questions": asking_jobs.next, "dead": with_dead[_SHOWN_MAX:]}
+    overflow |= {"failed": failed.next, "hints": hints[_SHOWN_MAX:], "held": held.next, "warned": warned.next}
+    more = [name for name, left_out in overflow.items() if left_out]
+    return Attention(
+        [*filter(None, questions)], dead, failed.items, more, hints[:_SHOWN_MAX], held.items, warned.items
+    )
 
 
 async def _hints(visitor: Visitor, known: list[Queue]) -> list[Hint]:
     sample = max(1, _SAMPLE // max(1, len(known)))
     searches = (hints_for_queue(JobRows(visitor.store, each.name), sample, _HINTS_S) for each in known)
-    return distinct(hint for hints in await asyncio.gather(*searches) for hint in hints)
+    found = distinct(hint for hints in await asyncio.gather(*searches) for hint in hints)
+    return [each for each in found if each.kind != "held"]  # held jobs have a list of their own
 
 
 async def _dead(visitor: Visitor, queue: Queue) -> DeadJobs:

@@ -13,6 +13,7 @@ from msgspec import Meta
 from raftstate.admin.answers import check_answer, typed_wait
 from raftstate.errors import ConflictError, NotFoundError
 from raftstate.models import AsyncJob, Attempt, JobLink, Round, ScheduledRun, Wait
+from raftstate.models.queue.diagnosis.held import hold_reason
 from raftstate.models.queue.diagnosis.hints import Hint, hints_for_job
 from raftstate.models.queue.stored.record import ENDED, Overlap, Status
 from raftstate.models.queue.stored.rounds import in_round
@@ -39,6 +40,7 @@ class Job(msgspec.Struct, frozen=True):
     `picture`: null if it has not begun. `hints`: why it does not move, and its unread messages.
     `dialogue`: that of the agents that it has run; null if the picture has no answer of a model.
     `round`: the present one. `rounds`: the earlier ones that are kept. `runs`: a schedule's last times.
+    `held`: why it is on hold. `warning`: the steps that its cancel may not have undone.
     """
 
     queue: str
@@ -69,6 +71,8 @@ class Job(msgspec.Struct, frozen=True):
     rounds: list[Round]
     overlap: Overlap
     runs: list[ScheduledRun]
+    held: str | None
+    warning: str | None
 
 
 class Added(msgspec.Struct, frozen=True):
@@ -124,6 +128,8 @@ async def job(visitor: Visitor, *, queue: Name, id: Name, rows: Rows = ROWS, rou
         rounds=await found.rounds() if record.generation else [],
         overlap=found.overlap,
         runs=await found.runs() if found.cron else [],
+        held=hold_reason(record),
+        warning=record.warning or None,
     )
 
 

@@ -65,10 +65,24 @@ class Track(msgspec.Struct, frozen=True):
     `result`: that of a step or a child, or the message that a wait has taken. `is_large`: the result is left
     out; /api/workflow/step has it. `is_dropped`: a retry from a step has dropped it. `items`: the children of
     a large `map`, which share this track. `call`: the model's call of a tool that it runs or asks about.
-    `text`: the result of an agent's step, for people.
+    `text`: the result of an agent's step, for people. The bars of "held" and "warning" have their text in
+    `error`.
     """
 
-    kind: Literal["tries", "runs", "step", "wait", "child", "map", "cancel", "message", "retry", "changed"]
+    kind: Literal[
+        "tries",
+        "runs",
+        "step",
+        "wait",
+        "child",
+        "map",
+        "cancel",
+        "message",
+        "retry",
+        "changed",
+        "held",
+        "warning",
+    ]
     name: str
     bars: list[Bar]
     result: Any = None

@@ -7,7 +7,7 @@ import re
 import shlex
 from collections.abc import Awaitable, Callable
 from datetime import datetime
-from typing import Annotated, ClassVar, TypeVar, cast
+from typing import Annotated, ClassVar, Literal, TypeVar, cast
 
 import msgspec
 from msgspec import Meta
@@ -19,6 +19,7 @@ from raftstate.models.base.scan import ListReader
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.queue.diagnosis.dead import DeadGroup, dead_groups
+from raftstate.models.queue.diagnosis.held import hold_reason
 from raftstate.models.queue.diagnosis.hints import Hint, hints_for_queue
 from raftstate.models.queue.stored.labels import Labels, parse_labels, read_labels, searched_hashes
 from raftstate.models.queue.stored.record import JobRecord, Status, lists_of, owner_hashes
@@ -33,6 +34,7 @@ from raftstate.ui.views.notes import Subject
 
 T = TypeVar("T")
 LabelText = Annotated[str, Meta(description='Only jobs with all these labels: plan=pro city="New York"')]
+Concern = Literal["held", "warning"]
 
 KEYS = lists.named("queue")
 STATUSES: tuple[Status, ...] = ("dead", "running", "waiting", "scheduled", "done", "cancelled")
@@ -55,7 +57,8 @@ class JobLine(msgspec.Struct, frozen=True):
 
     `active_at`: when it was added, began or ended, whichever was last. `due_at`: when its delay ends, or when
     a schedule adds its next job. `zone`: that of `cron`. `wait`: what its function waits for; of several
-    waits, one with a question.
+    waits, one with a question. `held`: why it is on hold. `warning`: the steps that its cancel may not have
+    undone.
     """
 
     id: str
@@ -71,6 +74,8 @@ class JobLine(msgspec.Struct, frozen=True):
     zone: str | None
     wait: Wait | None
     added_at: datetime
+    held: str | None
+    warning: str | None
 
 
 class Jobs(Page[JobLine], frozen=True):
@@ -129,6 +134,7 @@ async def jobs(
     owner: Owner = "",
     labels: LabelText = "",
     waiting_for: WaitingFor | None = None,
+    concern: Concern | None = None,
     since: Since = "",
     until: Until = "",
     after: After = "",
@@ -136,7 +142,8 @@ async def jobs(
 ) -> Jobs:
     """List jobs: the dead ones first, then those that run, wait, and have ended.
 
-    With `labels`, `owner` or `waiting_for`, the oldest of each queue come first.
+    With `labels`, `owner` or `waiting_for`, the oldest of each queue come first. `concern` lists the jobs
+    that are on hold, or the cancelled ones with a warning. A hold does not count as a question here.
     """
     period, reader = lists.period_of(since, until), ListReader(visitor.store)
     wanted = labels_from(labels) or {}
@@ -147,14 +154,14 @@ async def jobs(
         for job in await rows.of([row], read_at=reader.revision, strict=True):
             line = line_of(name, job)
             fits = status in (None, job.status) and group in ("", job.group) and owner in ("", job.owner)
-            wait_fits = waiting_for is None or ("parked", waiting_for, job.created_ms) in lists_of(job)
-            if fits and wait_fits and not job.has_expired and period.has(line.active_at):
+            fits = fits and _waits_for(job, waiting_for) and _has_concern(job, concern)
+            if fits and not job.has_expired and period.has(line.active_at):
                 has_labels = not wanted or wanted.items() <= (await read_labels(rows, job.id)).items()
                 return line if has_labels else None
         return None
 
     async def listed() -> Page[JobLine]:
-        spans = await _spans(visitor, queue, status, owner, wanted, waiting_for, after)
+        spans = await _spans(visitor, queue, status, owner, wanted, waiting_for, concern, after)
         return await lists.page(visitor, spans, lists.rows_of(reader), shown, after, limit)
 
     async def figures() -> Queue | None:
@@ -166,13 +173,23 @@ async def jobs(
         return await hints_for_queue(visitor.client.queue(queue)._rows, _SAMPLE, _HINTS_S)
 
     async def groups() -> list[DeadGroup]:
-        is_filtered = any((after, group, owner, labels, waiting_for, since, until))
+        is_filtered = any((after, group, owner, labels, waiting_for, concern, since, until))
         if not queue or status not in (None, "dead") or is_filtered:
             return []
         return await dead_groups(visitor.client.queue(queue)._rows)
 
     found, queue_figures, queue_hints, dead = await asyncio.gather(listed(), figures(), hints(), groups())
     return Jobs(**msgspec.structs.asdict(found), queue=queue_figures, hints=queue_hints, dead=dead)
+
+
+def _waits_for(job: JobRecord, wait: WaitingFor | None) -> bool:
+    if wait == "question" and job.hold is not None:
+        return False
+    return wait is None or ("parked", wait, job.created_ms) in lists_of(job)
+
+
+def _has_concern(job: JobRecord, concern: Concern | None) -> bool:
+    return concern is None or bool(job.hold if concern == "held" else job.warning)
 
 
 async def _spans(
@@ -182,6 +199,7 @@ async def _spans(
     owner: str,
     labels: Labels,
     wait: WaitingFor | None,
+    concern: Concern | None,
     after: str,
 ) -> list[Span]:
     """Return the spans of the lists that hold the wanted jobs."""
@@ -190,6 +208,8 @@ async def _spans(
         return visitor.client.queue(name)._rows
 
     rows = [await rows_of(queue)] if queue else (await of_each_queue(visitor, rows_of)).items
+    if concern:
+        return [each.held if concern == "held" else each.warned for each in rows]
     indexes = []
     if owner:
         await lists.prepare_owner(visitor, owner)
@@ -229,6 +249,8 @@ def line_of(queue: str, job: JobRecord) -> JobLine:
         zone=job.cron and job.zone,
         wait=None if wait is None else wait.to_public(),
         added_at=time_of(job.created_ms),
+        held=hold_reason(job),
+        warning=job.warning or None,
     )
 
 
