@@ -8,8 +8,6 @@ import pytest
 
 import raftstate
 from raftstate.models.base.change import Change
-from raftstate.models.codec.codec import encode_row
-from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.protocol.operations import Put
 from tests.models.queue.concerns import REASON, WARNING, add_held, add_warned, order
 from tests.ui.serving import TIMEOUT_S, serving, whole
@@ -30,13 +28,7 @@ def url(tmp_path_factory) -> str:
         retried.retry()
         retried.cancel()
         store._run(rows.commit(Change((), (left_behind,))))  # as an earlier release does
-        held = add_held(store)
-        for job, kind, text in ((held, "held", REASON), (warned, "warning", WARNING)):
-            rows, record = job._async._rows, job._async._record
-            key = rows.keys_of(record).of_run("timeline", record.created_ms, 0, 0)
-            store._run(
-                rows.commit(Change((), (Put(key, encode_row(TimelineRow.of_remark(kind, "pay", text))),)))
-            )
+        add_held(store, "held")
     return url
 
 
@@ -53,8 +45,9 @@ def test_home_lists_held_jobs_and_warnings_apart_from_questions(server):
     assert [it["job"]["id"] for it in needed["questions"]] == [f"asks {number}" for number in range(5)]
     assert (needed["hints"], needed["more"]) == ([], ["questions"])
     page = server.ask("/").text
-    assert "<places>" not in page
-    assert all(text in unescape(page) for text in (REASON, WARNING, "Roll back the deploy", "Let it go on"))
+    assert "<audit>" not in page
+    assert all(text in unescape(page) for text in (REASON, WARNING, "Roll back the deploy"))
+    assert ("Answer true…" in page, "Answer false…" in page) == (True, True)
 
 
 def test_lists_can_be_narrowed_to_them(server):
@@ -72,7 +65,7 @@ def test_a_job_s_page_has_the_text_at_the_top_and_in_the_picture(server, queue, 
     job = server.get("job", queue=queue, id=id)
     assert job[kind] == text
     tracks = [it for it in job["picture"]["tracks"] if it["kind"] == kind]
-    assert [(it["name"], it["bars"][0]["error"]) for it in tracks] == [("pay", text)]
+    assert [text[1:-1] in it["bars"][0]["error"] for it in tracks] == [True]
     top, picture = unescape(server.ask("/job", queue=queue, id=id).text).split('class="card run"')
-    assert (top.count(text[:-1]), text in picture) == (1, True)
+    assert (top.count(text[1:-1]), text[1:-1] in picture) == (1, True)
     assert kind in server.get("openapi.json")["components"]["schemas"]["Track"]["properties"]["kind"]["enum"]

@@ -33,7 +33,7 @@ from raftstate.cli.models.queue_metrics import metrics
 from raftstate.cli.models.queue_work import work
 from raftstate.errors import NotFoundError
 from raftstate.models import Job, Queue, QueueLimits, Wait
-from raftstate.models.queue.diagnosis.held import go_on_command, hold_reason
+from raftstate.models.queue.diagnosis.held import answer_commands, hold_reason
 from raftstate.models.queue.diagnosis.hints import hints_for_job
 from raftstate.models.queue.stored.wait_record import HELD
 from raftstate.models.queue.timeline.dialogue import ModelTurn
@@ -163,8 +163,9 @@ def _show_job(options: ClusterOptions, job: Job) -> None:
 
 def _print_wait(job: Job, wait: Wait) -> None:
     if wait.topic == HELD:
-        _print_field("to free it", "roll back the deploy, or let it go on with the new code:")
-        _print_field("", printable(go_on_command(job.queue, job.id).encode()))
+        _print_field("to free it", "roll back the deploy, or let it go on with this code:")
+        for command in answer_commands(job.queue, job.id, wait.name):
+            _print_field("", printable(command.encode()))
         return
     _print_field("waits for", printable(_describe_wait(wait).encode()))
     if wait.topic is not None and wait.schema == {"type": "boolean"}:

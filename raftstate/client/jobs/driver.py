@@ -269,7 +269,7 @@ def _worker(serving: Serving, size: int) -> AsyncWorker:
 async def _describe_holds(queues: Sequence[AsyncQueue]) -> list[str]:
     """Return a text for each job that is on hold."""
     return [
-        f"{hint.found}. To free it, run the earlier code again, or call job.send({HELD!r}, True)"
+        f"{hint.found}. To let it go on, answer it, as in job.send({HELD!r}, True)"
         for rows in (queue._rows for queue in queues)
         async for job in rows.listed(*rows.held)
         for hint in hints_for_hold(rows, job, rows.name_of(job.id))

@@ -18,7 +18,7 @@ from raftstate.models.base.scan import read_keys
 from raftstate.models.queue.stored.wait_record import HELD
 from raftstate.protocol.operations import Put
 from raftstate.testing import JobDriver
-from tests.models.queue.concerns import REASON, WARNING, add_held, add_warned, invoice, order
+from tests.models.queue.concerns import REASON, WARNING, add_held, add_warned, new_invoice, order
 from tests.support.commands import Run
 
 pytestmark = pytest.mark.gate
@@ -40,28 +40,34 @@ def warned_rows(store: raftstate.Client) -> list:
     return list(store._run(read_keys(rows.store, *rows.span("warned"), 10)).kvs)
 
 
-@pytest.mark.parametrize("id", ["held", "-it's held"])
-def test_show_gives_the_reason_of_a_hold_and_a_command_that_ends_it(store, run: Run, id: str) -> None:
-    job = add_held(store, id)
+@pytest.mark.parametrize(
+    ("id", "answer", "steps"), [("held", 0, ["<audit>", "refund"]), ("-it's held", 1, [])]
+)
+def test_show_gives_the_reason_of_a_hold_and_the_commands_that_end_it(
+    store, run: Run, id, answer, steps
+) -> None:
+    [job] = add_held(store, id)
     [listed] = [json.loads(line) for line in run("queue", "show", "--json").out.splitlines()]
     assert (listed["status"], listed["held"], listed["warning"]) == ("waiting", REASON, None)
-    *_, held, advice, command = run("queue", "show", "--", "invoices", id).out.decode().splitlines()
+    *_, held, advice, yes, no = run("queue", "show", "--", "invoices", id).out.decode().splitlines()
     assert held == f"held        {REASON}"
-    assert advice == "to free it  roll back the deploy, or let it go on with the new code:"
-    assert run(*shlex.split(command)[1:]).code == 0
-    store.work(invoice, until_empty=True)
-    assert job.result(0) == "paid"
+    assert advice == "to free it  roll back the deploy, or let it go on with this code:"
+    assert run(*shlex.split((yes, no)[answer])[1:]).code == 0
+    store.work(new_invoice, until_empty=True)
+    assert [each.name for each in job.timeline() if each.kind == "step"] == ["charge", *steps]
+    assert job.status == "cancelled"
 
 
 def test_doctor_a_metric_and_a_timeout_name_held_jobs_but_no_other_question(store, run: Run) -> None:
     store.queue(order).add()
     store.work(order, until_empty=True)
-    job, _ = add_held(store, "first"), add_held(store, "second")
+    job, _ = add_held(store, "first", "second")
     job.send("other", 1)
-    store.work(invoice, until_empty=True)
+    store.work(new_invoice, until_empty=True)
     advice = (
-        "roll back the deploy, or let the job go on with the new code"
+        "roll back the deploy, or let the job go on with this code"
         " (raftstate queue send invoices first raftstate.held true)"
+        " or (raftstate queue send invoices first raftstate.held false)"
     )
     found = f"job 'first' of queue 'invoices', the oldest of 2 such jobs, is held: {REASON[:-1]}"
     assert [tuple(each) for each in diagnose(None, 60, None)] == [("jobs", "warning", found, advice)]
@@ -88,13 +94,17 @@ def test_a_parent_names_its_one_held_child_among_many(store, run: Run) -> None:
 
     store.queue(parent).add(id="p")
     store.work(parent, child, until_empty=True)
-    assert [(each["kind"], each["found"]) for each in shown(run, "parents", "p")["hints"]] == [
-        ("held", f"its child 'pay[7]' is held: {REASON[:-1]}")
-    ]
+    [hint] = shown(run, "parents", "p")["hints"]
+    assert (hint["kind"], hint["found"]) == ("held", f"its child 'pay[7]' is held: {REASON[:-1]}")
+    assert hint["advice"].endswith("raftstate.held true)")
 
 
 @pytest.mark.parametrize("is_async", [False, True])
 def test_the_driver_warns_at_the_test_s_line_when_a_job_ends_up_held(store, is_async: bool) -> None:
+    @raftstate.job(name="invoices")
+    def invoice(job: raftstate.JobContext) -> None:
+        job.receive(raftstate.Topic(HELD, bool), question=REASON)
+
     @raftstate.job(name="invoices")
     async def async_invoice(job: raftstate.AsyncJobContext) -> None:
         await job.receive(raftstate.Topic(HELD, bool), question=REASON)
@@ -103,7 +113,7 @@ def test_the_driver_warns_at_the_test_s_line_when_a_job_ends_up_held(store, is_a
     job = store.queue(definition).add(id="held")
     with pytest.warns(RuntimeWarning) as caught:
         JobDriver().run(store, definition)
-    advice = "To free it, run the earlier code again, or call job.send('raftstate.held', True)"
+    advice = "To let it go on, answer it, as in job.send('raftstate.held', True)"
     assert [(each.filename, str(each.message)) for each in caught] == [
         (__file__, f"job 'held' of queue 'invoices' is held: {REASON} {advice}")
     ]

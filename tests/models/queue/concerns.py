@@ -1,45 +1,59 @@
-"""Jobs that need a person: one that is held, and one whose cancel has left a warning."""
+"""Jobs that need a person after a deploy: one that is held, and one whose cancel has left a warning."""
 
 from __future__ import annotations
 
-from unittest.mock import patch
-
 import raftstate
 from raftstate.models import Job
-from raftstate.models.queue.stored.wait_record import HELD, Tidied
-from raftstate.models.queue.worker.recorder import Recorder
 
-REASON = "The step 'pay' has changed <places>. If the job goes on, it may pay twice."
-WARNING = "steps 'charge' may not have been undone: the cancel has struck 'refund' in an error's handler"
-
-
-@raftstate.job(name="invoices")
-def invoice(job: raftstate.JobContext) -> str:
-    job.receive(raftstate.Topic(HELD, bool), question=REASON)
-    return "paid"
-
-
-@raftstate.job(name="orders")
-def order(job: raftstate.JobContext) -> None:
-    job.step("charge", int)
-    job.receive(raftstate.Topic("shipped", bool), question="Has it been shipped?")
+SHIPPED = raftstate.Topic("shipped", bool)
+REASON = (
+    "It is being cancelled, and a deploy has put the new call '<audit>' before the recorded 'charge'. If the"
+    " call was added, answer true: it runs, and the cancel comes later. If the recorded calls were removed,"
+    " answer false: the new call gets the cancel."
+)
+WARNING = (
+    "'charge' may not have been undone: a deploy has put '<audit>' before recorded calls; the function has"
+    " not come to the finished 'charge'. Define the job with cancel_scope=\"job\""
+)
 
 
-def add_held(store: raftstate.Client, id: str = "held") -> Job:
-    job = store.queue(invoice).add(id=id)
-    store.work(invoice, until_empty=True)
-    return job
+def release(name: str, *, has_audit: bool, **options):
+    @raftstate.job(name=name, **options)
+    def sale(job: raftstate.JobContext) -> None:
+        if has_audit:
+            job.step("<audit>", int)
+        job.step("charge", int)
+        try:
+            job.receive(SHIPPED, question="Has it been shipped?")
+        except raftstate.JobCancelled:
+            job.step("refund", int)
+            raise
+
+    return sale
+
+
+order = release("orders", has_audit=False)
+invoice = release("invoices", has_audit=False, cancel_scope="job")
+new_order = release("orders", has_audit=True)
+new_invoice = release("invoices", has_audit=True, cancel_scope="job")
+
+
+def add_cancelled(store: raftstate.Client, definition, *ids: str, owner: str | None = None) -> list[Job]:
+    """Add jobs that have charged, and have then got a tidy cancel that no worker has seen."""
+    jobs = [store.queue(definition).add(id=id, owner=owner) for id in ids]
+    store.work(definition, until_empty=True)
+    for job in jobs:
+        job.cancel(tidy=True)
+    return jobs
+
+
+def add_held(store: raftstate.Client, *ids: str) -> list[Job]:
+    jobs = add_cancelled(store, invoice, *ids)
+    store.work(new_invoice, until_empty=True)
+    return jobs
 
 
 def add_warned(store: raftstate.Client, id: str = "warned", owner: str | None = None) -> Job:
-    job = store.queue(order).add(id=id, owner=owner)
-    store.work(order, until_empty=True)
-    job.cancel(tidy=True)
-    record_ending = Recorder.record_ending
-
-    def with_warning(self, job, ending, data):
-        return record_ending(self, job, Tidied(WARNING) if isinstance(ending, Tidied) else ending, data)
-
-    with patch.object(Recorder, "record_ending", with_warning):
-        store.work(order, until_empty=True)
+    [job] = add_cancelled(store, order, id, owner=owner)
+    store.work(new_order, until_empty=True)
     return job

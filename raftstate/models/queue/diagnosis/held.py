@@ -24,10 +24,16 @@ def hold_reason(job: JobRecord) -> str | None:
         return "The reason can't be read."
 
 
-def go_on_command(queue: str, id: str) -> str:
-    """Return the command that lets a held job go on with the present code."""
+def answers_to(wait_name: str) -> tuple[bool, ...]:
+    """Return the answers that end a hold. Only that of a cancel is a choice; see `run.changes.hold`."""
+    return (True, False) if wait_name.startswith("held: cancel ") else (True,)
+
+
+def answer_commands(queue: str, id: str, wait_name: str) -> list[str]:
+    """Return a command for each answer that lets a held job go on with the present code."""
     end_of_options = ["--"] if queue.startswith("-") or id.startswith("-") else []
-    return shlex.join(("raftstate", "queue", "send", *end_of_options, queue, id, HELD, "true"))
+    command = shlex.join(("raftstate", "queue", "send", *end_of_options, queue, id, HELD))
+    return [f"{command} {str(answer).lower()}" for answer in answers_to(wait_name)]
 
 
 async def oldest_held(rows: JobRows) -> list[JobRecord]:

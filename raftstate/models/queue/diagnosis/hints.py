@@ -19,7 +19,7 @@ from raftstate.errors import RaftstateError
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import has_keys, read_keys
 from raftstate.models.base.tuples import Element
-from raftstate.models.queue.diagnosis.held import go_on_command, hold_reason, oldest_held
+from raftstate.models.queue.diagnosis.held import answer_commands, hold_reason, oldest_held
 from raftstate.models.queue.stored.parents import link_in
 from raftstate.models.queue.stored.record import ENDED, JobRecord
 from raftstate.models.queue.stored.rows import WAITING, JobRows
@@ -65,10 +65,11 @@ class Hint(msgspec.Struct, frozen=True):
 def hints_for_hold(rows: JobRows, job: JobRecord, subject: str) -> list[Hint]:
     """Return the hint for a job that is on hold, or none. This reads nothing. `subject`: the job's name."""
     reason = hold_reason(job)
-    if reason is None:
+    if job.hold is None or reason is None:
         return []
     queue = str(rows.name)
-    advice = f"roll back the deploy, or let the job go on with the new code ({go_on_command(queue, job.id)})"
+    commands = " or ".join(f"({each})" for each in answer_commands(queue, job.id, job.hold.name))
+    advice = f"roll back the deploy, or let the job go on with this code {commands}"
     return [Hint("held", queue, job.id, f"{subject} is held: {reason.removesuffix('.')}", advice)]
 
 
