@@ -35,7 +35,7 @@ class Release:
         self._module = ModuleType(world.name)
         error_name = "RefusedError" if self.edit == "rename the error of" else "DeclinedError"
         self.declined = type(error_name, (ConnectionError,), {"__module__": world.name})
-        setattr(self._module, error_name, self.declined)
+        vars(self._module).update({error_name: self.declined, "declined": self.declined})
 
         async def main(job: raftstate.AsyncJobContext, data: int) -> None:
             with world.running():
@@ -62,7 +62,9 @@ class Release:
 
     def load(self) -> list[raftstate.Definition]:
         """Make this the code of the process, and return the definitions for a worker."""
-        sys.modules[self.world.name] = self._module
+        if (loaded := sys.modules.get(self.world.name)) is not None:
+            loaded.declined.__module__ = "an ended process"  # or a replay would still find the old class
+        sys.modules[self.world.name], self.declined.__module__ = self._module, self.world.name
         case = self.world.case
         if case.shape.has_children:
             return [self.main, self.step_job, self.order_job]
