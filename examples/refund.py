@@ -3,7 +3,8 @@
     python examples/refund.py
 
 It starts three nodes. At each wait it kills the worker and the leader, and starts new ones. One order is
-approved and shipped. Nobody approves the other, so it is refunded. `wake` stands in for the days that pass.
+approved and shipped. Nobody approves the second, and the third is cancelled, so both are refunded. `wake`
+stands in for the days that pass.
 """
 
 from __future__ import annotations
@@ -34,18 +35,22 @@ def pack(job: JobContext, item: str) -> str:
     return f"a box with a {item}"
 
 
-@raftstate.job
+@raftstate.job(cancel_scope="job")
 def order(job: JobContext, items: list[str]) -> str:
     """Charge, pack, and then ship or refund."""
-    job.with_options(retries=5).step("charge", do, f"charged {job.id}")
-    labels = job.map("packed", pack, items)
-    if not job.receive(APPROVAL, timeout=timedelta(days=3), default=False, question="May it be shipped?"):
-        return job.step("refund", do, "refunded")
-    job.sleep("cool off", timedelta(days=1))
-    return job.step("ship", do, f"shipped {' and '.join(labels)}")
+    careful = job.with_options(retries=5)
+    careful.step("charge", do, f"charged {job.id}")
+    try:
+        labels = job.map("packed", pack, items)
+        if not job.receive(APPROVAL, timeout=timedelta(days=3), question="May it be shipped?"):
+            raise PermissionError("it was not approved")
+        job.sleep("cool off", timedelta(days=1))
+        return careful.step("ship", do, f"shipped {' and '.join(labels)}")
+    except (PermissionError, raftstate.WaitTimeoutError, raftstate.JobCancelled):
+        return careful.step("refund", do, "refunded")
 
 
-def see_through(cluster: LocalCluster, store: raftstate.Client, job: Job, *, approves: bool) -> list[str]:
+def see_through(cluster: LocalCluster, store: raftstate.Client, job: Job, fate: str) -> list[str]:
     """Run an order to its end, with a new worker after each wait. Return what the workers have done."""
     done: list[str] = []
     while True:
@@ -63,7 +68,7 @@ def see_through(cluster: LocalCluster, store: raftstate.Client, job: Job, *, app
                 worker.kill()
             done += worker.communicate()[0].splitlines()
         if not job.waiting_for:
-            print(f"{job.id}: {job.result()}")
+            print(f"{job.id}: {job.result() if job.status == 'done' else job.status}")
             return done
         cluster.kill(leader := cluster.wait_for_leader())
         cluster.restart(leader)
@@ -71,19 +76,23 @@ def see_through(cluster: LocalCluster, store: raftstate.Client, job: Job, *, app
         print(f"{job.id} waits for {wait.kind} {wait.name!r}: killed the worker and the leader")
         if wait.kind == "children":
             store.work(pack, until_empty=True)
-        elif wait.kind == "message" and approves:
+        elif wait.kind == "message" and fate == "approved":
             job.send(APPROVAL, True, id="click-1")
+        elif fate == "cancelled":
+            job.cancel(tidy=True)
         else:
             job.wake()
 
 
 def main(folder: Path) -> None:
-    """Run two orders, and check that no step was repeated."""
+    """Run three orders, and check that no step was repeated."""
     with LocalCluster(folder, port=0) as cluster, raftstate.connect(cluster.url, timeout=60) as store:
         orders = store.queue(order)
-        done = see_through(cluster, store, orders.add(["book"], id="order-7"), approves=True)
-        done += see_through(cluster, store, orders.add(["pen"], id="order-8"), approves=False)
+        done = see_through(cluster, store, orders.add(["book"], id="order-7"), "approved")
+        done += see_through(cluster, store, orders.add(["pen"], id="order-8"), "forgotten")
+        done += see_through(cluster, store, orders.add(["lamp"], id="order-9"), "cancelled")
     expected = ["charged order-7", "shipped a box with a book", "charged order-8", "refunded"]
+    expected += ["charged order-9", "refunded"]
     print("each step ran once:", done == expected)
     sys.exit(done != expected)
 

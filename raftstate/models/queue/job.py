@@ -342,10 +342,10 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         This also reaches the jobs below a child that has ended or expired. The next job of the group may
         start before the worker has stopped this one.
 
-        With `tidy`, each of a job's waits raises the error, and its other tasks go on with their steps. A
-        join first waits for the children that have begun, and returns their results if they are done. The
-        job ends as cancelled, or as done if it makes no further call. A job that has never begun is cancelled
-        at once.
+        With `tidy`, the definition's `cancel_scope` says which calls raise the error; see `raftstate.job`. A
+        step that a lost worker may have begun finishes first. A join first waits for the children that have
+        begun, and returns their results if they are done. The job ends as cancelled, or as done if it makes
+        no further call. A job that has never begun is cancelled at once.
 
         Args:
             tidy: let the functions undo their work. Each gets `JobCancelledError` once, at its next new step

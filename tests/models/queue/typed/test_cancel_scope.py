@@ -1,0 +1,250 @@
+"""With `cancel_scope="job"`, a tidy cancel lands at one point. `tests/system/ledger` has more."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+import raftstate
+from raftstate import AsyncJobContext, JobCancelled
+from raftstate.models.queue.run import slow_steps
+from raftstate.models.queue.run.cancel import landing
+from tests.models.queue.typed.running import A, B
+from tests.models.queue.typed.test_calls import Flaky
+from tests.support.waiting import until_async
+
+pytestmark = pytest.mark.gate
+whole = raftstate.job(cancel_scope="job", wait=0)
+
+
+async def cancelled(store, *definitions):
+    """Run a job until it waits, cancel it, and run it to its end. Return it with its warnings."""
+    job = await store.queue(definitions[0]).add()
+    await store.work(*definitions, until_empty=True)
+    await job.cancel(tidy=True)
+    return await ended(store, job, *definitions)
+
+
+async def ended(store, job, *definitions):
+    await store.work(*definitions, until_empty=True)
+    await job.refresh()
+    return job, [event.error for event in await job.timeline() if event.kind == "warning"]
+
+
+def test_another_scope_is_refused():
+    with pytest.raises(raftstate.InvalidArgumentError, match='"call" or "job", got \'task\''):
+        raftstate.job(cancel_scope="task")
+
+
+async def test_a_group_lets_a_slow_handler_end_but_not_a_task_that_is_stuck(store):
+    flaky = Flaky()
+
+    async def refund() -> None:
+        with suppress(TimeoutError):  # a timeout within a handler's step still works
+            async with asyncio.timeout(0.1):
+                await asyncio.Event().wait()
+        flaky("refund")
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        async def pay():
+            try:
+                await job.receive(B)
+            except JobCancelled:
+                await asyncio.gather(job.step("refund", refund))
+                await job.step("mail", flaky, "mail")
+                raise
+
+        async def consume():
+            await job.sleep("start", 0)
+            await asyncio.Queue().get()
+
+        async with asyncio.TaskGroup() as group:
+            for each in (job.receive(A), pay(), consume()):
+                group.create_task(each)
+
+    job, warnings = await cancelled(store, order)
+    assert (job.status, flaky.calls, warnings) == ("cancelled", {"refund": 1, "mail": 1}, [])
+
+
+async def test_the_try_fails_if_the_undo_of_a_sibling_fails_after_the_function_has_ended(store):
+    flaky = Flaky("refund")
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        async def pay():
+            try:
+                await job.receive(B)
+            except JobCancelled:
+                await job.step("release", asyncio.sleep, 0.05)
+                await job.step("refund", flaky, "refund")
+                raise
+
+        await asyncio.gather(job.receive(A), pay())
+
+    job, warnings = await cancelled(store, order)
+    assert (job.status, flaky.calls, warnings) == ("cancelled", {"refund": 2}, [])
+
+
+async def test_a_task_that_swallows_the_cancel_in_a_loop_does_not_keep_the_job(store):
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        async def listen():
+            for number in range(100):
+                with suppress(JobCancelled):
+                    await job.receive(B, name=f"notice {number}")
+
+        await asyncio.gather(job.receive(A), listen())
+
+    assert (await cancelled(store, order))[0].status == "cancelled"
+
+
+async def test_the_function_undoes_after_it_has_gathered_the_cancels(store):
+    flaky = Flaky()
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        ends = await asyncio.gather(job.receive(A), job.receive(B), return_exceptions=True)
+        if all(isinstance(each, JobCancelled) for each in ends):
+            await job.step("refund", flaky, "refund")
+
+    job, _ = await cancelled(store, order)
+    assert (job.status, flaky.calls) == ("cancelled", {"refund": 1})
+
+
+async def test_the_cancel_lands_after_a_child_that_has_begun_and_holds_no_worker_meanwhile(store):
+    @raftstate.job
+    async def payment(job: AsyncJobContext) -> None:
+        with suppress(JobCancelled):
+            await job.receive(A)
+        await job.receive(B)
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        paying = asyncio.create_task(job.call("pay", payment))
+        try:
+            await asyncio.gather(paying, job.receive(B))
+        except JobCancelled:
+            seen.append(paying.done())
+            raise
+
+    seen = []
+    job, _ = await cancelled(store, order, payment)
+    assert ([wait.name for wait in job.waiting_for], seen) == (["pay"], [])
+    await (await store.queue(payment).job((await job.children())[0].id)).send(B, 1)
+    assert ((await ended(store, job, order, payment))[0].status, len(seen)) == ("cancelled", 1)
+
+
+@pytest.mark.parametrize("form", ["call", "start"])
+async def test_the_cancel_passes_over_a_child_that_refunds(store, form):
+    flaky = Flaky("ship")
+
+    @raftstate.job
+    async def refund(job: AsyncJobContext) -> None:
+        flaky("refund")
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        try:
+            await job.step("ship", flaky, "ship")
+        except ConnectionError:
+            await getattr(job, form)("refund", refund)
+        await job.receive(A)
+
+    job = await store.queue(order).add()
+    await store.work(order, until_empty=True)
+    await job.cancel(tidy=True)
+    job, _ = await ended(store, job, order, refund)
+    assert (job.status, flaky.calls) == ("cancelled", {"ship": 1, "refund": 1})
+
+
+async def test_a_step_with_finished_inner_steps_runs_again_for_their_handler(store):
+    flaky = Flaky()
+
+    async def ship() -> None:
+        await added.cancel(tidy=True)
+        raise ConnectionError
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        async def fulfil() -> None:
+            await job.step("charge", flaky, "charge")
+            try:
+                await job.step("ship", ship)
+            except JobCancelled:
+                await job.step("refund", flaky, "refund")
+                raise
+
+        await job.step("fulfil", fulfil)
+
+    added = await store.queue(order).add()
+    job, warnings = await ended(store, added, order)
+    assert (job.status, flaky.calls, warnings) == ("cancelled", {"charge": 1, "refund": 1}, [])
+
+
+async def test_a_step_that_outlasts_its_minute_gets_the_cancel_in_an_inner_step(store, monkeypatch):
+    monkeypatch.setattr(landing, "FINISH_S", 0.05)
+
+    @whole
+    async def agent(job: AsyncJobContext) -> None:
+        async def talk() -> None:
+            await added.cancel(tidy=True)
+            for number in range(10_000):
+                await job.step(f"turn {number}", asyncio.sleep, 0.01)
+
+        await job.step("talk", talk)
+
+    added = await store.queue(agent).add()
+    assert (await ended(store, added, agent))[0].status == "cancelled"
+
+
+async def test_a_worker_that_runs_within_an_except_block_spares_no_step(url):
+    flaky = Flaky()
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        await job.step("cancel", lambda: added[0].cancel(tidy=True))
+        await job.step("charge", flaky, "charge")
+
+    async def main():
+        async with raftstate.connect_async(url, timeout=60) as store:
+            added.append(await store.queue(order).add())
+            return (await ended(store, added[0], order))[0].status
+
+    def program():
+        try:
+            raise ImportError("no uvloop")
+        except ImportError:
+            return asyncio.run(main())
+
+    added = []
+    assert (await asyncio.to_thread(program), flaky.calls) == ("cancelled", {})
+
+
+@pytest.mark.parametrize("scope", ["job", "call"])
+async def test_a_step_that_has_outlasted_the_grace_of_its_worker_finishes_first(store, monkeypatch, scope):
+    monkeypatch.setattr(slow_steps, "SLOW_S", 0.01)
+    flaky = Flaky()
+
+    async def charge() -> None:
+        flaky("charge")
+        if flaky.calls["charge"] == 1:
+            await asyncio.Event().wait()
+
+    @raftstate.job(cancel_scope=scope)
+    async def order(job: AsyncJobContext) -> None:
+        await job.step("charge", charge)
+        try:
+            await job.receive(A)
+        except JobCancelled:
+            await job.step("refund", flaky, "refund")
+
+    async def is_shown():
+        return any(event.running for event in await added.timeline())
+
+    added = await store.queue(order).add()
+    async with store.worker(order, grace=0):
+        await until_async(is_shown)
+    await added.cancel(tidy=True)
+    job, _ = await ended(store, added, order)
+    assert (job.status, flaky.calls) == ("cancelled", {"charge": 2, "refund": 1})
