@@ -69,6 +69,7 @@ _TYPES: dict[Element, Any] = {
     "running": RunningRecord,
     StepRow.KEPT_ERROR: tuple[str, str],
     "message count": int,
+    "message sent": int,
     "message ids checked": int,
     "log trimmed": int,
     StepRow.ROUND_END: RoundEnd,

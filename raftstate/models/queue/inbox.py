@@ -1,6 +1,13 @@
-"""Lets other programs end a job's wait: by sending it a message, or by `wake`.
+"""Lets other programs send a job a message, or end its wait by `wake`.
 
 A job's *inbox* holds its unread messages. A *parked* job waits in the store, without a worker.
+
+Senders write to the inbox, and only a run takes a message out. So a message stays unread if a deploy has
+removed its wait. It has the time of its sending, for `run.race`. If it wakes the job in time, the sender
+notes it in the wait's row instead, and that wait goes first.
+
+Senders of earlier releases end a parked wait themselves, and that counts. Workers of those releases would let
+a timer win against a message in the inbox; see `_needs_hand_over`.
 
 A running job's record must not change, because its revision is the worker's fencing token. So the sender only
 compares the record, and the worker compares the inbox when it parks the job. In a race, one of the two always
@@ -10,16 +17,19 @@ notices the other.
 from __future__ import annotations
 
 import asyncio
-from typing import NamedTuple
+from contextlib import suppress
+from typing import NamedTuple, cast
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from raftstate.errors import FailedPreconditionError, NotFoundError
+from raftstate.errors import ConflictError, DataLossError, FailedPreconditionError, NotFoundError
 from raftstate.models.base.arguments import plain_name
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.records import now_ms
+from raftstate.models.base.scan import has_keys
 from raftstate.models.base.store import OneCommit, Row, Timeout
+from raftstate.models.base.tuples import unpack
 from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.codec.note_bytes import apart
 from raftstate.models.codec.shapes import PLAIN
@@ -29,8 +39,11 @@ from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import JobKeys, StepRow, below, check_name
 from raftstate.models.queue.stored.wait_record import NEVER_MS, Sent, WaitRecord
-from raftstate.protocol.operations import Put
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Put
 
+_COPIED_BYTES_MAX = 2_000
+"""A message up to this size is copied into the row of the wait that it wakes."""
 _senders: WeakValueDictionary[object, asyncio.Lock] = WeakValueDictionary()
 
 
@@ -58,46 +71,110 @@ class Message(NamedTuple):
 
 def end_of(rows: JobRows, job: JobRecord, wait: WaitRecord, value: bytes | None) -> Change:
     """Return the change that stores the result of a parked job's wait; see `WaitRecord.value`."""
-    key = rows.keys_of(job).named(StepRow.WAIT, wait.name)
-    return Change((), (Put(key, encode_row(wait.ended(value)), owner=job.sealed_for),))
+    return _put_wait(rows.keys_of(job), wait.ended(value)).owned_by(job.sealed_for)
 
 
-def prepare_delivery(
-    rows: JobRows, job: JobRecord, count: Row | None, message: Message, *, via_inbox: bool = False
-) -> Change:
-    """Return the change that gives a job a message. `count`: the row that counts its messages.
+def _put_wait(keys: JobKeys, wait: WaitRecord) -> Change:
+    return Change((), (Put(keys.named(StepRow.WAIT, wait.name), encode_row(wait)),))
 
-    `via_inbox`: don't end a wait at once. Then the message counts as unread if no replay comes to that wait.
-    """
-    keys, (topic, data, _) = rows.keys_of(job), message
-    wait = _waiting_for(job, topic)
-    if wait is not None and via_inbox:
-        woken = Put(keys.named(StepRow.WAIT, wait.name), encode_row(replace(wait, is_woken=True)))
-        change = (
-            rows.change(job, job.as_ready()) + put_in_inbox(keys, count, topic, data) + Change((), (woken,))
-        )
-    elif wait is not None:  # the inbox has no older message
-        change = rows.change(job, job.as_ready()) + end_of(rows, job, wait, data)
+
+def prepare_delivery(rows: JobRows, job: JobRecord, count: Row | None, message: Message) -> Change:
+    """Return the change that gives a job a message. `count`: the row that counts its messages."""
+    wait = next((each for each in job.waits if each.topic == message.topic), None)
+    if wait is not None and _overdue_rival(job, wait) is None:
+        return _wake_with(rows, job, count, wait, message.data)
+    change = put_in_inbox(rows.keys_of(job), count, message.topic, message.data)
+    if wait is not None:
+        return change + rows.change(job, job.as_ready())
+    if job.hold is None and any(each.topic is not None for each in job.waits) and job.due_ms > now_ms():
+        # A deploy may have changed the topic, and only a replay can tell. The job stays listed till then.
+        return change + rows.change(job, replace(job, due_ms=now_ms()))
+    return change + Change((rows.unmoved(job),))
+
+
+def _overdue_rival(job: JobRecord, wait: WaitRecord) -> WaitRecord | None:
+    """Return another wait of a parked job whose deadline is over. A wait's own timeout doesn't count."""
+    return next((each for each in job.waits if each.name != wait.name and each.until_ms < now_ms()), None)
+
+
+def _wake_with(rows: JobRows, job: JobRecord, count: Row | None, wait: WaitRecord, data: bytes) -> Change:
+    """Return the change that wakes a parked job with a message that is in time for a wait."""
+    keys, (number, change) = rows.keys_of(job), _next_number(rows.keys_of(job), count)
+    if _needs_hand_over(job, wait):
+        change += _put_wait(keys, replace(wait.ended(data, number), is_woken=True))
     else:
-        change = put_in_inbox(keys, count, topic, data)
-        if any(each.topic is not None for each in job.waits) and job.due_ms > now_ms():
-            # A deploy may have changed the topic, and only a replay can tell. The job stays listed till then.
-            change += rows.change(job, replace(job, due_ms=now_ms()))
-        else:
-            change += Change((rows.unmoved(job),))
-    return change
+        change += _put_for_wait(keys, wait, number, data)
+    return rows.change(job, job.as_ready()) + change
+
+
+def _put_for_wait(keys: JobKeys, wait: WaitRecord, number: int, data: bytes) -> Change:
+    copy = data if len(data) <= _COPIED_BYTES_MAX else b""
+    woken = replace(wait.unwoken(), is_woken=True, number=number, message_copy=copy)
+    return put_message(keys, str(wait.topic), number, data) + _put_wait(keys, woken)
+
+
+def _needs_hand_over(job: JobRecord, wait: WaitRecord) -> bool:
+    """Return whether a worker of an earlier release might let another wait go before the one that is woken.
+
+    Then the message is *handed over*: it stands in the wait's row as its result, where such a worker takes it
+    first. Our workers move it to the inbox before the function runs; see `take_back`.
+    """
+    others = [each for each in job.waits if each.name != wait.name]
+    return any(not job.is_guarded or each.topic == wait.topic for each in others)
+
+
+async def take_back(rows: JobRows, job: JobRecord) -> None:
+    """Move a message that was handed over into the inbox of a job that was just claimed."""
+    names, keys = job.resumes_after or (), rows.keys_of(job)
+    if len(names) < 2:
+        return
+    start, end = below(keys.of_run(StepRow.ORDER))
+    with suppress(DataLossError):  # the wait itself reports that
+        found = await asyncio.gather(*(rows.store.get(keys.named(StepRow.WAIT, name)) for name in names))
+        for row in filter(None, found):
+            wait = decode_row(row.value, WaitRecord, "a wait")
+            if wait.is_woken and wait.number is not None and (message := wait.noted_value):
+                # A worker of an earlier release may have used it, and have been stopped since.
+                is_unused = where(start, range_end=end).mod_revision < row.mod_revision
+                change = Change((rows.unmoved(job), unmoved(row.key, row), is_unused))
+                change += _put_for_wait(keys, wait, wait.number, message)
+                await rows.commit(change.owned_by(job.sealed_for))
 
 
 def put_in_inbox(keys: JobKeys, count: Row | None, topic: str, data: bytes) -> Change:
     """Return the change that adds a message to a job's inbox. `count`: the row that counts its messages."""
-    number = 1 if count is None else decode_row(count.value, int, "the count of a job's messages") + 1
-    puts = *_put_message(keys, topic, number, data), Put(keys.message_count, encode_row(number))
-    return Change((unmoved(keys.message_count, count),), puts)
+    number, change = _next_number(keys, count)
+    sent = Put(keys.message_sent(topic, number), encode_row(now_ms()))
+    return change + put_message(keys, topic, number, data) + Change((), (sent,))
 
 
-def _put_message(keys: JobKeys, topic: str, number: int, data: bytes) -> list[Put]:
+def last_number(count: Row | None) -> int:
+    """Return the number of a job's last message. `count`: the row that counts them."""
+    return 0 if count is None else decode_row(count.value, int, "the count of a job's messages")
+
+
+def _next_number(keys: JobKeys, count: Row | None) -> tuple[int, Change]:
+    number = last_number(count) + 1
+    return number, Change(
+        (unmoved(keys.message_count, count),), (Put(keys.message_count, encode_row(number)),)
+    )
+
+
+def put_message(keys: JobKeys, topic: str, number: int, data: bytes) -> Change:
+    """Return the change that stores a message under a free number. It counts as in time."""
     rows = zip((keys.message(topic, number), keys.message_notes(topic, number)), apart(data), strict=True)
-    return [Put(key, value) for key, value in rows if value]
+    return Change((), tuple(Put(key, value) for key, value in rows if value))
+
+
+def remove(keys: JobKeys, topic: str, number: int) -> Change:
+    """Return the change that takes a message out of the inbox. It is refused if the message is gone."""
+    own = keys.message(topic, number), keys.message_notes(topic, number), keys.message_sent(topic, number)
+    return Change((where(own[0]).exists(),), tuple(map(Delete, own)))
+
+
+def number_of(message: Row) -> int:
+    """Return a message's sequence number, the last element of its key."""
+    return cast(int, unpack(message.key)[-1])
 
 
 async def wake(rows: JobRows, job: JobRecord, timeout: Timeout) -> JobRecord | bool:
@@ -110,8 +187,13 @@ async def wake(rows: JobRows, job: JobRecord, timeout: Timeout) -> JobRecord | b
         row = await rows.store.get(key, timeout=timeout)
         if row is None or (wait := decode_row(row.value, WaitRecord, "a wait")).ended_ms:
             return False
-        change = Change((rows.unmoved(job), unmoved(key, row))) + end_of(rows, job, wait, None)
-        return job if await rows.commit(change, timeout) else True
+        after = wait.ended(None)
+        if await _has_awaited_message(rows, job, timeout):  # that came first, so only move the deadline
+            if wait.until_ms <= now_ms() or wait.is_woken:
+                return False
+            after = replace(wait, until_ms=now_ms())
+        change = Change((rows.unmoved(job), unmoved(key, row))) + _put_wait(rows.keys_of(job), after)
+        return job if await rows.commit(change.owned_by(job.sealed_for), timeout) else True
     first = min(job.waits, key=lambda each: each.until_ms, default=None)
     due_ms = job.due_ms if first is None else first.until_ms
     if job.status != "waiting" or not now_ms() < due_ms < NEVER_MS:
@@ -121,18 +203,35 @@ async def wake(rows: JobRows, job: JobRecord, timeout: Timeout) -> JobRecord | b
     return ready if await rows.move(job, ready, extra, timeout) else True
 
 
+async def _has_awaited_message(rows: JobRows, job: JobRecord, timeout: Timeout) -> bool:
+    """Return whether the inbox has a message for one of the waits that a job was last parked on."""
+    keys = rows.keys_of(job)
+    for name in job.resumes_after or ():
+        row = await rows.store.get(keys.named(StepRow.WAIT, name), timeout=timeout)
+        wait = None if row is None else decode_row(row.value, WaitRecord, "a wait")
+        if wait is not None and wait.topic is not None:
+            is_open, span = not wait.ended_ms, below(keys.message(wait.topic))
+            if is_open and await has_keys(rows.store, *span, timeout):
+                return True
+    return False
+
+
 async def return_waking_message(rows: JobRows, job: JobRecord, timeout: Timeout) -> Change:
-    """Return the change that puts a message back into the inbox, if the job it woke has not run yet."""
+    """Return the change that moves a message from its wait to the inbox, if the job it woke has not run yet.
+
+    Such a message was handed over, or an earlier release has sent it.
+    """
     keys = rows.keys_of(job)
     if job.status != "waiting":
         return Change()
     for name in job.resumes_after or ():
         row = await rows.store.get(keys.named(StepRow.WAIT, name), timeout=timeout)
         wait = None if row is None else decode_row(row.value, WaitRecord, "a wait")
-        if row is not None and wait is not None and wait.topic is not None and (message := wait.noted_value):
-            reopened = encode_row(replace(wait, ended_ms=0, value=None, notes=b""))
-            puts = *_put_message(keys, wait.topic, 0, message), Put(row.key, reopened)
-            return Change((), puts).owned_by(job.sealed_for)
+        if wait is not None and wait.topic is not None and (message := wait.noted_value):
+            change = put_message(keys, wait.topic, wait.number or 0, message) + _put_wait(
+                keys, wait.unwoken()
+            )
+            return change.owned_by(job.sealed_for)
     return Change()
 
 
@@ -147,22 +246,25 @@ async def warn_of_unread(rows: JobRows, job: JobRecord, timeout: Timeout = None)
 
 
 async def answer(rows: JobRows, job: JobRecord, wait: WaitRecord, data: bytes) -> bool:
-    """Give a message to one wait of a parked job. Return False, and store nothing, if the job has moved."""
-    return bool(await rows.commit(rows.change(job, job.as_ready()) + end_of(rows, job, wait, data)))
+    """Send a message for one wait of a parked job. Return False, and store nothing, if the job has moved.
+
+    Raises:
+        ConflictError: another wait's deadline is over. If that wins, this could answer a later question.
+    """
+    if (rival := _overdue_rival(job, wait)) is not None:
+        raise ConflictError(
+            f"{rows.name_of(job.id)} must run first, because the time of its wait {rival.name!r:.80} is over;"
+            " nothing was done. Answer again if it still asks then"
+        )
+    count = await rows.store.get(rows.keys_of(job).message_count)
+    return bool(await rows.commit(_wake_with(rows, job, count, wait, data).owned_by(job.sealed_for)))
 
 
 async def send(rows: JobRows, known: JobRecord, message: Message, timeout: Timeout) -> bool:
     """Store a message; see `AsyncJob.send`. `known`: the job as it was last read."""
     keys = rows.keys_of(known)
     once = message.once(keys)
-
-    async def deliver(job: JobRecord, count: Row | None) -> bool:
-        change = prepare_delivery(rows, job, count, message)
-        return bool(await rows.commit((change + once).owned_by(job.sealed_for), timeout))
-
     async with sender_lock(rows, keys):
-        if _waiting_for(known, message.topic) is not None and await deliver(known, None):
-            return True
         while True:
             job, count, is_known = await read_state(rows, known, message, timeout)
             if job is None or job.has_expired:
@@ -170,7 +272,8 @@ async def send(rows: JobRows, known: JobRecord, message: Message, timeout: Timeo
             if is_known:
                 return False
             require_under_way(rows, job)
-            if await deliver(job, count):
+            change = prepare_delivery(rows, job, count, message) + once
+            if await rows.commit(change.owned_by(job.sealed_for), timeout):
                 return True
 
 
@@ -205,7 +308,3 @@ def missing_error(rows: JobRows, known: JobRecord) -> NotFoundError:
     if isinstance(store, OneCommit) and store._may_be_pending(rows.key_of(known.id), known.revision):
         why = "is not there yet, or is gone again: it appears when the transaction of its connection= commits"
     return NotFoundError(f"{rows.name_of(known.id)} {why}", field="id")
-
-
-def _waiting_for(job: JobRecord, topic: str) -> WaitRecord | None:
-    return next((each for each in job.waits if each.topic == topic), None)

@@ -312,9 +312,10 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         """Store a message for the job's `receive`, and wake the job if it waits for it.
 
         A message that comes after a timeout stays for the next `receive`. If no worker has handled the
-        timeout yet, the message still counts. A message on another topic replays a job that waits for one, so
-        a deploy can rename a topic. Keep the wait's name then, as in `receive(NEW, name="old")`. Otherwise
-        jobs that are past it wait again.
+        timeout yet, the message still counts. In a race against another wait, what came first wins, however
+        late the worker is. A message on another topic replays a job that waits for one, so a deploy can
+        rename a topic. Keep the wait's name then, as in `receive(NEW, name="old")`. Otherwise jobs that are
+        past it wait again.
 
         If a job ends with unread messages, its timeline lists them, and the logger `raftstate.queue` warns.
         `delete` and `replace=True` remove them with the job. `AsyncQueue.send_or_add` leaves none unread.
@@ -375,8 +376,9 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         With `from_step`, earlier calls and the step's siblings stay. A dropped step loses its stored errors
         and its inner steps. If you name an inner step, the outer one runs again, too, but keeps its earlier
         inner steps. A dropped `receive` takes the unread messages of its topic along, and the ids of all
-        these messages can be used again. On a topic of `send_or_add`, unread messages stay, and ids stay
-        taken. If the caller dies halfway, the job stays ended, and the next retry finishes the work.
+        these messages can be used again. On a topic of `send_or_add`, the job reads its messages again
+        instead, and their ids stay taken. If the caller dies halfway, the job stays ended, and the next retry
+        finishes the work.
 
         Args:
             from_step: drop this step, wait or child, and every call that began after it had ended. Dropped

@@ -75,7 +75,7 @@ async def send_or_add(rows: JobRows, start: Start, message: inbox.Message, timeo
                 await _guard(rows, job, timeout)
             else:
                 change = await _require_open(rows, job, timeout)
-                change += inbox.prepare_delivery(rows, job, count, message, via_inbox=True)
+                change += inbox.prepare_delivery(rows, job, count, message)
                 change += Change() if job.is_guarded else _adopting(rows, job)
                 if await rows.commit((change + both).owned_by(job.sealed_for), timeout):
                     return True
@@ -184,11 +184,12 @@ async def _decide_for_unread(
 async def _reads_messages(rows: JobRows, job: JobRecord, topic: Element) -> bool:
     """Return whether a job's round has read a message, or has waited in vain for this topic.
 
-    Otherwise the next round might not read any either, and the job would begin again for ever.
+    Otherwise the next round might not read any either, and the job would begin again for ever. A wait that
+    has lost a race counts, too. It has a row only because it found no message, and the next round's will.
     """
     async for row in scan(rows.store, *below(rows.keys_of(job).of_run(StepRow.WAIT))):
         wait = decode_row(row.value, WaitRecord, "a wait")
-        if wait.topic is None or not wait.ended_ms:
+        if wait.topic is None:
             continue
         if wait.value is not None or id_component(wait.topic, "message", "topic") == topic:
             return True

@@ -25,6 +25,7 @@ from raftstate.models.codec.note_bytes import attach
 from raftstate.models.queue.run import outcomes
 from raftstate.models.queue.run.cancel import landing
 from raftstate.models.queue.run.journal.open_call import Call
+from raftstate.models.queue.run.race import Arrival
 from raftstate.models.queue.run.raised import Raised
 from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.run.waits import PollResult, Waiting
@@ -302,6 +303,16 @@ class Joining(Waiting):
         return PollResult(
             None, Change((unmoved(run.claim.keys.named(StepRow.CHILD_OUTCOME, child), None),)), child
         )
+
+    async def is_due_before(self, message: Arrival) -> bool:
+        """See `Rival`."""
+        if not (self._adding.missing or self._is_cancel_due):
+            await self._read_outcomes(self.children)
+            ends = [self._outcomes.get(name) for name in self.children]
+            are_earlier = [each is not None and each[0][0] < message.revision for each in ends]
+            if any(are_earlier) if self._first else all(are_earlier):
+                return True
+        return await super().is_due_before(message)
 
     async def _end(self, ended: WaitRecord, change: Change) -> bool:
         """See `Waiting._end`. If a wanted child has failed, store that as the call's error, and raise it."""

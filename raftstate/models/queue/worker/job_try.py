@@ -12,6 +12,7 @@ from raftstate.models.base.failures import Failure
 from raftstate.models.base.records import id_component
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
+from raftstate.models.queue import inbox
 from raftstate.models.queue.run import ending
 from raftstate.models.queue.stored.wait_record import Ending
 from raftstate.models.queue.worker import outcomes
@@ -53,6 +54,7 @@ async def run_try(
     try:
         with suppress(TimeoutError):
             async with limit:
+                await retrying(partial(inbox.take_back, job._rows, record))
                 outcome = await pool.call(job, record_late, has_ended=False)
                 if run.claim.is_stopped or (limit.expired() and isinstance(outcome, Failure)):
                     outcome = None  # it may have left its work half done
