@@ -256,7 +256,7 @@ async def test_a_tidy_cancel_refuses_messages_and_begins_no_round(store):
 @pytest.mark.gate
 @pytest.mark.parametrize(
     ("by", "accepted", "read"),
-    [("send", [False, True, True], [1, 2, 2]), ("send_or_add", [False, False, False], [1, 1])],
+    [("send", [False, True, True], [1, 2, 2]), ("send_or_add", [False, False, False], [1, 1, 1])],
 )
 async def test_a_retry_from_a_step_frees_no_id_of_an_earlier_round(store, by, accepted, read):
     noted, is_broken = [], [True]
