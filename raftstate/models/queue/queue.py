@@ -177,8 +177,11 @@ class AsyncQueue(Generic[In, Out]):
 
         The job is never done with such a message unread. If its function returns too early, the job begins a
         new round with the `data` of that topic's last call, and the result is dropped. That needs a round
-        that has read a message, or whose wait for the topic has timed out. Otherwise the job is dead, and
-        keeps its messages for a retry.
+        that has read a message, or has waited for the topic in vain. Otherwise the job is dead, and keeps its
+        messages for a retry.
+
+        A message that doesn't fit its topic's type fails each try but the last. That one moves it to the
+        topic "TOPIC (set aside)", tells the timeline and the log, and waits for the next message.
 
         Only workers from 0.4.0 on take such a job and its children.
 

@@ -55,7 +55,7 @@ class JobEvent(msgspec.Struct, frozen=True):
         name: that of the call; for a try, its worker; for a message, its topic.
         status: "done" or "failed". A try or a child can also be "running" or "cancelled", a try "lost", a
             child "dead", "deleted" or "replaced", and a wait "waiting", "timed out" or "cancelled". A message
-            is "unread".
+            is "unread", or "failed" when it is set aside; see `AsyncQueue.send_or_add`.
         started_at: when it began.
         ended_at: when it ended; None: it has not, or it is a child.
         number: that of a try or an attempt, from 1.

@@ -16,6 +16,7 @@ from typing import Any, Protocol, TypeVar
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, JobCancelledError, RaftstateError
 from raftstate.models.base.arguments import check_whole, plain_name, unwrap_partial
+from raftstate.models.base.failures import failure_of
 from raftstate.models.base.steps.blocks import block
 from raftstate.models.base.steps.kept import is_final
 from raftstate.models.base.steps.running import RunningSteps
@@ -33,6 +34,7 @@ from raftstate.models.queue.stored.wait_keys import StepRow, check_name
 from raftstate.models.queue.stored.wait_record import JobLink
 from raftstate.models.queue.stream.writer import StreamWriter
 from raftstate.models.queue.typed.awaiting import Unawaited
+from raftstate.models.queue.typed.set_aside import set_aside_if_fatal
 from raftstate.protocol.operations import Put
 
 T = TypeVar("T")
@@ -352,6 +354,7 @@ class BaseContext:
             try:
                 return await self._shared.read(shape, raw, f"the message on topic {topic.name!r:.80}", name)
             except InvalidArgumentError as error:  # each try gets this message again
+                await set_aside_if_fatal(self._job._run, plain_name(name), failure_of(error))
                 advice = f"To wait for another one, retry the job with from_step={plain_name(name)!r:.80}"
                 raise InvalidArgumentError(f"{error.message.rstrip('.')}. {advice}") from error.__cause__
         if default is NO_DEFAULT:

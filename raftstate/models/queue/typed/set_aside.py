@@ -1,0 +1,71 @@
+"""Keeps a message of the wrong type from killing a job of `send_or_add`, which would refuse all later ones.
+
+Such a message fails each try, because a newer worker may know its type. The last try *sets it aside*: it
+moves it to another topic, where it stays unread, and opens its wait again. The job then runs again at once.
+"""
+
+from __future__ import annotations
+
+from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.failures import Failure
+from raftstate.models.base.records import now_ms
+from raftstate.models.base.scan import has_keys
+from raftstate.models.codec.codec import decode_row, encode_row
+from raftstate.models.queue import inbox
+from raftstate.models.queue.run.claim import JobClaim
+from raftstate.models.queue.run.state import JobRun
+from raftstate.models.queue.stored.rows import log
+from raftstate.models.queue.stored.wait_keys import StepRow, below
+from raftstate.models.queue.stored.wait_record import Requeued, WaitRecord
+from raftstate.models.queue.timeline.events import TimelineRow
+from raftstate.models.queue.timeline.history import History
+from raftstate.protocol.operations import Put
+
+
+async def set_aside_if_fatal(run: JobRun, name: str, failure: Failure) -> None:
+    """Set the message of a wait aside, and suspend the function. Return if this try is to fail instead."""
+    claim = run.claim
+    with run.calling():
+        if (
+            await has_keys(claim.rows.store, *below(claim.keys.next_data()))
+            and await _is_last_try(claim)
+            and not await _has_gone_past(claim, name)
+        ):
+            await run.require_function()
+            await _set_aside(claim, name, failure)
+            run.suspend(Requeued((name,)))
+
+
+async def _is_last_try(claim: JobClaim) -> bool:
+    """Return whether a failure would kill the job. A wait that this try has ended gives the retries back."""
+    job, waited = claim.record, await claim.rows.store.get(claim.keys.of_run(StepRow.WAITED))
+    has_waited = waited is not None and waited.mod_revision > claim.token
+    return (1 if has_waited else job.tries - job.excused) > claim.rules.retries
+
+
+async def _has_gone_past(claim: JobClaim, name: str) -> bool:
+    """Return whether a call began after a wait. Then other code may have used its message."""
+    history = await History.read(claim.rows, claim.record, 0, None)
+    if (wait := history.get(name)) is None:
+        return True
+    end = history.end_of(wait)
+    return any(history.began_after(call, end) for call in history.calls.values())
+
+
+async def _set_aside(claim: JobClaim, name: str, failure: Failure) -> None:
+    keys, get = claim.keys, claim.rows.store.get
+    key = keys.named(StepRow.WAIT, name)
+    while (row := await get(key)) is not None:
+        wait = decode_row(row.value, WaitRecord, "a wait")
+        if (message := wait.noted_value) is None:
+            return  # only the reply to the commit was lost
+        topic = f"{wait.topic} (set aside)"
+        text = f"it stays unread on the topic {topic!r:.100}: {failure.text}"
+        # Not `claim.entry`: that would note that the function has got past the wait.
+        entry_key = keys.of_run("timeline", now_ms(), claim.token, next(claim.numbers))
+        entry = TimelineRow("message", str(wait.topic), failure=Failure(text))
+        puts = Put(key, encode_row(wait.unwoken())), Put(entry_key, encode_row(entry))
+        moved = inbox.put_in_inbox(keys, await get(keys.message_count), topic, message)
+        if await claim.commit(Change((unmoved(key, row),), puts) + moved):
+            log.error("%s has set a message aside, and %s", claim.what, text)
+            return
