@@ -10,6 +10,7 @@ import raftstate
 from raftstate import AsyncJobContext
 from raftstate.models.codec import codec
 from raftstate.models.queue import inbox
+from raftstate.models.queue.run.race import Race
 from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import HELD, WaitRecord
 from tests.models.queue.queues import clock  # noqa: F401
@@ -275,3 +276,57 @@ async def test_a_message_that_the_job_has_used_is_not_set_aside(store):
     await run(store, subscription(A, []))
     job = await store.queue("order").job("o")
     assert (job.status, await messages_in(job)) == ("dead", [])
+
+
+async def test_a_message_that_is_set_aside_does_not_decide_its_race(store):
+    order = racing("sleep")
+    job = await parked(store, order)
+    await send(store, "send_or_add", "five")
+    await run(store, order)
+    assert await job.result(0) == "rival"
+
+
+async def test_a_large_message_wakes_its_job_and_is_put_back(store):
+    text, topic = "x" * 900_000, raftstate.Topic("a", str)
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> str:
+        return await job.receive(topic, name="old")
+
+    job = await parked(store, order)
+    await send(store, "send_or_add", text)
+    await run(store, order)
+    await job.retry(from_step="old")
+    await run(store, order)
+    assert await job.result(0) == text
+
+
+async def test_a_message_is_found_while_a_deadline_gives_way(store, clock, monkeypatch):  # noqa: F811
+    is_overtaken, gave_way = Race.is_overtaken, asyncio.Event()
+
+    async def send_first(self, wait):
+        if wait.kind == "sleep" and not gave_way.is_set():
+            clock.now_s -= 2 * DAY_S
+            await send(store, "send")
+            clock.now_s += 2 * DAY_S
+            gave_way.set()
+        return await is_overtaken(self, wait)
+
+    async def work() -> None:
+        async with store.watch(
+            prefix=queue._rows.keys_of(job._record).of_run(StepRow.WAIT), start_revision=1
+        ) as rows:
+            await anext(rows), await anext(rows)
+        clock.now_s += 2 * DAY_S
+        await gave_way.wait()
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> str:
+        race = first_of(message=job.receive(A), deadline=job.sleep("deadline", DAY))
+        return (await asyncio.gather(race, job.step("work", work)))[0]
+
+    monkeypatch.setattr(Race, "is_overtaken", send_first)
+    queue = store.queue(order)
+    job = await queue.add(id="o")
+    async with store.worker(order):
+        assert await job.result(10) == "message"
