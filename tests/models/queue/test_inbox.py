@@ -166,10 +166,11 @@ async def test_an_answer_after_a_rival_s_deadline_is_refused(store, clock):  # n
 
 @pytest.mark.parametrize(("by", "struck"), [("send", "ship"), ("send_or_add", "receive")])
 @pytest.mark.parametrize("is_race", [False, True])
-async def test_a_tidy_cancel_after_a_message_lands_as_released(store, by, struck, is_race):
+@pytest.mark.parametrize("scope", ["call", "job"])
+async def test_a_tidy_cancel_after_a_message_lands_as_released(store, by, struck, is_race, scope):
     seen = []
 
-    @raftstate.job
+    @raftstate.job(cancel_scope=scope)
     async def order(job: AsyncJobContext) -> None:
         at = "receive"
         try:
@@ -187,7 +188,8 @@ async def test_a_tidy_cancel_after_a_message_lands_as_released(store, by, struck
 
 
 async def test_a_message_on_another_topic_leaves_a_held_job_alone(store):
-    job = await parked(store, waiting(raftstate.Topic(HELD, int), "hold", False))
+    with pytest.warns(RuntimeWarning, match="is held"):
+        job = await parked(store, waiting(raftstate.Topic(HELD, int), "hold", False))
     await job.refresh()
     held = job._record
     await job.send(A, 1)

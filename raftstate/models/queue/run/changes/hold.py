@@ -101,11 +101,7 @@ async def _ask(run: JobRun, reason: str, call: str, question: str, *, takes_no: 
             sent = [each async for each in scan(claim.rows.store, *messages)]
             answer = None if row is None else next((it.value for it in sent if it.value in answers), None)
             wait = replace(wait, question=codec.encode(f"{question[0].upper()}{question[1:]}."))
-            wait = (
-                replace(wait, ended_ms=0, value=None, is_woken=False)
-                if answer is None
-                else wait.ended(answer)
-            )
+            wait = wait.unwoken() if answer is None else wait.ended(answer)
             operations: list[Put | Delete] = [Put(key, codec.encode_row(wait))]
             operations += [Delete(messages[0], range_end=sent[-1].key + b"\x00")] if sent else []
             if row is None:
