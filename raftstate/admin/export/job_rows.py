@@ -43,6 +43,8 @@ from raftstate.models.queue.timeline.events import TimelineRow
 EMPTY = Data(b"")
 ERROR = "error"
 """The data of a dead job's error. They are a row in an export, because earlier releases refuse new fields."""
+ADDED = "added"
+"""When a child or a scheduled run was added, in ms. Its line's `created_at` is what its keys derive from."""
 NOTES = "notes"
 """Precedes the key of a value in the line of its notes. Earlier releases import any row, but no new field."""
 
@@ -58,6 +60,7 @@ _TYPES: dict[Element, Any] = {
     StepRow.DESCENDANT: JobLink,
     StepRow.LAST_RETRY: LastRetry,
     StepRow.DROPPED: int,
+    ADDED: int,
     "under": Parent,
     "running": RunningRecord,
     StepRow.KEPT_ERROR: tuple[str, str],

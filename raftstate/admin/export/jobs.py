@@ -233,6 +233,8 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
         if is_restricted or rows.limits != NO_LIMITS:
             job = await adding.restrict(rows, job, None)
         found = {("data",): self.data.raw, ("result",): job.result, **dict(job_rows.rows_of(parts))}
+        if (added := found.pop((job_rows.ADDED,), None)) and job.cron is None:
+            job = job.with_times(job.created_ms, codec.decode(added))
         details = found.pop((job_rows.ERROR,), b"")
         if job.failure is not None:
             job = replace(job, failure=replace(job.failure, details=details))
@@ -403,6 +405,9 @@ async def _job_lines(rows: JobRows, job: JobRecord) -> list[Line]:
     for key, raw in [*values.items()]:
         values[key], notes = detach(raw)
         values |= {(NOTES, *key): notes} if notes else {}
+    if job.added_ms != job.created_ms:  # 0.3.0 refuses a line with `last_times`
+        values[job_rows.ADDED,] = codec.encode(job.added_ms)
+        job = replace(job, last_times=())
     times = {name: getattr(job, f"{name}_ms") for name in _TIMES}
     fields: dict[str, Any] = {f"{name}_at": at_ms(ms) for name, ms in times.items() if ms}
     if job.until_ms:

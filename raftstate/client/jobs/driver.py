@@ -84,10 +84,10 @@ class _Clock:
         record = job._record
         with suppress(DataLossError):  # the job's function will get that error
             for moment_ms in _datetimes_in(codec.decode(job._data)):
-                self._datetimes_ms.setdefault(moment_ms % _MINUTE_MS, self._skipped_until(record.created_ms))
+                self._datetimes_ms.setdefault(moment_ms % _MINUTE_MS, self._skipped_until(record.added_ms))
         if not record.waits:
             failed_at = record.attempts[-1].ended_at if record.tries and record.attempts else None
-            since_ms = record.created_ms if failed_at is None else ms_of(failed_at)
+            since_ms = record.added_ms if failed_at is None else ms_of(failed_at)
             yield _Timer(record.due_ms + self._offset_ms(job, record.tries, since_ms), job, None)
         for wait in record.waits:
             if wait.until_ms != NEVER_MS:

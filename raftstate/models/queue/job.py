@@ -178,7 +178,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
     @property
     def created_at(self) -> datetime:
         """When it was added."""
-        return time_of(self._record.created_ms)
+        return time_of(self._record.added_ms)
 
     @property
     def due_at(self) -> datetime | None:

@@ -3,7 +3,10 @@
 A listing reads one index, and checks each job against all filters. With an owner, a label or a wait, that is
 the index of this filter, which is sorted by the jobs' age. Otherwise it reads the lists of the statuses.
 
-A cursor names a job's row in the index, so it stays valid when that job moves on or is deleted.
+A child or a scheduled run has an earlier time in those indexes than that of its add; see `stored.identity`.
+Only its record has the true time, so a listing reads such records before it sorts.
+
+A cursor names a job's place in the index, so it stays valid when that job moves on or is deleted.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from raftstate.models.base.records import ListRow, id_component, now_ms
 from raftstate.models.base.scan import PAGE_ROWS, ListReader, read_keys
 from raftstate.models.base.store import Row, Timeout
 from raftstate.models.base.tuples import Element, pack, unpack
+from raftstate.models.queue.stored.identity import may_be_backdated
 from raftstate.models.queue.stored.labels import Labels, read_labels, searched_hashes
 from raftstate.models.queue.stored.record import JobRecord, Status, lists_of, owner_hashes
 from raftstate.models.queue.stored.rows import JobRows, Listed, log
@@ -55,6 +59,11 @@ class Position(NamedTuple):
     def id(self) -> Element:
         """The job's id as it appears in keys."""
         return unpack(self.suffix)[-1]
+
+    @property
+    def in_order(self) -> tuple[int, bytes]:
+        """The sort key for the order of the keys."""
+        return self.span, self.suffix
 
     @property
     def newest_first(self) -> tuple[int, int, bytes]:
@@ -109,7 +118,7 @@ class Listing(NamedTuple):
                     yield position, job
 
     async def _is_wanted(self, job: JobRecord) -> bool:
-        if not fits(self.status, self.owner, job) or not self.selection.period.has(time_of(job.created_ms)):
+        if not fits(self.status, self.owner, job) or not self.selection.period.has(time_of(job.added_ms)):
             return False
         if not all((*each, job.created_ms) in lists_of(job) for each in self.parked):
             return False
@@ -127,7 +136,7 @@ class Listing(NamedTuple):
         indexes = await self._indexes()
         if indexes:
             spans = indexes[0] if len(indexes) == 1 else await self._sparsest(indexes)
-            return self._newest_by_keys(spans) if self.selection.newest_first else self._in_order(spans)
+            return self._newest_by_keys(spans) if self.selection.newest_first else self._oldest_by_keys(spans)
         statuses = [self.status] if self.status else get_args(Status)
         spans = [_Span(self.rows.key(), *span) for each in statuses for span in self.rows.spans_of(each)]
         return self._newest_by_records(spans) if self.selection.newest_first else self._in_order(spans)
@@ -174,7 +183,7 @@ class Listing(NamedTuple):
                 start = max(start, prefix + after.suffix + b"\x00")
             async for page in reader.pages(start, end, self._first_page_size):
                 jobs = _with_keys(page.kvs, await self.rows.of_page(page, reader))
-                yield [(Position(job.created_ms, number, key[len(prefix) :]), job) for key, job in jobs]
+                yield [(Position(job.added_ms, number, key[len(prefix) :]), job) for key, job in jobs]
 
     async def _newest_by_records(self, spans: list[_Span]) -> AsyncIterator[_Page]:
         """Yield the jobs newest first. Only the records have their times, so this reads all of them."""
@@ -185,21 +194,64 @@ class Listing(NamedTuple):
     async def _newest_by_keys(self, spans: list[_Span]) -> AsyncIterator[_Page]:
         """Yield the jobs newest first. No store reads backwards, so this reads all keys, and sorts them."""
         reader = ListReader(self.rows.store, self.timeout)
-        positions: dict[bytes, Position] = {}
-        listed: list[Row] = []
+        listed: list[tuple[Position, Row]] = []
         for number, (prefix, start, end) in enumerate(spans):
             if self.after is not None:
                 end = prefix + pack((self.after.created_ms + 1,))
             async for page in reader.pages(start, end, _KEYS_PER_PAGE, keys_only=True):
-                for row in page.kvs:
-                    suffix = row.key[len(prefix) :]
-                    created_ms = cast(int, unpack(suffix)[0])
-                    position = positions[row.key] = Position(created_ms, number, suffix)
-                    if self._is_after_cursor(position) and self.selection.period.has(time_of(created_ms)):
-                        listed.append(row)
-        listed.sort(key=lambda row: positions[row.key].newest_first)
+                placed = await self._place(page.kvs, number, prefix, reader)
+                listed += (each for each in placed if self._is_after_cursor(each[0]))
+        listed.sort(key=lambda each: each[0].newest_first)
+        async for jobs in self._read(listed, reader):
+            yield jobs
+
+    async def _oldest_by_keys(self, spans: list[_Span]) -> AsyncIterator[_Page]:
+        """Yield the jobs oldest first. A backdated job is held back until the scan has reached its time.
+
+        Its row may come before the cursor, so the scan always begins with the first key.
+        """
+        reader, after = ListReader(self.rows.store, self.timeout), self.after
+        size = self._first_page_size if after is None else _KEYS_PER_PAGE
+        for number, (prefix, start, end) in enumerate(spans):
+            held: list[tuple[Position, Row]] = []
+            async for page in reader.pages(start, end, size, keys_only=True):
+                placed = await self._place(page.kvs, number, prefix, reader)
+                held += (each for each in placed if after is None or each[0].in_order > after.in_order)
+                held.sort(key=lambda each: each[0].suffix)
+                reached = page.kvs[-1].key[len(prefix) :] if page.kvs else b""
+                count = sum(position.suffix <= reached for position, _ in held)
+                async for jobs in self._read(held[:count], reader):
+                    yield jobs
+                del held[:count]
+            async for jobs in self._read(held, reader):
+                yield jobs
+
+    async def _place(
+        self, rows: Sequence[Row], number: int, prefix: bytes, reader: ListReader
+    ) -> list[tuple[Position, Row]]:
+        """Return the rows of an index that lie in the period, each with the position of its job.
+
+        Keys hold `created_ms`, so this reads the records of the jobs that may have been added later.
+        """
+        doubtful = [row for row in rows if may_be_backdated(unpack(row.key)[-1])]
+        added_ms: dict[bytes, int] = {}
+        for at in range(0, len(doubtful), PAGE_ROWS):
+            part = doubtful[at : at + PAGE_ROWS]
+            jobs = await self.rows.of(part, timeout=self.timeout, read_at=reader.revision)
+            added_ms |= {key: job.added_ms for key, job in _with_keys(part, jobs)}
+        placed = []
+        for row in rows:
+            created_ms, id = unpack(row.key[len(prefix) :])
+            time_ms = added_ms.get(row.key, cast(int, created_ms))
+            if self.selection.period.has(time_of(time_ms)):
+                placed.append((Position(time_ms, number, pack((time_ms, id))), row))
+        return placed
+
+    async def _read(self, listed: list[tuple[Position, Row]], reader: ListReader) -> AsyncIterator[_Page]:
+        """Yield the jobs of some rows of an index, in that order."""
         done, size = 0, self._first_page_size
-        while rows := listed[done : done + size]:
+        while part := listed[done : done + size]:
+            positions, rows = {row.key: position for position, row in part}, [row for _, row in part]
             jobs = await self.rows.of(rows, timeout=self.timeout, read_at=reader.revision)
             yield [(positions[key], job) for key, job in _with_keys(rows, jobs)]
             done, size = done + size, PAGE_ROWS

@@ -221,14 +221,14 @@ def line_of(queue: str, job: JobRecord) -> JobLine:
     return JobLine(
         *(job.id, job.status, job.tries, job.group),
         error=None if job.failure is None else job.failure.text,
-        active_at=time_of(max(job.created_ms, job.started_ms, job.ended_ms)),
+        active_at=time_of(max(job.added_ms, job.started_ms, job.ended_ms)),
         queue=queue,
         owner=job.owner,
         due_at=time_of(job.due_ms) if is_due else None,
         cron=job.cron,
         zone=job.cron and job.zone,
         wait=None if wait is None else wait.to_public(),
-        added_at=time_of(job.created_ms),
+        added_at=time_of(job.added_ms),
     )
 
 

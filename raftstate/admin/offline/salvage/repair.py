@@ -111,7 +111,7 @@ async def _hold_jobs(
     records = map_in_batches(as_async(all_jobs), lambda thing: model.record(thing.path))
     jobs = {thing: job async for thing, job in records if job is not None}
     children = defaultdict[tuple[object, ...], list[JobLink]](list)
-    for thing, job in sorted(jobs.items(), key=lambda pair: pair[1].created_ms):
+    for thing, job in sorted(jobs.items(), key=lambda pair: pair[1].added_ms):
         parent = job.parent
         if parent is not None:
             link = JobLink(str(thing.path[0]), job.id, parent.name)

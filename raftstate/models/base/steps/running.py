@@ -52,7 +52,8 @@ def idempotency_key() -> str:
     It is the same in all attempts of the step, in every process. It differs between steps, jobs and
     workflows. Give it to the service that the step calls, which can then ignore a repeated request.
 
-    A job that is added anew, or calls `again`, gets new keys. So does a step that `retry(from_step=)` drops.
+    A job that is added anew, or calls `again`, gets new keys. So does a step or a child that
+    `retry(from_step=)` drops. A child or a scheduled run that a restored store adds again gets the same keys.
     A workflow's keys depend only on its name and the step's, so a workflow that is deleted and begins anew
     has the same ones.
 

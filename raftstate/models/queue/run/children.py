@@ -1,6 +1,6 @@
 """The parent's side of child jobs: `start` adds them, and `join` waits for their outcomes.
 
-`stored.parents` has the children's side.
+`stored.parents` has the children's side, and `stored.identity` explains their ids.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, JobFailedError
 from raftstate.models.base import telemetry
 from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
@@ -29,6 +30,7 @@ from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.run.waits import PollResult, Waiting
 from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.failures import exception_of
+from raftstate.models.queue.stored.identity import child_id
 from raftstate.models.queue.stored.parents import link_in, outcome_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
@@ -146,6 +148,8 @@ async def _add(run: JobRun, name: str, batch: list[Child]) -> list[Child]:
         await run.require_function()
     change = run.calls.cancels.no_request
     await _refuse_held_group(run, rows, batch[0].record)
+    drops = await run.claim.dropped_children()
+    batch = [_with_identity(run, each, drops[each.name]) for each in batch]
     with telemetry.trace_add(batch[0].queue, batch[0].record.id):
         for each in batch:
             child = adding.with_trace(await adding.restrict(rows, each.record, None), run.claim.record.trace)
@@ -163,7 +167,28 @@ async def _add(run: JobRun, name: str, batch: list[Child]) -> list[Child]:
         if await run.claim.commit(change + rows.same_limits):
             return added
     await rows.read_limits()
+    await _free_ids(run, rows, batch)
     return []
+
+
+def _with_identity(run: JobRun, child: Child, drops: int) -> Child:
+    """Return a new child with the id and the time that its idempotency keys derive from."""
+    id = child_id(run.calls.steps.identity, child.name, drops)
+    record = replace(child.record, id=id).with_times(run.claim.record.created_ms, now_ms())
+    return child._replace(record=record)
+
+
+async def _free_ids(run: JobRun, rows: JobRows, batch: list[Child]) -> None:
+    """Delete the jobs that have these children's ids, although the parent has no link to them.
+
+    That happens if only the parent was restored. Its children then run again, with the same keys.
+    """
+    for child in batch:
+        key = run.claim.keys.named(StepRow.CHILD, child.name)
+        old = await rows.stored(child.record.id)
+        if old is not None and await rows.store.get(key) is None:
+            change = await rows.prepare(old, None) + rows.taken_from_worker(old)
+            await run.claim.commit(change + Change((unmoved(key, None),)))
 
 
 async def _refuse_held_group(run: JobRun, rows: JobRows, child: JobRecord) -> None:

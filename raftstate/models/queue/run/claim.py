@@ -9,6 +9,7 @@ A *run* is one call of the job's function, under one claim.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cached_property, partial
@@ -21,9 +22,11 @@ from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgu
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.outages import OutageProofStore, through_outages
 from raftstate.models.base.records import now_ms
+from raftstate.models.base.scan import scan
 from raftstate.models.base.steps.stored import StoredRows
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
+from raftstate.models.codec.codec import decode_row
 from raftstate.models.codec.note_bytes import attach
 from raftstate.models.queue.stored.labels import (
     LABELS_ROW,
@@ -36,7 +39,7 @@ from raftstate.models.queue.stored.labels import (
 )
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import JobRows, log
-from raftstate.models.queue.stored.wait_keys import JobKeys, StepRow
+from raftstate.models.queue.stored.wait_keys import JobKeys, StepRow, below
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.models.queue.timeline.notes import CallOrder
 from raftstate.protocol.compare import Compare, where
@@ -68,6 +71,7 @@ class JobClaim:
     """Whether a request has met an outage since the last write."""
     _log_number = 0
     """The number under which this run writes its log lines; 0: not known yet."""
+    _dropped_children: Counter[str] | None = None
 
     def __init__(self, rows: JobRows, rules: Rules, record: JobRecord) -> None:
         self.rules = rules
@@ -267,6 +271,21 @@ class JobClaim:
         row = await self.stored(self.keys.named(StepRow.RESULT, name))
         notes = None if row is None else await self.stored(self.keys.named(StepRow.NOTES, name))
         return None if row is None else attach(row.value, notes.value if notes else b"")
+
+    async def dropped_children(self) -> Counter[str]:
+        """Return how often `retry(from_step=)` has dropped a child of each name.
+
+        The timeline has that, whichever release has made the retry.
+        """
+        if self._dropped_children is None:
+            names = Counter[str]()
+            if await self.stored(self.keys.of_run(StepRow.LAST_RETRY)) is not None:
+                async for row in scan(self.rows.store, *below(self.keys.of_run("timeline"))):
+                    entry = decode_row(row.value, TimelineRow, "an entry of a job's timeline")
+                    if entry.child is not None and entry.dropped_by:
+                        names[entry.name] += 1
+            self._dropped_children = names
+        return self._dropped_children
 
     @property
     def cached(self) -> dict[bytes, Row]:

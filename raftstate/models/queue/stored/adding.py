@@ -185,7 +185,7 @@ def _as_replacement(rows: JobRows, old: JobRecord, new: JobRecord) -> JobRecord:
         raise ConflictError(
             f"job {old.id!r:.80} has the group {old.group!r:.80}; name that, or cancel it first"
         )
-    if new.cron is not None:
+    if new.cron is not None and old.cron is not None:
         new = replace(new, last_times=old.last_times)
     if old.status == "scheduled" and (old.cron, old.zone) == (new.cron, new.zone):
         return replace(new, due_ms=old.due_ms)  # a program that starts again must not skip a time

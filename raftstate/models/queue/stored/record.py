@@ -104,6 +104,7 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     data: bytes | None = None
     """None: the data are large, and have a row of their own."""
     created_ms: int = 0
+    """A part of its idempotency keys, and of its list rows; see `identity`. People get `added_ms`."""
     queued_us: int = 0
     """Orders the jobs of one priority."""
     due_ms: int = 0
@@ -162,7 +163,19 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     """Whether it is in lists that workers before 0.4.0 don't read. Then it is restricted, too."""
     overlap: Overlap = "allow"
     last_times: tuple[tuple[int, bool], ...] = ()
-    """The last times at which a schedule was due, and whether it has skipped them."""
+    """The last times at which a schedule was due, and whether it has skipped them. Other jobs keep their
+    `added_ms` here, because 0.4.0 would drop a new field.
+    """
+
+    @property
+    def added_ms(self) -> int:
+        """When it was added."""
+        return self.last_times[0][0] if self.last_times and self.cron is None else self.created_ms
+
+    def with_times(self, created_ms: int, added_ms: int) -> JobRecord:
+        """Return a job that is no schedule with these times."""
+        last_times = () if added_ms == created_ms else ((added_ms, False),)
+        return replace(self, created_ms=created_ms, last_times=last_times)
 
     @property
     def family(self) -> str:

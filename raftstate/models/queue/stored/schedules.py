@@ -6,7 +6,7 @@ Runs that must not overlap share a group, so the group's row says whether one is
 from __future__ import annotations
 
 import asyncio
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Literal, get_args
 
 import msgspec
@@ -18,6 +18,7 @@ from raftstate.models.base.filters import time_of
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.store import Timeout
 from raftstate.models.queue.stored import cron
+from raftstate.models.queue.stored.identity import run_id
 from raftstate.models.queue.stored.labels import prepare_labels, read_labels
 from raftstate.models.queue.stored.limits import NO_LIMITS
 from raftstate.models.queue.stored.record import JobRecord, Overlap, Status, group_component, queued_us
@@ -81,19 +82,15 @@ async def fire(rows: JobRows, schedule: JobRecord) -> bool:
 
 
 async def _prepare_run(rows: JobRows, schedule: JobRecord, group: str | None) -> Change:
-    id, data = _run_id(schedule, schedule.due_ms), await rows.data_of(schedule)
+    id, data = run_id(schedule.id, schedule.due_ms), await rows.data_of(schedule)
     if data is None or await rows.stored(id) is not None:
         return Change()
     job = replace(schedule, id=id, status="waiting", group=group, due_ms=0, revision=0)
-    job = replace(job, cron=None, zone="UTC", overlap="allow", last_times=())
-    job = replace(job, created_ms=now_ms(), queued_us=queued_us())
+    job = replace(job, cron=None, zone="UTC", overlap="allow", queued_us=queued_us())
+    job = job.with_times(schedule.due_ms, now_ms())  # see `identity`
     job = replace(job, is_restricted=job.is_restricted or rows.limits != NO_LIMITS)
     labels = await prepare_labels(rows, job, await read_labels(rows, schedule.id))
     return await rows.prepare(None, job) + rows.put_data(job, data) + labels + rows.same_limits
-
-
-def _run_id(schedule: JobRecord, due_ms: int) -> str:
-    return f"{schedule.id}@{datetime.fromtimestamp(due_ms // 1_000, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 async def last_runs(rows: JobRows, schedule: JobRecord, timeout: Timeout) -> list[ScheduledRun]:
@@ -102,8 +99,9 @@ async def last_runs(rows: JobRows, schedule: JobRecord, timeout: Timeout) -> lis
     async def run_at(due_ms: int, is_skipped: bool) -> ScheduledRun:
         if is_skipped:
             return ScheduledRun(time_of(due_ms), None, "skipped")
-        id = _run_id(schedule, due_ms)
+        id = run_id(schedule.id, due_ms)
         job = await rows.get(id, timeout=timeout)
         return ScheduledRun(time_of(due_ms), id, "gone" if job is None else job.status)
 
-    return await asyncio.gather(*(run_at(*each) for each in reversed(schedule.last_times)))
+    times = () if schedule.cron is None else schedule.last_times
+    return await asyncio.gather(*(run_at(*each) for each in reversed(times)))
