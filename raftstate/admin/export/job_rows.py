@@ -61,6 +61,7 @@ _TYPES: dict[Element, Any] = {
     StepRow.LAST_RETRY: LastRetry,
     StepRow.DROPPED: int,
     ADDED: int,
+    "stray": str,
     "under": Parent,
     "running": RunningRecord,
     StepRow.KEPT_ERROR: tuple[str, str],

@@ -1,8 +1,11 @@
 """Schedules whose runs must not overlap, and the last runs of a schedule."""
 
+import asyncio
+
 import pytest
 
 import raftstate
+from raftstate.models.base.records import now_ms
 from raftstate.models.queue.stored.schedules import fire
 from tests.models.queue.queues import clock  # noqa: F401
 from tests.models.queue.typed.running import A, run
@@ -89,3 +92,46 @@ async def test_a_worker_stores_and_fires_a_definition_s_schedule(store):
 async def test_a_wrong_overlap_is_refused(store, options, message):
     with pytest.raises(raftstate.InvalidArgumentError, match=message):
         await store.queue("report").add(id="daily", **options)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("id", ["hourly", "a schedule whose runs have ids that are too long for their keys"])
+@pytest.mark.parametrize("before", [["allow"], ["skip", "allow"], ["allow", "allow", "skip"]])
+@pytest.mark.parametrize("overlap", ["skip", "queue"])
+async def test_runs_from_before_a_change_of_overlap_hold_the_next_ones_back(
+    store,
+    clock,  # noqa: F811
+    id,
+    before,
+    overlap,
+):
+    async def work():
+        async def has_ready_jobs():
+            rows = (await store.range(*queue._rows.span("record"), limit=100)).kvs
+            jobs = [queue._rows.decode(row.value, 0) for row in rows]
+            return any(job.is_under_way and job.due_ms <= now_ms() and not job.turn for job in jobs)
+
+        async with store.worker(report):
+            while await has_ready_jobs():  # noqa: ASYNC110 - a postponed run keeps the queue from being empty
+                await asyncio.sleep(0.01)
+
+    async def pass_hour(overlap):
+        await queue.add(id=id, cron="@hourly", overlap=overlap)
+        clock.now_s += HOUR
+        await queue.limits()
+        assert await fire(queue._rows, await queue._rows.get(id))
+        await work()
+
+    begun = []
+    report = reporting(begun)
+    queue = store.queue(report)
+    for each in before:
+        await pass_hour(each)
+    earlier = [job async for job in queue.jobs(waiting_for="message")]
+    for job in earlier:
+        await pass_hour(overlap)
+        assert len(begun) == len(earlier)
+        await job.send(A, 1)
+        await work()
+    await pass_hour(overlap)
+    assert len(begun) == len(earlier) + 1

@@ -1,30 +1,44 @@
 """Adds the jobs of a schedule, its *runs*, and lists the last ones.
 
 Runs that must not overlap share a group, so the group's row says whether one is under way.
+
+A *stray* is a run outside that group, which was added while the schedule still allowed overlaps. It can't
+join the group, because a running job's record must not change. So "skip" also looks for strays, and a run of
+"queue" is postponed while there is one. Finding them takes a scan, whose result is kept in a row:
+
+    ("of", schedule, "stray")     the id of a stray; empty: all have ended
+
+Every release deletes this row when it replaces the schedule, so each change leads to a new scan.
 """
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from datetime import datetime
 from typing import Literal, get_args
 
 import msgspec
 from msgspec.structs import replace
 
-from raftstate.errors import InvalidArgumentError
+from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base.change import Change
 from raftstate.models.base.filters import time_of
-from raftstate.models.base.records import now_ms
+from raftstate.models.base.records import ID_BYTES_MAX, now_ms
+from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Timeout
+from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.queue.stored import cron
-from raftstate.models.queue.stored.identity import run_id
+from raftstate.models.queue.stored.identity import run_id, schedule_id_in
 from raftstate.models.queue.stored.labels import prepare_labels, read_labels
 from raftstate.models.queue.stored.limits import NO_LIMITS
 from raftstate.models.queue.stored.record import JobRecord, Overlap, Status, group_component, queued_us
 from raftstate.models.queue.stored.rows import JobRows, log
+from raftstate.protocol.operations import Put
 
 _TIMES_KEPT = 10
+_POSTPONE_MS = 5_000
+"""How often a run looks whether the strays have ended. Their ends wake nobody."""
 
 
 class ScheduledRun(msgspec.Struct, frozen=True):
@@ -71,6 +85,7 @@ async def fire(rows: JobRows, schedule: JobRecord) -> bool:
     is_skipped = False
     if group is not None and schedule.overlap == "skip":
         is_skipped = await rows.store.get(rows.key("group", group_component(group))) is not None
+        is_skipped = is_skipped or await _has_stray(rows, schedule)
     last_times = (*schedule.last_times, (schedule.due_ms, is_skipped))[-_TIMES_KEPT:]
     change = rows.change(schedule, replace(schedule, due_ms=due_ms, last_times=last_times))
     if not is_skipped:
@@ -91,6 +106,53 @@ async def _prepare_run(rows: JobRows, schedule: JobRecord, group: str | None) ->
     job = replace(job, is_restricted=job.is_restricted or rows.limits != NO_LIMITS)
     labels = await prepare_labels(rows, job, await read_labels(rows, schedule.id))
     return await rows.prepare(None, job) + rows.put_data(job, data) + labels + rows.same_limits
+
+
+async def postpone_behind_strays(rows: JobRows, job: JobRecord) -> bool:
+    """Delay a job that is about to be claimed, if it is a run that would overlap a stray. Return if it is."""
+    id = None if job.group is None or job.started_ms else schedule_id_in(job.id)
+    if id is None or job.group != f"schedule {id}":
+        return False
+    schedule = await rows.get(id)
+    if schedule is None or schedule.overlap == "allow" or not await _has_stray(rows, schedule):
+        return False
+    await rows.move(job, replace(job, due_ms=now_ms() + _POSTPONE_MS))
+    return True
+
+
+async def _has_stray(rows: JobRows, schedule: JobRecord) -> bool:
+    """Return whether a run of a schedule is under way outside its group."""
+
+    def is_stray(job: JobRecord) -> bool:
+        is_run = job.cron is None and schedule_id_in(job.id) == schedule.id
+        return is_run and job.is_under_way and job.group != schedule.group_of_runs
+
+    key = rows.key_in(schedule.id, "stray")
+    with suppress(DataLossError):  # the scan replaces the row
+        if (row := await rows.store.get(key)) is not None:
+            known = decode_row(row.value, str, "the stray of a schedule")
+            if not known:
+                return False
+            job = await rows.get(known)
+            if job is not None and is_stray(job):
+                return True
+    found = ""  # the newest, which will probably end last
+    async for row in scan(rows.store, *_span_of_runs(rows, schedule)):
+        with suppress(DataLossError):  # a damaged job doesn't run
+            job = rows.decode(row.value, row.mod_revision)
+            found = job.id if is_stray(job) else found
+    await rows.commit(
+        Change((rows.unmoved(schedule),), (Put(key, encode_row(found), owner=schedule.sealed_for),))
+    )
+    return bool(found)
+
+
+def _span_of_runs(rows: JobRows, schedule: JobRecord) -> tuple[bytes, bytes]:
+    """Return an interval with the records of a schedule's runs."""
+    longest = f"{run_id(schedule.id, 0)}.000000"
+    if len(longest.encode()) > ID_BYTES_MAX:  # their keys have hashes
+        return rows.span("record")
+    return rows.key_of(f"{schedule.id}@0"), rows.key_of(f"{schedule.id}@:")
 
 
 async def last_runs(rows: JobRows, schedule: JobRecord, timeout: Timeout) -> list[ScheduledRun]:
