@@ -158,3 +158,59 @@ async def test_wrong_labels_are_refused(store, labels, message):
     with pytest.raises(raftstate.InvalidArgumentError, match=message):
         await store.queue("mail").add(labels=labels)
     assert await ids(store) == []
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("by_hand", [False, True])
+async def test_a_retry_does_not_set_labels_and_progress_back(store, by_hand):
+    seen = []
+
+    @raftstate.job(retries=0 if by_hand else 1, wait=0)
+    async def order(job: raftstate.AsyncJobContext) -> None:
+        async def look():
+            seen.append((await added.labels(), await added.last_progress()))
+
+        async def mail():
+            await look()
+            if len(seen) == 2:
+                raise ConnectionError
+
+        await job.set_labels({"state": "unpaid", "error": None})
+        await job.progress(0)
+        await job.log("begun")
+        await look()
+        await job.receive(A)
+        await job.set_labels({"state": "paid"})
+        await job.progress(1)
+        try:
+            await job.step("mail", mail)
+        except ConnectionError:
+            await job.set_labels({"error": "mail"})
+            raise
+
+    added = await store.queue(order).add()
+    await added.send(A, 1)
+    await run(store, order)
+    if by_hand:
+        await added.retry()
+        await run(store, order)
+    paid = {"state": "paid"}
+    assert seen == [({"state": "unpaid"}, 0), (paid, 1), (paid | {"error": "mail"}, 1), (paid, 1)]
+    assert [line.message for line in await added.logs()] == ["begun"] * 2
+
+
+@pytest.mark.gate
+async def test_a_retry_writes_labels_at_once_when_it_has_passed_its_stored_calls(store):
+    seen = []
+
+    @raftstate.job(retries=1, wait=0)
+    async def order(job: raftstate.AsyncJobContext) -> None:
+        await job.set_labels({"begun": str(len(seen))})
+        await job.step("load", int)
+        await job.set_labels({"loaded": str(len(seen))})
+        seen.append(await added.labels())
+        raise ConnectionError
+
+    added = await store.queue(order).add()
+    await run(store, order)
+    assert seen == [{"begun": "0", "loaded": "0"}, {"begun": "1", "loaded": "1"}]

@@ -12,15 +12,15 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from raftstate.errors import ConflictError, JobCancelledError
+from raftstate.errors import ConflictError, InvalidArgumentError, JobCancelledError
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.steps.kept import is_final
 from raftstate.models.queue.run.claim import Suspended
-from raftstate.models.queue.run.failing import end_failed_try
+from raftstate.models.queue.run.failing import end_failed_try, forget_errors
 from raftstate.models.queue.run.raised import linked_errors
 from raftstate.models.queue.run.replay import END
 from raftstate.models.queue.run.state import JobRun
-from raftstate.models.queue.stored.failures import encode_error
+from raftstate.models.queue.stored.failures import encode_error, unstorable_end
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_record import Ending, Parked, Requeued, Tidied
 
@@ -56,17 +56,29 @@ async def finish(run: JobRun) -> None:
     await calls.steps.finish(
         lambda: not run.claim.is_stopped, has_timeout=run.claim.rules.timeout_s is not None
     )
-    if run.ending is not None:
-        return
-    if run.error is not None:
+    if run.ending is None and run.error is not None:
         await calls.tasks.until_still()
         # A non-retryable error wins even if another task failed first. Otherwise its step would rerun.
         final = next(filter(is_final, calls.tasks.errors_after(run.error, known)), None)
         if final is not None:
             run.error, run.late_failure = final, encode_error(final)
     with suppress(ConflictError, Suspended):  # the job was taken, so this try does not count
-        for each in calls.replay.last_rows():
+        await _write_held_reports(run)
+
+
+async def _write_held_reports(run: JobRun) -> None:
+    """Write the log, the labels and the progress that this run has held back, if they are new."""
+    calls, has_returned = run.calls, run.ending is None and run.error is None
+    try:
+        if has_returned or not await calls.catch_up.is_behind():
+            await calls.catch_up.end()
+        for each in calls.replay.last_rows() if run.ending is None else ():
             await run.claim.write_report(each)
+    except InvalidArgumentError as error:  # the function would have got this, had its write not been held
+        if has_returned:
+            run.late_failure = encode_error(error)
+        else:
+            log.warning("a report of %s is not stored: %s", run.claim.what, error)
 
 
 async def close(run: JobRun) -> None:
@@ -89,7 +101,13 @@ async def conclude(run: JobRun, result: bytes | Failure | Ending | None) -> byte
     if isinstance(outcome, bytes) and run.should_replay:
         outcome = Requeued((END,))
     elif isinstance(outcome, Failure) and calls.journal.is_loaded:
-        outcome = await end_failed_try(run.claim, calls.journal, calls.errors, run.error, outcome)
+        failure = outcome
+        try:
+            outcome = await end_failed_try(run.claim, calls.journal, calls.errors, run.error, failure)
+        except InvalidArgumentError as error:  # the failures of its calls can't be counted, so they must end
+            outcome = unstorable_end(error, failure)
+            with suppress(InvalidArgumentError):  # `retry` then runs the failed calls again
+                await forget_errors(calls.journal, run.error, run.claim.is_typed)
     for journal in {journal for journal, _ in calls.errors.raised}:
         journal.errors.release()
     return outcome

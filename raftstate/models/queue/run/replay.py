@@ -1,12 +1,24 @@
-"""Keeps a job's function from writing its log and its progress again when it reruns after a wait.
+"""Keeps a job's function from writing its log, its labels and its progress again when it reruns.
 
 A resumed run is a *replay* until it passes a wait that was open, or makes a new call (a step, wait or child).
 But code outside steps may take a different path, as a polling loop does. So log lines are held back rather
 than dropped: if a new call or the function's end comes next, no earlier run has written them.
+
+A retry after a failure does write its log again. But others read its labels and its progress as the job's
+present state, which must not go back. So `CatchUp` holds those until the retry has passed its stored calls.
 """
 
 from __future__ import annotations
 
+from functools import partial
+
+import msgspec
+
+from raftstate.models.queue.run.claim import JobClaim
+from raftstate.models.queue.run.journal.delivery import Journal
+from raftstate.models.queue.stored.labels import LABELS_ROW
+from raftstate.models.queue.stored.record import JobRecord
+from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.protocol.operations import Put
 
 END = "the end of the function"
@@ -44,3 +56,61 @@ class Replay:
     def last_rows(self) -> list[Put]:
         """Return the rows that are to be written, because the function has ended."""
         return list(self._since_call.pop(None, {}).values()) if self.is_on and not self.was_open(END) else []
+
+
+class CatchUp:
+    """The labels and the progress of a retry, while an earlier try has got further than this one.
+
+    Only their last values are written. `journal`: that of the job's function.
+    """
+
+    def __init__(self, claim: JobClaim, journal: Journal) -> None:
+        self._claim = claim
+        self._journal = journal
+        self._is_on = is_retry(claim.record)
+        self._has_order: bool | None = None
+        """Whether earlier tries have stored calls; None: not known yet."""
+        self._labels: dict[str, str | None] = {}
+        self._progress: Put | None = None
+
+    async def is_behind(self) -> bool:
+        """Return whether stored calls are still to come."""
+        claim, journal = self._claim, self._journal
+        if self._is_on and self._has_order is None and not journal.is_loaded:
+            self._has_order = await claim.rows.store.get(claim.keys.of_run(StepRow.ORDER, 0, 0)) is not None
+        return self._is_on and (
+            journal.record.next is not None if journal.is_loaded else bool(self._has_order)
+        )
+
+    async def hold(self, row: Put) -> bool:
+        """Hold back a change of labels or the progress, if the run is behind. Return whether it is held."""
+        key_in = partial(self._claim.rows.key_in, self._claim.record.id)
+        if not self._is_on or row.key.startswith(key_in("log")):
+            return False
+        if not await self.is_behind():
+            await self.end()
+            return False
+        if row.key.startswith(key_in(LABELS_ROW)):
+            self._labels |= msgspec.msgpack.decode(row.value)
+        else:
+            self._progress = row
+        return True
+
+    def drop_progress(self) -> None:
+        """Forget the held progress, because a later one has been written."""
+        self._progress = None
+
+    async def end(self) -> None:
+        """Write what is held, and hold no more."""
+        claim, self._is_on = self._claim, False
+        labels, progress, self._labels, self._progress = self._labels, self._progress, {}, None
+        if labels:
+            key = claim.rows.key_in(claim.record.id, LABELS_ROW)
+            await claim.write_report(Put(key, msgspec.msgpack.encode(labels)))
+        if progress is not None:
+            await claim.write_report(progress)
+
+
+def is_retry(job: JobRecord) -> bool:
+    """Return whether a claimed job runs again after a try that has failed, or was lost or cancelled."""
+    return job.resumes_after is None and (job.tries > 1 or bool(job.attempts))

@@ -48,6 +48,15 @@ def encode_error(error: BaseException) -> Failure:
     return msgspec.structs.replace(failure_of(error), is_final=is_final(error), details=details)
 
 
+def unstorable_end(refusal: InvalidArgumentError, failure: Failure | None = None) -> Failure:
+    """Return the final failure of a try whose end the store has refused. `failure`: that of the try."""
+    text = f"its end can't be stored: {refusal}"
+    if failure is None:
+        return Failure(text, is_final=True)
+    text += f". Are the names of its steps or children too long? The try has failed with {failure.text}"
+    return Failure(text, is_final=True)
+
+
 def exception_of(failure: Failure, what: str) -> Exception:
     """Return the worker's exception if this process has its class, and else a `JobFailedError`.
 

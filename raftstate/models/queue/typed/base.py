@@ -364,7 +364,9 @@ class BaseContext:
     async def _progress(self, value: object) -> None:
         job, data = self._job, _event_data(value)
         last = Put(job._rows.key_in(job.id, "progress"), data)
-        if not await self._shared.writer.emit("progress", data, last):
+        if await self._shared.writer.emit("progress", data, last):
+            job._run.calls.catch_up.drop_progress()
+        else:
             await job._run.report(last)
 
 

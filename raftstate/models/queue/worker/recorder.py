@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base.change import Change
-from raftstate.models.base.failures import Failure
 from raftstate.models.base.merging import Merger
 from raftstate.models.base.outages import OUTAGES
 from raftstate.models.base.scan import read_keys
@@ -18,6 +17,7 @@ from raftstate.models.queue import mailbox
 from raftstate.models.queue.inbox import warn_of_unread
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.stored import adding
+from raftstate.models.queue.stored.failures import unstorable_end
 from raftstate.models.queue.stored.record import ENDED, JobRecord, Rules
 from raftstate.models.queue.stored.rounds import keep_round, next_round
 from raftstate.models.queue.stored.rows import JobRows, log
@@ -49,7 +49,8 @@ class Recorder:
         """Park a job, give it back, let it begin anew, or end it as cancelled; unless it was taken."""
         if isinstance(ending, Requeued):
             requeued = replace(outcomes.after_requeue(job), resumes_after=ending.calls)
-            await self._rows.move(job, outcomes.delay_until(requeued, ending.not_before_ms))
+            moving = self._rows.move(job, outcomes.delay_until(requeued, ending.not_before_ms))
+            await self._fail_if_unstorable(job, moving, data)
         elif isinstance(ending, Tidied):
             await self.record(job, job.with_outcome("cancelled").ended("cancelled", self._rules.keep_s), data)
         else:
@@ -77,12 +78,11 @@ class Recorder:
         """
         await self._fail_if_unstorable(job, self._record(job, after, data, may_wait), data)
 
-    async def _fail_if_unstorable(self, job: JobRecord, recording: Awaitable[None], data: bytes) -> None:
+    async def _fail_if_unstorable(self, job: JobRecord, recording: Awaitable[object], data: bytes) -> None:
         try:
             await recording
         except InvalidArgumentError as error:  # too large for the store
-            failure = Failure(f"its end can't be stored: {error}", is_final=True)
-            dead = outcomes.after_try(self._rules, job, failure)
+            dead = outcomes.after_try(self._rules, job, unstorable_end(error))
             outcomes.log_failure(self._rules, dead)
             await self._record(job, dead, data)
         except DataLossError as error:
@@ -114,6 +114,10 @@ class Recorder:
 
     async def record_late(self, job: JobRecord, result: bytes, data: bytes) -> None:
         """Record the result of a try whose lease was lost, if it still counts."""
+        with suppress(InvalidArgumentError):  # too large for the store; the next try will report that
+            await self._record_late(job, result, data)
+
+    async def _record_late(self, job: JobRecord, result: bytes, data: bytes) -> None:
         rows = self._rows
         while (stored := await rows.stored(job.id)) is not None:
             if not outcomes.counts_late(job, stored, rows.limits):
