@@ -10,6 +10,7 @@ present state, which must not go back. So `CatchUp` holds those until the retry 
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
 import msgspec
@@ -72,6 +73,7 @@ class CatchUp:
         """Whether earlier tries have stored calls; None: not known yet."""
         self._labels: dict[str, str | None] = {}
         self._progress: Put | None = None
+        self._writing = asyncio.Lock()
 
     async def is_behind(self) -> bool:
         """Return whether stored calls are still to come."""
@@ -85,7 +87,7 @@ class CatchUp:
     async def hold(self, row: Put) -> bool:
         """Hold back a change of labels or the progress, if the run is behind. Return whether it is held."""
         key_in = partial(self._claim.rows.key_in, self._claim.record.id)
-        if not self._is_on or row.key.startswith(key_in("log")):
+        if row.key.startswith(key_in("log")):
             return False
         if not await self.is_behind():
             await self.end()
@@ -103,12 +105,15 @@ class CatchUp:
     async def end(self) -> None:
         """Write what is held, and hold no more."""
         claim, self._is_on = self._claim, False
-        labels, progress, self._labels, self._progress = self._labels, self._progress, {}, None
-        if labels:
-            key = claim.rows.key_in(claim.record.id, LABELS_ROW)
-            await claim.write_report(Put(key, msgspec.msgpack.encode(labels)))
-        if progress is not None:
-            await claim.write_report(progress)
+        if not (self._labels or self._progress or self._writing.locked()):
+            return
+        async with self._writing:  # later values of other tasks must not overtake these
+            labels, progress, self._labels, self._progress = self._labels, self._progress, {}, None
+            if labels:
+                key = claim.rows.key_in(claim.record.id, LABELS_ROW)
+                await claim.write_report(Put(key, msgspec.msgpack.encode(labels)))
+            if progress is not None:
+                await claim.write_report(progress)
 
 
 def is_retry(job: JobRecord) -> bool:
