@@ -1,6 +1,6 @@
 """The parent's side of child jobs: `start` adds them, and `join` waits for their outcomes.
 
-`stored.parents` has the children's side.
+`stored.parents` has the children's side, and `stored.identity` explains their ids.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, JobFailedError
 from raftstate.models.base import telemetry
 from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
@@ -31,6 +32,7 @@ from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.run.waits import PollResult, Waiting
 from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.failures import exception_of
+from raftstate.models.queue.stored.identity import child_id
 from raftstate.models.queue.stored.parents import link_in, outcome_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
@@ -42,7 +44,7 @@ from raftstate.protocol.operations import Put
 _READ_ALONE_MAX = 16
 """Up to this many outcomes are read with one request each. More are read with a range scan."""
 _STARTED_AT_ONCE, _BATCH_BYTES_MAX = 12, 500_000
-"""Limits on the children of one commit. Each takes up to eight operations; etcd allows 126, and 1.5 MB."""
+"""Limits on the children of one commit. Each takes up to ten operations; etcd allows 126, and 1.5 MB."""
 
 
 class Child(NamedTuple):
@@ -80,7 +82,7 @@ class _Adding:
         run, rest = self._run, self.missing
         batch = self.missing = deque(_take_batch(rest))
         run.calls.order.note_children(call.name, [each.name for each in batch])
-        if added := await _add(run, call.name, list(batch)):
+        if added := await _add(run, call, list(batch)):
             self.started |= {each.name: each for each in added}
         else:
             await self.read()
@@ -140,14 +142,17 @@ def _take_batch(missing: deque[Child]) -> list[Child]:
     return batch
 
 
-async def _add(run: JobRun, name: str, batch: list[Child]) -> list[Child]:
+async def _add(run: JobRun, call: Call, batch: list[Child]) -> list[Child]:
     """Add children in one commit, and return them. Return nothing if that was refused."""
     rows, added = run.claim.rows.of_queue(batch[0].queue), []
-    await run.end_replay(name)
+    is_spared = run.claim.rules.cancel_scope == "job" and call.journal.errors.is_in_handler(call)
+    await run.end_replay(call.name)
     if not run.calls.steps.is_in_step():
         await run.require_function()
     change = run.calls.cancels.no_request
     await _refuse_held_group(run, rows, batch[0].record)
+    drops = await run.claim.dropped_children()
+    batch = [_with_identity(run, each, drops[each.name]) for each in batch]
     with telemetry.trace_add(batch[0].queue, batch[0].record.id):
         for each in batch:
             child = adding.with_trace(await adding.restrict(rows, each.record, None), run.claim.record.trace)
@@ -159,6 +164,7 @@ async def _add(run: JobRun, name: str, batch: list[Child]) -> list[Child]:
                 Put(key, msgspec.msgpack.encode(link)),
                 run.claim.entry(TimelineRow("child", each.name, child=link)),
                 *run.calls.fingerprints.puts(each.name),
+                *([Put(run.claim.keys.named(StepRow.SPARED_CHILD, each.name), b"")] if is_spared else []),
             )
             change += await rows.prepare(None, child) + rows.put_data(child, each.data)
             change += Change((unmoved(key, None),), puts)
@@ -166,7 +172,28 @@ async def _add(run: JobRun, name: str, batch: list[Child]) -> list[Child]:
         if await run.claim.commit(change + rows.same_limits):
             return added
     await rows.read_limits()
+    await _free_ids(run, rows, batch)
     return []
+
+
+def _with_identity(run: JobRun, child: Child, drops: int) -> Child:
+    """Return a new child with the id and the time that its idempotency keys derive from."""
+    id = child_id(run.calls.steps.identity, child.name, drops)
+    record = replace(child.record, id=id).with_times(run.claim.record.created_ms, now_ms())
+    return child._replace(record=record)
+
+
+async def _free_ids(run: JobRun, rows: JobRows, batch: list[Child]) -> None:
+    """Delete the jobs that have these children's ids, although the parent has no link to them.
+
+    That happens if only the parent was restored. Its children then run again, with the same keys.
+    """
+    for child in batch:
+        key = run.claim.keys.named(StepRow.CHILD, child.name)
+        old = await rows.stored(child.record.id)
+        if old is not None and await rows.store.get(key) is None:
+            change = await rows.prepare(old, None) + rows.taken_from_worker(old)
+            await run.claim.commit(change + Change((unmoved(key, None),)))
 
 
 async def _refuse_held_group(run: JobRun, rows: JobRows, child: JobRecord) -> None:

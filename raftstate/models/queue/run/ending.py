@@ -13,19 +13,19 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from raftstate.errors import ConflictError, JobCancelledError
+from raftstate.errors import ConflictError, InvalidArgumentError, JobCancelledError
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.steps.kept import is_final
 from raftstate.models.queue.run.cancel.warning import warn_of_doubts
 from raftstate.models.queue.run.changes.hold import check_lost_class
 from raftstate.models.queue.run.claim import Suspended
 from raftstate.models.queue.run.escaping import is_cancel, unwrap_error
-from raftstate.models.queue.run.failing import end_failed_try
+from raftstate.models.queue.run.failing import end_failed_try, forget_errors
 from raftstate.models.queue.run.raised import linked_errors
 from raftstate.models.queue.run.replay import END
 from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.run.tasks import LINGER_S
-from raftstate.models.queue.stored.failures import encode_error
+from raftstate.models.queue.stored.failures import encode_error, unstorable_end
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_record import Ending, Parked, Requeued, Tidied
 
@@ -72,12 +72,27 @@ async def finish(run: JobRun) -> None:
         final = next(filter(is_final, calls.tasks.errors_after(run.error, known)), None)
         if final is not None:
             run.error, run.late_failure = final, encode_error(final)
-    with suppress(ConflictError, Suspended):
-        if calls.cancels.is_told and calls.hold is None:
-            is_last = isinstance(run.ending, Tidied) or (run.ending is None and _is_tidy(run.error))
-            calls.cancels.warning = await warn_of_doubts(run, is_last)
-        for each in calls.replay.last_rows() if run.ending is None and calls.hold is None else ():
+    if calls.hold is None:
+        with suppress(ConflictError, Suspended):
+            if calls.cancels.is_told:
+                is_last = isinstance(run.ending, Tidied) or (run.ending is None and _is_tidy(run.error))
+                calls.cancels.warning = await warn_of_doubts(run, is_last)
+            await _write_pending_reports(run)
+
+
+async def _write_pending_reports(run: JobRun) -> None:
+    """Write the log, the labels and the progress that this run has held back, if they are new."""
+    calls, has_returned = run.calls, run.ending is None and run.error is None
+    try:
+        if has_returned or not await calls.catch_up.is_behind():
+            await calls.catch_up.end()
+        for each in calls.replay.last_rows() if run.ending is None else ():
             await run.claim.write_report(each)
+    except InvalidArgumentError as error:  # the function would have got this, had its write not been held
+        if has_returned:
+            run.late_failure = encode_error(error)
+        else:
+            log.warning("a report of %s is not stored: %s", run.claim.what, error)
 
 
 def _is_tidy(error: BaseException | None) -> bool:
@@ -91,9 +106,8 @@ def _waits_for_handlers(run: JobRun) -> bool:
 async def _until_handlers_end(run: JobRun) -> None:
     """Let the other tasks undo their work, too. `gather` raises the cancel as soon as one has done so."""
     tasks, handlers = run.calls.tasks, run.calls.handlers
-    failed = (
-        set(filter(handlers.failure_of, handlers.tasks)) if run.error is None else set()
-    )  # it has seen these
+    # A function that has returned has seen the errors so far, as with `gather(return_exceptions=True)`.
+    failed = set(filter(handlers.failure_of, handlers.tasks)) if run.error is None else set()
     with tasks.calling(is_in_step=True), tasks.idle():
         while run.may_go_on and any(map(handlers.is_undoing, handlers.tasks - {run.task})):  # noqa: ASYNC110
             await asyncio.sleep(LINGER_S / 2)  # sooner than an ordinary wait would park the job
@@ -124,7 +138,13 @@ async def conclude(run: JobRun, result: bytes | Failure | Ending | None) -> byte
     if isinstance(outcome, bytes) and run.should_replay:
         outcome = Requeued((END,))
     elif isinstance(outcome, Failure) and calls.journal.is_loaded:
-        outcome = await end_failed_try(run.claim, calls.journal, calls.errors, run.error, outcome)
+        failure = outcome
+        try:
+            outcome = await end_failed_try(run.claim, calls.journal, calls.errors, run.error, failure)
+        except InvalidArgumentError as error:  # the failures of its calls can't be counted, so they must end
+            outcome = unstorable_end(error, failure)
+            with suppress(InvalidArgumentError):  # `retry` then runs the failed calls again
+                await forget_errors(calls.journal, run.error, run.claim.is_typed)
     for journal in {journal for journal, _ in calls.errors.raised}:
         journal.errors.release()
     return outcome

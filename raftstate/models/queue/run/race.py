@@ -31,6 +31,10 @@ class Rival(Protocol):
 
     not_woken: asyncio.Event
 
+    @property
+    def has_stopped(self) -> bool:
+        """Whether it is about to raise a tidy cancel, so that it won't end."""
+
     async def next_arrival(self) -> Arrival | None:
         """Return when the message came that it would take; None: it has none."""
 
@@ -63,7 +67,7 @@ class Race:
 
     async def is_overtaken(self, wait: Rival) -> bool:
         """Return whether a wait that can end must give way to another one."""
-        others = [each for each in self._waits if each is not wait]
+        others = [each for each in self._waits if each is not wait and not each.has_stopped]
         if not others or not wait.not_woken.is_set():
             return False
         own, *theirs = await asyncio.gather(*(each.next_arrival() for each in (wait, *others)))
