@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from raftstate._util.loop_lock import LoopLock
@@ -10,6 +11,9 @@ from raftstate.models.base.store import Row, Store
 
 _ROWS_MAX = 1_000
 _PAGE_BYTES, _HELD_BYTES_MAX = 4 << 20, 32 << 20
+
+Shortcut = Callable[[], Awaitable[dict[bytes, Row] | None]]
+"""Returns all current rows of the range more cheaply than a read, or None if it can't."""
 
 
 class StoredRows:
@@ -20,20 +24,23 @@ class StoredRows:
     Args:
         span: the interval.
         is_only_writer: a row that was missing at first stays missing until this run writes it.
+        shortcut: is tried first.
     """
 
-    def __init__(self, span: tuple[bytes, bytes], *, is_only_writer: bool) -> None:
+    def __init__(
+        self, span: tuple[bytes, bytes], *, is_only_writer: bool, shortcut: Shortcut | None = None
+    ) -> None:
+        self._shortcut = shortcut
         self._span = span
         self._is_only_writer = is_only_writer
         self._lock = LoopLock()
         self._rows: dict[bytes, Row] | None = None
         self._has_read_all = False
         self._requested: set[bytes] = set()
-
-    @property
-    def complete(self) -> dict[bytes, Row]:
+        self.complete: dict[bytes, Row] = {}
         """The rows that no `get` has taken, if all were read ahead. Otherwise none."""
-        return self._rows if self._rows is not None and self._has_read_all else {}
+        self.as_read: dict[bytes, Row] = {}
+        """The same, with those that were taken."""
 
     async def get(self, store: Store, key: bytes) -> Row | None:
         """Return a row, or None."""
@@ -48,9 +55,14 @@ class StoredRows:
             async with self._lock.here():
                 if self._rows is None:
                     self._rows = await self._read(store)
+                    if self._has_read_all:
+                        self.complete, self.as_read = self._rows, dict(self._rows)
         return self._rows
 
     async def _read(self, store: Store) -> dict[bytes, Row]:
+        if self._shortcut is not None and (current := await self._shortcut()) is not None:
+            self._has_read_all = True
+            return current
         rows: dict[bytes, Row] = {}
         (start, end), limit, size = self._span, _ROWS_MAX, 1
         with suppress(DataLossError):  # then each row is read alone, and a damaged one costs only its step
@@ -67,3 +79,4 @@ class StoredRows:
     def clear(self) -> None:
         """Forget what was read, because the rows were deleted."""
         self._rows, self._has_read_all = {}, False
+        self.complete, self.as_read = {}, {}

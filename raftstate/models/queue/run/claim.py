@@ -28,6 +28,7 @@ from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.codec.note_bytes import attach
+from raftstate.models.queue.run.kept_rows import Kept
 from raftstate.models.queue.stored.labels import (
     LABELS_ROW,
     Labels,
@@ -67,6 +68,8 @@ class JobClaim:
     """Whether the function may have ended early, because it has seen `is_stopped`."""
     has_lost_lease = False
     """Whether the worker could not renew its lease in time."""
+    kept: Kept | None = None
+    """The step rows that this worker has kept from an earlier run."""
     _has_met_outage = False
     """Whether a request has met an outage since the last write."""
     _log_number = 0
@@ -114,7 +117,8 @@ class JobClaim:
 
     @cached_property
     def _stored(self) -> StoredRows:
-        return StoredRows(self.keys.steps, is_only_writer=True)
+        shortcut = None if self.kept is None else partial(self.kept.refresh, self._plain_rows)
+        return StoredRows(self.keys.steps, is_only_writer=True, shortcut=shortcut)
 
     @cached_property
     def _numbering_log(self) -> asyncio.Lock:
@@ -295,3 +299,7 @@ class JobClaim:
     async def read_ahead(self) -> dict[bytes, Row]:
         """Return the cached step rows that `stored` has not taken yet. The cache may be incomplete."""
         return await self._stored.ahead(self.rows.store)
+
+    def rows_to_keep(self, parked: JobRecord) -> Kept:
+        """Return what this run has read ahead, for the next one. `parked`: the record that it has left."""
+        return Kept(parked, self.token, self._stored.as_read)

@@ -43,6 +43,7 @@ async def run_try(
     """
     job, pool = running.job, places.pool
     run, record, rules, data = job._run, job._record, job._rules, job._data
+    run.claim.kept = pool.kept_rows.take(rules.name, record)
     await pool.ready()
     limit, outcome = asyncio.timeout(rules.timeout_s), None
 
@@ -76,7 +77,9 @@ async def run_try(
 
     # 3. The function has waited, called `again`, given the job back, or handled a tidy cancel.
     if isinstance(outcome, Ending):
-        await retrying(partial(recorder.record_ending, record, outcome, data))
+        parked = await retrying(partial(recorder.record_ending, record, outcome, data))
+        if parked is not None:
+            pool.kept_rows.keep(rules.name, run.claim.rows_to_keep(parked))
         return
 
     # 4. Otherwise the job is done, will be tried again, or is dead.

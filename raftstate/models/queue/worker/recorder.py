@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -26,6 +27,8 @@ from raftstate.models.queue.stored.wait_record import Again, Ending, Parked, Req
 from raftstate.models.queue.worker import outcomes
 from raftstate.models.queue.worker.pools.pool import Pool
 
+T = TypeVar("T")
+
 
 class Recorder:
     """Records the ends of a worker's tries, and calls its `on_end`. Calls may be repeated after an outage."""
@@ -45,8 +48,11 @@ class Recorder:
                 return outcomes.reset_retries(job)
         return job
 
-    async def record_ending(self, job: JobRecord, ending: Ending, data: bytes) -> None:
-        """Park a job, give it back, let it begin anew, or end it as cancelled; unless it was taken."""
+    async def record_ending(self, job: JobRecord, ending: Ending, data: bytes) -> JobRecord | None:
+        """Park a job, give it back, let it begin anew, or end it as cancelled; unless it was taken.
+
+        Return the stored record if the job is parked now.
+        """
         if isinstance(ending, Requeued):
             requeued = replace(outcomes.after_requeue(job), resumes_after=ending.calls)
             moving = self._rows.move(job, outcomes.delay_until(requeued, ending.not_before_ms))
@@ -55,9 +61,10 @@ class Recorder:
             cancelled = job.with_outcome("cancelled").ended("cancelled", self._rules.keep_s, ending.warning)
             await self.record(job, cancelled, data)
         else:
-            await self._fail_if_unstorable(job, self._suspend(job, ending), data)
+            return await self._fail_if_unstorable(job, self._suspend(job, ending), data)
+        return None
 
-    async def _suspend(self, job: JobRecord, ending: Parked | Again) -> None:
+    async def _suspend(self, job: JobRecord, ending: Parked | Again) -> JobRecord | None:
         rows = self._rows
         restricted = await adding.restrict(rows, job, None)
         if isinstance(ending, Again):
@@ -66,11 +73,13 @@ class Recorder:
                 ready = replace(ready, is_guarded=True)
                 change += await keep_round(rows, job.ended("done", 0))
             await rows.move(job, ready, change)
-            return
+            return None
         due_ms = min(each.until_ms for each in ending.waits)
         parked = replace(restricted.suspended(), waits=ending.waits, due_ms=due_ms)
-        if not await rows.commit(rows.change(job, parked) + Change(ending.unchanged)):
-            await rows.move(job, replace(parked.without_waits(), due_ms=0))  # a wait can end already
+        if revision := await rows.commit(rows.change(job, parked) + Change(ending.unchanged)):
+            return replace(parked, revision=revision)
+        await rows.move(job, replace(parked.without_waits(), due_ms=0))  # a wait can end already
+        return None
 
     async def record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
         """Replace the claimed record `job` by `after`, unless it was taken from this worker.
@@ -79,9 +88,9 @@ class Recorder:
         """
         await self._fail_if_unstorable(job, self._record(job, after, data, may_wait), data)
 
-    async def _fail_if_unstorable(self, job: JobRecord, recording: Awaitable[object], data: bytes) -> None:
+    async def _fail_if_unstorable(self, job: JobRecord, recording: Awaitable[T], data: bytes) -> T | None:
         try:
-            await recording
+            return await recording
         except InvalidArgumentError as error:  # too large for the store
             dead = outcomes.after_try(self._rules, job, unstorable_end(error))
             outcomes.log_failure(self._rules, dead)
@@ -90,6 +99,7 @@ class Recorder:
             log.error(
                 "queue %r: the end of job %.200r can't be recorded: %s", self._rules.name, job.id, error
             )
+        return None
 
     async def _record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
         rows, commit = self._rows, partial(self._merger.commit, may_wait=may_wait)

@@ -20,6 +20,7 @@ from raftstate.models.base.failures import Failure
 from raftstate.models.queue.definition import Definition
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.run import ending
+from raftstate.models.queue.run.kept_rows import KeptRows
 from raftstate.models.queue.stored.failures import encode_error, encode_result
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_record import Ending
@@ -81,6 +82,7 @@ class Pool(ABC):
         self._calls = calls
         self._background: set[asyncio.Task[None]] = set()
         self.size = size
+        self.kept_rows = KeptRows()
         self.has_on_end = calls.on_end is not None
         self.abandoned_calls: list[tuple[str, str]] = []
         """The queues and ids of jobs whose calls were cancelled, and still run."""
@@ -124,6 +126,7 @@ class Pool(ABC):
             if self._background:
                 await asyncio.wait(self._background, timeout=STOP_S)
         finally:
+            self.kept_rows.clear()
             for task in self._background:
                 task.cancel()
             await self._stop()
