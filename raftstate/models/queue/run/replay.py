@@ -6,11 +6,15 @@ than dropped: if a new call or the function's end comes next, no earlier run has
 
 A retry after a failure does write its log again. But others read its labels and its progress as the job's
 present state, which must not go back. So `CatchUp` holds those until the retry has passed its stored calls.
+
+A replay needs no requests, so it would block the event loop, and its worker could not renew its lease. So it
+lets the loop turn now and then.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from functools import partial
 
 import msgspec
@@ -24,6 +28,10 @@ from raftstate.protocol.operations import Put
 
 END = "the end of the function"
 """Stands for the open call of a function that runs again although it has returned."""
+_BLOCKING_S = 0.05
+"""For how long a replay may keep the event loop to itself."""
+_TURNS = 20
+"""How often the loop then turns. Another task needs several turns to send a request or read a reply."""
 
 
 class Replay:
@@ -36,6 +44,18 @@ class Replay:
         """For each task, the rows since its last call."""
         self._before_call: dict[object, dict[bytes, Put]] = {}
         """For each task, the rows between its last two calls."""
+        self._turn_due_s = time.monotonic() + _BLOCKING_S
+
+    def is_turn_due(self) -> bool:
+        """Return whether `let_loop_turn` would wait."""
+        return time.monotonic() >= self._turn_due_s
+
+    async def let_loop_turn(self) -> None:
+        """Let other tasks run, if that is due. The journal must deliver nothing meanwhile."""
+        if self.is_turn_due():
+            for _ in range(_TURNS):
+                await asyncio.sleep(0)
+            self._turn_due_s = time.monotonic() + _BLOCKING_S
 
     def was_open(self, name: str) -> bool:
         """Return whether the last run was left in this call."""

@@ -67,6 +67,7 @@ class StreamWriter:
             if not run.calls.steps.is_in_step():  # a step is not replayed
                 marker = Marker(kind, blake2b(data, digest_size=16).digest())
                 if await self._take_marker(marker):
+                    await run.let_loop_turn()
                     return False
                 key = run.claim.keys.of_run(
                     StepRow.EMITTED, now_ms(), run.claim.token, next(run.claim.numbers)
