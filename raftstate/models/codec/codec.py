@@ -24,7 +24,7 @@ import msgspec
 
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.codec.datetimes import DATETIMES
-from raftstate.models.codec.note_bytes import apart, note_in, with_note
+from raftstate.models.codec.note_bytes import MARK, apart, note_in, with_note
 from raftstate.models.codec.notes import Noted, note_of
 from raftstate.models.codec.plain import (
     EXT_NAIVE_DATETIME,
@@ -112,6 +112,11 @@ def decode(raw: bytes, type: Any = Any, keys: Collection[Key] | None = None) -> 
 
 def decode_noted(raw: bytes, keys: Collection[Key] | None = None) -> Any:
     """Decode a state for a conversion to a type: as `Noted`, if it has notes. Raises as `decode` does."""
+    if keys is None and MARK not in raw:  # a replay decodes many small values
+        try:
+            return _DECODER.decode(raw)
+        except (msgspec.DecodeError, ValueError):
+            pass  # `decode` says what is wrong
     plain, note = decode(raw, keys=keys), note_in(raw)
     return plain if note is None else Noted(plain, note)
 

@@ -19,7 +19,7 @@ from xxhash import xxh3_64_digest
 
 from raftstate.models.codec.notes import Note
 
-_MARK = b"\xc1notes"
+MARK = b"\xc1notes"
 """The prefix of encoded notes. No valid MessagePack begins with its first byte, 0xC1."""
 _LONG = struct.Struct(">BI")
 """The long header of an array or a map: its first byte, and its length."""
@@ -38,9 +38,9 @@ def with_note(plain: bytes, note: Note | msgspec.Raw | None) -> bytes:
     """Return an encoded value with its note."""
     if note is None:
         return plain
-    marked = _MARK + _encode(note)
+    marked = MARK + _encode(note)
     if (found := _first_map(plain)) is None:
-        return _MARK + _encode([marked, plain])
+        return MARK + _encode([marked, plain])
     at, raw_map = found
     entries = _ENTRIES.decode(raw_map)
     extra_entry = _encode(next(iter(entries))) + _encode(marked)
@@ -75,7 +75,7 @@ def apart(raw: bytes) -> tuple[bytes, bytes]:
 
     The notes are empty if the value has none, or if it holds them in a map.
     """
-    return detach(raw) if raw[: len(_MARK)] == _MARK else (raw, b"")
+    return detach(raw) if raw[: len(MARK)] == MARK else (raw, b"")
 
 
 def may_have_notes_apart(plain: bytes) -> bool:
@@ -85,10 +85,10 @@ def may_have_notes_apart(plain: bytes) -> bool:
 
 def _remove(raw: bytes) -> tuple[bytes, bytes]:
     """Undo `with_note`. Return the plain value and its encoded note, which is empty if it has none."""
-    if raw[: len(_MARK)] == _MARK:
-        marked, plain = msgspec.msgpack.decode(raw[len(_MARK) :])
-        return plain, marked[len(_MARK) :]
-    at, found = (_first_map(raw) if _MARK in raw else None) or (0, b"")
+    if raw[: len(MARK)] == MARK:
+        marked, plain = msgspec.msgpack.decode(raw[len(MARK) :])
+        return plain, marked[len(MARK) :]
+    at, found = (_first_map(raw) if MARK in raw else None) or (0, b"")
     if not found or raw[at] != _LONG_MAP:
         return raw, b""
     entries = _ENTRIES.decode(found)
@@ -97,7 +97,7 @@ def _remove(raw: bytes) -> tuple[bytes, bytes]:
     # Read the map as an array of keys and values, which keeps the extra entry.
     items = _ITEMS.decode(_LONG.pack(_LONG_ARRAY, 2 * len(entries) + 2) + memoryview(found)[_LONG.size :])
     marked = msgspec.msgpack.decode(items[1])
-    return raw[:at] + _encode(entries) + raw[at + len(found) :], marked[len(_MARK) :]
+    return raw[:at] + _encode(entries) + raw[at + len(found) :], marked[len(MARK) :]
 
 
 def _first_map(raw: Any, at: int = 0) -> tuple[int, Any] | None:

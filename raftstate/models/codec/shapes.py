@@ -35,6 +35,9 @@ from raftstate.models.codec.typed import AmbiguousError, as_hint, hint_of
 class Shape:
     """How values are stored and come back. This base class takes and returns what `codec` does."""
 
+    has_validators = False
+    """Whether `convert` may run the program's own code."""
+
     def encode(self, value: object, field: str) -> bytes:
         """Return a value as it is stored. Raises InvalidArgumentError if it would not come back."""
         return codec.encode(value, field)
@@ -87,7 +90,7 @@ class _Annotated(Shape):
     """Takes the values of one type."""
 
     def __init__(self, hint: Any) -> None:
-        self._has_validators = check_annotation(hint)
+        self.has_validators = check_annotation(hint)
         self._hint = hint_of(hint)
         self._name = name_of(hint)
 
@@ -122,6 +125,8 @@ class _Annotated(Shape):
         return raw
 
     def convert(self, plain: object, what: str) -> Any:
+        if type(plain) in self._hint.direct:
+            return plain
         try:
             return self._convert(plain)
         except Exception as error:  # a validator may raise anything
@@ -130,7 +135,7 @@ class _Annotated(Shape):
             raise InvalidArgumentError(f"{what} can't be read as {self._name}: {why}") from error
 
     def is_unchecked(self, raw: bytes) -> bool:
-        return self._has_validators and note_in(raw) is None
+        return self.has_validators and note_in(raw) is None
 
     def json_schema(self) -> dict[str, Any] | None:
         return self._schema
@@ -193,7 +198,9 @@ def result_shape(
 ) -> Shape:
     """Return the shape of what a call returns, once it is awaited. Raises as `shape_of` does."""
     # A replay asks for each step. Only a class among the arguments can change a plain function's shape.
-    is_fixed = type(function) is FunctionType and not named and not any(isinstance(it, type) for it in args)
+    is_fixed = type(function) is FunctionType and not named
+    for each in args:
+        is_fixed = is_fixed and not isinstance(each, type)
     if is_fixed and (known := _results.get(function)) is not None:
         return known
     shape = _shape_in(function, RESULT, args, named or {}, what)

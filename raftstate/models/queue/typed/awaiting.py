@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.queue.definition import Topic
 from raftstate.models.queue.run.escaping import Escaping
+from raftstate.models.queue.typed.at_once import NOT_REPLAYED
 
 
 def require_name(method: str, name: object) -> None:
@@ -25,18 +26,13 @@ def require_name(method: str, name: object) -> None:
         )
 
 
-class Named(NamedTuple):
-    """A call in messages: its method and its first argument."""
+Named = tuple[str, object]
+"""A call in messages: its method and its first argument."""
 
-    method: str
-    first: object
 
-    def __str__(self) -> str:
-        return (
-            f"job.{self.method}({self.first!r:.80})"
-            if isinstance(self.first, str | Topic)
-            else f"job.{self.method}()"
-        )
+def _describe(call: Named) -> str:
+    method, first = call
+    return f"job.{method}({first!r:.80})" if isinstance(first, str | Topic) else f"job.{method}()"
 
 
 class Unawaited:
@@ -56,21 +52,31 @@ class Unawaited:
 
 def _missing_await(call: Named) -> Escaping:
     return Escaping(
-        InvalidArgumentError(f"{call} was not awaited, so it did nothing; write `await` before it")
+        InvalidArgumentError(f"{_describe(call)} was not awaited, so it did nothing; write `await` before it")
     )
+
+
+def _returning(result: Any) -> Generator[Any, None, Any]:
+    yield from ()
+    return result
 
 
 class Call(Coroutine[Any, Any, Any]):
     """The awaitable that a context's method returns. It raises if it is used like a result.
 
-    The real coroutine is created only when this is awaited.
+    The real coroutine is created only when this is awaited, and `replay` has no result; see `at_once`.
     """
 
-    __slots__ = ("_coroutine", "_create", "_has_begun", "_unawaited", "_what")
+    __slots__ = ("_coroutine", "_create", "_has_begun", "_replay", "_unawaited", "_what")
 
     def __init__(
-        self, unawaited: Unawaited, what: Named, create: Callable[[], Coroutine[Any, Any, Any]]
+        self,
+        unawaited: Unawaited,
+        what: Named,
+        create: Callable[[], Coroutine[Any, Any, Any]],
+        replay: Callable[[], Any] | None,
     ) -> None:
+        self._replay = replay
         self._unawaited = unawaited
         self._what = unawaited.open[id(self)] = what
         self._create = create
@@ -114,6 +120,11 @@ class Call(Coroutine[Any, Any, Any]):
         self._mark_awaited().close()
 
     def __await__(self) -> Generator[Any, None, Any]:
+        if self._replay is not None and self._coroutine is None and not self._has_begun:
+            self._has_begun = True
+            self._unawaited.open.pop(id(self), None)
+            if (result := self._replay()) is not NOT_REPLAYED:
+                return _returning(result)
         _ = self._mark_awaited()
         return self  # so that a task's chain of frames leads through it
 
@@ -123,7 +134,7 @@ class Call(Coroutine[Any, Any, Any]):
         return self
 
     def __repr__(self) -> str:
-        return f"<{self._what}, which needs `await`>"
+        return f"<{_describe(self._what)}, which needs `await`>"
 
     def __bool__(self) -> bool:
         if sys._getframe(1).f_globals.get("__name__") == "asyncio.base_tasks":
@@ -141,7 +152,9 @@ class Call(Coroutine[Any, Any, Any]):
         raise _missing_await(self._what)
 
     def __del__(self) -> None:
-        if self._coroutine is not None and not self._has_begun:
+        if self._has_begun:
+            return
+        if self._coroutine is not None:
             self._coroutine.close()  # or Python would warn of it, too
         if self._unawaited.open.pop(id(self), None) is not None:
             self._unawaited.dropped = self._unawaited.dropped or self._what

@@ -18,7 +18,8 @@ from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.run.calls import NO_DEFAULT, Time
 from raftstate.models.queue.run.raised import note_task
 from raftstate.models.queue.stream.tokens import Tokens
-from raftstate.models.queue.typed.awaiting import Call, Named, require_name
+from raftstate.models.queue.typed.at_once import AT_ONCE, NOT_REPLAYED
+from raftstate.models.queue.typed.awaiting import Call, require_name
 from raftstate.models.queue.typed.base import BaseContext, StepFunction
 
 P = ParamSpec("P")
@@ -34,6 +35,7 @@ NAMED = frozenset({"step", "stream", "call", "map", "start", "sleep", "join"})
 def _call(method: F) -> F:
     """Return a method of the context with its checks; see `awaiting`."""
     kind = method.__name__
+    at_once = AT_ONCE.get(kind)
 
     async def run(self: AsyncJobContext, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         self._shared.check()  # not `calling`, which would take a tenth of a replay's time
@@ -43,13 +45,22 @@ def _call(method: F) -> F:
             self._shared.escalate(error, kind)
             raise
 
+    def replay(self: AsyncJobContext, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        shared = self._shared
+        if at_once is None or shared.failure is not None or shared.unawaited.dropped is not None:
+            return NOT_REPLAYED
+        return at_once(self._job._steps, args, kwargs)
+
     @wraps(method)
     def call(self: AsyncJobContext, /, *args: Any, **kwargs: Any) -> Call:
         first = args[0] if args else kwargs.get("name")
-        if kind in NAMED:
+        if type(first) is not str and kind in NAMED:
             require_name(kind, first)
-        note_task()  # under `gather`, another task awaits the call
-        return Call(self._shared.unawaited, Named(kind, first), partial(run, self, args, kwargs))
+        create = partial(run, self, args, kwargs)
+        if not self._job._run.is_in_own_task():  # that one is noted already
+            note_task()  # under `gather`, another task awaits the call
+        replaying = None if at_once is None else partial(replay, self, args, kwargs)
+        return Call(self._shared.unawaited, (kind, first), create, replaying)
 
     return cast(F, call)
 

@@ -104,8 +104,8 @@ class Journal:
 
         This does what `add` and `leave` would do, in a fraction of their time.
         """
-        is_idle = not (self._open or self.pacer.turns or self.is_closed) and caller is self._main
-        if not (is_idle and self._is_alone() and self.record.pass_own(self.key_of(name))):
+        is_busy = self._open or self._others or self.pacer.turns or self.is_closed
+        if is_busy or caller is not self._main or not self.record.pass_own(self.key_of(name)):
             return False
         self._outcomes[name] = self._outcomes.get(name, 0) + 1
         if self.errors.raised:

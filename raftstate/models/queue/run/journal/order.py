@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from raftstate.errors import DataLossError
 from raftstate.models.base.tuples import Element, pack
-from raftstate.models.codec import codec
 from raftstate.models.queue.run.claim import JobClaim
 from raftstate.protocol.operations import Put
 
@@ -60,6 +60,9 @@ def name_in(key: str) -> str:
     return key.partition(" ")[2]
 
 
+_decode_page = msgspec.msgpack.Decoder(list[Entry]).decode
+
+
 class Order:
     """The entries of one scope. `prefix`: what the keys of its pages begin with."""
 
@@ -77,7 +80,10 @@ class Order:
         """Return the stored order of a scope. `kind`: that of its rows."""
         order, page = cls(claim.keys.of_run(kind, scope)), 0
         while len(order.entries) == page * PAGE_ENTRIES and (row := await claim.stored(order._key(page))):
-            order.entries += codec.decode_row(row.value, list[Entry], f"the order of {claim.what}")
+            try:
+                order.entries += _decode_page(row.value)
+            except (msgspec.DecodeError, ValueError) as error:
+                raise DataLossError(f"the order of {claim.what} is not readable: {error}") from error
             page += 1
         return order
 

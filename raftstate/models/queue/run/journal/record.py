@@ -95,10 +95,13 @@ class Record:
         self.unlisted[key] = CUT
 
     def pass_own(self, key: str) -> bool:
-        """Pass the next entry if it has only this call of the own task, and its result. Return if it did."""
-        if self.next != (key, {key: OWN}, False):
+        """Pass the next entry if it has only this call of the own task and its result, and the rest
+        `is_straight`. Return whether it did.
+        """
+        entries, at = self.order.entries, self._at
+        if not self._straight_from <= at < len(entries) or entries[at] != (key, {key: OWN}, False):
             return False
-        self._at += 1
+        self._at = at + 1
         self._made.add(key)
         return True
 
