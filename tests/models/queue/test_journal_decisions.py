@@ -125,10 +125,11 @@ def test_a_removed_call_stays_removed_and_an_overtaken_one_may_still_come():
     assert (former.reached, record.unreplayed(), later.unreplayed()) == (2, ["c"], ["c"])
 
 
-def test_a_second_deploy_keeps_what_the_first_has_not_come_to():
-    record = record_of(own("new"), own("a"), former=[Entry("gone", {"gone": CUT}), own("a"), own("b")])
+def test_a_second_deploy_keeps_what_the_first_has_removed_or_has_not_come_to():
+    removed = Entry("removed", {"removed": CUT})
+    record = record_of(own("new"), own("a"), own("b"), former=[own("a"), removed, own("b"), own("c")])
     record.give_up(False, [])
-    assert record.former.order.entries == [own("new"), own("a"), own("b")]
+    assert record.former.order.entries == [own("new"), own("a"), removed, own("b"), own("c")]
 
 
 def test_nothing_waits_for_calls_that_unchanged_code_may_skip():

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from tests.system.ledger.cases import Case, verb_of
 
 VERDICTS = ("right", "held", "named", "excepted", "wrong")
+HELD_FOR_GOOD = "held by the old code"
 WARNING = "may not have been undone"
 
 
@@ -60,7 +61,8 @@ def verdict(case: Case, books: Books) -> str:
         return "held" if books.was_held else "right"
     if case.has_cancel and not case.has_option and all(_is_named(each, books) for each in found):
         return "named"
-    if books.mishap:
+    is_held_for_good = books.status == HELD_FOR_GOOD and case.shape.exception != "tasks that are done"
+    if books.mishap or is_held_for_good:
         return f"wrong: {found[0].why}"
     return f"{'excepted' if is_excepted(case) else 'wrong'}: {found[0].why}"
 

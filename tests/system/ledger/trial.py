@@ -230,7 +230,7 @@ class Trial:
             self._tell("ROLLBACK")
             self._release = self._old
         else:
-            self.books.status, self.books.error = "held by the old code", str(question)
+            self.books.status, self.books.error = judge.HELD_FOR_GOOD, str(question)
             return False
         return True
 

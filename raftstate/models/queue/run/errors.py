@@ -27,6 +27,7 @@ from raftstate.models.queue.run.raised import Raised
 from raftstate.models.queue.stored.caught import Caught
 from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import Causes
+from raftstate.models.queue.timeline.history import History
 from raftstate.protocol.operations import Delete, Put
 
 _FAILED_CHILDREN_MAX = 100
@@ -38,6 +39,7 @@ class StoredErrors:
 
     has_stored = False
     """Whether earlier runs have stored any."""
+    _history: History | None = None
 
     def __init__(self, claim: JobClaim) -> None:
         self._claim = claim
@@ -81,16 +83,25 @@ class StoredErrors:
         `is_cancelled`: tidy cancels still apply. `top`: the journal of the job's function.
         """
         key = self.key_of(journal, name)
-        row = await self._claim.stored(key)
+        row, value = await self._claim.stored(key), None
         if self.has_stored and (scopes := self._untaken.get((_part(name), journal.errors.counts[name]))):
             scopes.pop(journal.scope and _part(journal.scope), None)
             moved = [] if row else [each for each in scopes if self._has_moved_from(each, top)]
-            if moved:
-                row = scopes.pop(moved[0])
-                await self._claim.write(Put(key, row.value))  # the old row stays for a rollback
-        if row is None:
+            value = scopes.pop(moved[0]).value if moved else None
+        if (
+            row is None
+            and value is None
+            and self.has_stored
+            and top.record.is_new_before_end(top.key_of(name))
+        ):
+            value = await self._passed_to_outer_step(name)
+        if value is not None:
+            await self._claim.write(Put(key, value))  # the old row stays for a rollback
+        elif row is not None:
+            value = row.value
+        else:
             return None
-        caught = decode_row(row.value, Caught, f"an error of {self._claim.what}")
+        caught = decode_row(value, Caught, f"an error of {self._claim.what}")
         journal.errors.unasked_ranks.discard(caught.order)
         if not caught.is_cancel:
             journal.errors.rows.append(key)
@@ -111,6 +122,32 @@ class StoredErrors:
             return False
         has_ended = claim.keys.of_run(StepRow.RESULT, scope) in claim.cached or self._untaken.get((scope, 0))
         return not (has_ended and top.record.is_passed)
+
+    async def _passed_to_outer_step(self, name: str) -> bytes | None:
+        """Return the error of a step that has failed within a step that this code no longer has.
+
+        Only the outer step has kept that error, and the timeline shows where it came from.
+        """
+        claim = self._claim
+        if self._history is None:
+            self._history = await History.read(claim.rows, claim.record, 0, None)
+        call = self._history.get(name)
+        if call is None or call.last("step") or (attempt := call.last("attempt")) is None:
+            return None
+        gone = [
+            each.part for each in self._history.outer_steps(call) if each.name not in claim.call_order.began
+        ]
+        for scopes in (self._untaken.get((part, 0), {}) for part in gone):
+            for scope, row in scopes.items():
+                outer = decode_row(row.value, Caught, f"an error of {claim.what}")
+                for caught in filter(None, (outer, outer.cause)):
+                    if (
+                        attempt.entry.failure is not None
+                        and caught.failure.name == attempt.entry.failure.name
+                    ):
+                        del scopes[scope]
+                        return msgspec.msgpack.encode(replace(caught, order=outer.order))
+        return None
 
     def prepare(self, journal: Journal, raised: Raised, failed: tuple[str, ...]) -> Change:
         """Return the change that stores a new error. `failed`: the children behind it."""

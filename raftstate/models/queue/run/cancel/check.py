@@ -1,6 +1,6 @@
 """Checks before each new call whether the job was cancelled, or one of its ancestors.
 
-The commit of a step's result also checks that no cancel has come. If the next call follows at once, it need
+The commit of a call's outcome also checks that no cancel has come. If the next call follows at once, it need
 not ask the store again. So a step takes only one request.
 """
 
@@ -71,7 +71,8 @@ class CancelCheck:
 
     def note_none(self) -> None:
         """Take note that a commit has just confirmed `compares`."""
-        self._fresh_until_s = time.monotonic() + FRESH_S
+        if self._above or self._claim.record.parent is None:  # else the ancestors are not known yet
+            self._fresh_until_s = time.monotonic() + FRESH_S
 
     def note_outcome(self, call: Made) -> None:
         """Take note that a call returns a new outcome now."""

@@ -28,7 +28,7 @@ async def unreplayed_calls(run: JobRun) -> list[str]:
     record, asked = calls.journal.record, {*map(short_name, calls.order.began)}
     names = [name_in(key) for key in record.unreplayed()]
     if not calls.tasks.is_shared:  # steps that follow each other store no order until the first wait
-        listed = {name_in(key) for key in record.listed()}
+        listed = {name_in(key) for key in record.listed}
         steps = [each for each in finished_calls(await read_history(run)) if each.outer is None]
         for _, of_run in groupby(steps, lambda each: each.began.run):
             left: list[str] = []

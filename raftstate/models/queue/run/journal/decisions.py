@@ -51,7 +51,7 @@ def judge_absence(
     is_blocked = any(call.is_own and call.key not in uncut for call in open_calls)
     is_certain = is_blocked and any(entry.calls[key] == OWN for key in record.missing(entry))
     # A step that is to run again may have fed the missing call, as through a queue.
-    is_fed = any(each.key in new for each in record.rest) and record.listed().issuperset(new)
+    is_fed = any(each.key in new for each in record.rest) and record.listed.issuperset(new)
     return Absence(is_certain, record.has_gap or is_fed or bool(uncut) or is_inner)
 
 

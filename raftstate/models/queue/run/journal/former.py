@@ -85,17 +85,24 @@ class FormerOrder:
         self.reached, self._overtaken_at = min(self.reached, self._overtaken_at), len(self.order.entries)
 
     def prepend(self, entries: list[Entry], order: list[Entry]) -> None:
-        """Put entries first. Of the older ones, keep what is neither removed nor in the whole `order`."""
+        """Put entries first, after another deploy. Of the older ones, keep what is not in the whole `order`.
+
+        A removed call keeps its place after the outcome that came before it, because a rollback makes it.
+        """
         old, listed = self.order.entries, {key for each in order for key in each.calls}
         removed = {key for each in old for key, how in each.calls.items() if how == CUT} - listed
-        gone = removed | {each.key for each in order}
-        kept = [
-            Entry(
-                None if each.key in gone else each.key,
-                {key: how for key, how in each.calls.items() if how != CUT and key not in listed},
-                each.is_error,
-            )
-            for each in old
-        ]
-        self.order.replace_all([each for each in (*entries, *kept) if each.key or each.calls])
+        delivered, places = {each.key for each in order}, {each.key: at for at, each in enumerate(entries, 1)}
+        groups, place = [[], *([each] for each in entries), []], 0
+        for key, calls, is_error in old:
+            calls = {each: how for each, how in calls.items() if how != CUT and each not in listed}
+            if key is None or key in delivered:
+                place = places.get(key, place) if key else place
+                groups[-1].append(Entry(None, calls))
+            elif key in removed:
+                groups[place].append(Entry(key, {key: CUT}, is_error))
+                groups[-1].append(Entry(None, calls))
+            else:
+                place = len(groups) - 1
+                groups[-1].append(Entry(key, calls, is_error))
+        self.order.replace_all([each for group in groups for each in group if each.key or each.calls])
         self._index()

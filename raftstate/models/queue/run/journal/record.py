@@ -6,6 +6,7 @@ This is bookkeeping only. It neither waits nor writes; the `journal` does that.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cached_property
 
 from raftstate.models.queue.run.journal.former import FormerOrder
 from raftstate.models.queue.run.journal.order import CUT, OTHER, OWN, Entry, Order
@@ -73,9 +74,14 @@ class Record:
         late = (each.key for each in self.rest if each.key is not None and each.key not in self._made)
         return [*late, *self.former.unreplayed()]
 
+    @cached_property
     def listed(self) -> set[str]:
-        """Return all calls that entries list, also former ones."""
+        """The calls that the entries of earlier runs list, also former ones."""
         return {key for each in (*self.order.entries, *self.former.order.entries) for key in each.calls}
+
+    def is_new_before_end(self, key: str) -> bool:
+        """Return whether the record doesn't know a call, and has calls that this run has not made."""
+        return key not in self.listed and not self.is_passed
 
     def optional_calls(self) -> set[str]:
         """Return the calls that unchanged code need not make. The set grows when the run gives up on more."""

@@ -137,6 +137,9 @@ class Writer:
         """Commit a change without an entry. Return False if a compare has failed, and it is not stored."""
         claim = self._claim
         if change.compares:  # it writes the key that it compares first
+            if (hoping := self._cancels.compares) and await claim.commit(change + Change(hoping)):
+                self._cancels.note_none()
+                return True
             if await claim.commit(change):
                 return True
             own = next(each for each in change.operations if each.key == change.compares[0].key)
