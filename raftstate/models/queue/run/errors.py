@@ -132,19 +132,15 @@ class StoredErrors:
         if self._history is None:
             self._history = await History.read(claim.rows, claim.record, 0, None)
         call = self._history.get(name)
-        if call is None or call.last("step") or (attempt := call.last("attempt")) is None:
+        attempt = None if call is None or call.last("step") else call.last("attempt")
+        if call is None or attempt is None or (failure := attempt.entry.failure) is None:
             return None
-        gone = [
-            each.part for each in self._history.outer_steps(call) if each.name not in claim.call_order.began
-        ]
-        for scopes in (self._untaken.get((part, 0), {}) for part in gone):
+        for step in self._history.outer_steps(call):
+            scopes = {} if step.name in claim.call_order.began else self._untaken.get((step.part, 0), {})
             for scope, row in scopes.items():
                 outer = decode_row(row.value, Caught, f"an error of {claim.what}")
-                for caught in filter(None, (outer, outer.cause)):
-                    if (
-                        attempt.entry.failure is not None
-                        and caught.failure.name == attempt.entry.failure.name
-                    ):
+                for caught in (outer, outer.cause):
+                    if caught is not None and caught.failure.name == failure.name:
                         del scopes[scope]
                         return msgspec.msgpack.encode(replace(caught, order=outer.order))
         return None
