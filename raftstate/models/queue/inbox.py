@@ -260,21 +260,35 @@ async def answer(rows: JobRows, job: JobRecord, wait: WaitRecord, data: bytes) -
     return bool(await rows.commit(_wake_with(rows, job, count, wait, data).owned_by(job.sealed_for)))
 
 
-async def send(rows: JobRows, known: JobRecord, message: Message, timeout: Timeout) -> bool:
-    """Store a message; see `AsyncJob.send`. `known`: the job as it was last read."""
+async def send(
+    rows: JobRows, known: JobRecord, message: Message, timeout: Timeout, last: Row | None = None
+) -> Row | None:
+    """Store a message; see `AsyncJob.send`. Return the row that counts messages; None: its id was taken.
+
+    `known`: the job as it was last read. `last`: what the last call has returned. If both are still current,
+    as in a dialogue, this needs no reads.
+    """
     keys = rows.keys_of(known)
     once = message.once(keys)
+
+    async def deliver(job: JobRecord, count: Row | None) -> Row | None:
+        change = prepare_delivery(rows, job, count, message) + once
+        revision = await rows.commit(change.owned_by(job.sealed_for), timeout)
+        number = encode_row(last_number(count) + 1)
+        return Row(keys.message_count, number, 0, revision, 0) if revision else None
+
     async with sender_lock(rows, keys):
-        while True:
-            job, count, is_known = await read_state(rows, known, message, timeout)
+        is_awaited = last is not None and any(each.topic == message.topic for each in known.waits)
+        count = await deliver(known, last) if is_awaited else None
+        while count is None:
+            job, last, is_known = await read_state(rows, known, message, timeout)
             if job is None or job.has_expired:
                 raise missing_error(rows, known)
             if is_known:
-                return False
+                return None
             require_under_way(rows, job)
-            change = prepare_delivery(rows, job, count, message) + once
-            if await rows.commit(change.owned_by(job.sealed_for), timeout):
-                return True
+            count = await deliver(job, last)
+        return count
 
 
 def sender_lock(rows: JobRows, keys: JobKeys) -> asyncio.Lock:

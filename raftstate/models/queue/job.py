@@ -23,7 +23,7 @@ from raftstate.models.base.arguments import check_whole, duration_s
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.follow import AsyncFollower
 from raftstate.models.base.scan import get_with_revision, scan
-from raftstate.models.base.store import Timeout
+from raftstate.models.base.store import Row, Timeout
 from raftstate.models.codec import codec
 from raftstate.models.queue import cancelling, inbox
 from raftstate.models.queue.definition import In, Out, Topic
@@ -60,6 +60,9 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
     Different jobs can have the same `token`, because a worker claims many in one transaction.
     """
+
+    _message_count: Row | None = None
+    """What the last `send` has left; see `inbox.send`."""
 
     def __init__(self, rows: JobRows, rules: Rules, record: JobRecord, data: bytes) -> None:
         super().__init__(rows, rules, record, data)
@@ -335,7 +338,10 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         """
         message = inbox.Message.of(topic, data, id)
         with telemetry.trace_signal(self.queue, self.id, message.topic, self._record.trace):
-            return await inbox.send(self._rows, self._record, message, timeout)
+            self._message_count = count = await inbox.send(
+                self._rows, self._record, message, timeout, self._message_count
+            )
+        return count is not None
 
     async def cancel(self, *, tidy: bool = False, timeout: Timeout = None) -> bool:
         """End a job that waits or runs, with all jobs below it, or a schedule. Return False if it had ended.

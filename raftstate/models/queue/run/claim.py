@@ -23,7 +23,7 @@ from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.outages import OutageProofStore, through_outages
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import scan
-from raftstate.models.base.steps.stored import StoredRows
+from raftstate.models.base.steps.stored import Shortcut, StoredRows
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec.codec import decode_row
@@ -68,8 +68,8 @@ class JobClaim:
     """Whether the function may have ended early, because it has seen `is_stopped`."""
     has_lost_lease = False
     """Whether the worker could not renew its lease in time."""
-    kept: Kept | None = None
-    """The step rows that this worker has kept from an earlier run."""
+    kept_rows: Shortcut | None = None
+    """Returns the step rows, if this worker has kept them from an earlier run."""
     _has_met_outage = False
     """Whether a request has met an outage since the last write."""
     _log_number = 0
@@ -117,8 +117,7 @@ class JobClaim:
 
     @cached_property
     def _stored(self) -> StoredRows:
-        shortcut = None if self.kept is None else partial(self.kept.refresh, self._plain_rows)
-        return StoredRows(self.keys.steps, is_only_writer=True, shortcut=shortcut)
+        return StoredRows(self.keys.steps, is_only_writer=True, shortcut=self.kept_rows)
 
     @cached_property
     def _numbering_log(self) -> asyncio.Lock:

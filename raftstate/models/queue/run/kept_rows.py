@@ -8,6 +8,9 @@ two questions, and reads all rows as usual unless both answers are yes:
 2. Are all old rows still there? A row is *old* if it was last written before the claim of the run that read
    it. No write makes a row old, so it is enough to count them. The newer rows are read again.
 
+The worker asks while it claims the job, to save a round trip. The claim fails if the job has moved meanwhile.
+What others write without moving it, such as a child's outcome, may just as well come after the claim.
+
 Only bytes are kept. Each run decodes them anew, so no two runs share an object.
 """
 
@@ -15,9 +18,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from functools import partial
 from typing import NamedTuple, Protocol, cast
 
 from raftstate.errors import RaftstateError
+from raftstate.models.base.steps.stored import Shortcut
 from raftstate.models.base.store import Row
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
@@ -84,6 +89,7 @@ class KeptRows:
 
     def __init__(self) -> None:
         self._entries: dict[tuple[str, str], _Entry] = {}
+        self._reads: set[asyncio.Task[object]] = set()
         self.size_bytes = 0
 
     def keep(self, queue: str, kept: Kept) -> None:
@@ -100,6 +106,16 @@ class KeptRows:
         self._entries[queue, job.id] = _Entry(kept, size_bytes, expiry)
         self.size_bytes += size_bytes
 
+    def prefetch(self, queue: JobRows, job: JobRecord) -> Shortcut | None:
+        """Begin to read the changes for a job that is about to be claimed. Return what awaits its rows."""
+        if (kept := self.take(str(queue.name), job)) is None:
+            return None
+        if len(job.resumes_after or ()) != 1:  # `inbox.take_back` may change a row after the claim
+            return partial(kept.refresh, queue)
+        self._reads.add(task := asyncio.create_task(kept.refresh(queue), name="raftstate-worker"))
+        task.add_done_callback(self._reads.discard)
+        return partial(asyncio.shield, task)
+
     def take(self, queue: str, job: JobRecord) -> Kept | None:
         """Remove the rows of a job, and return them unless they are of another round."""
         if (queue, job.id) not in self._entries:
@@ -109,6 +125,8 @@ class KeptRows:
 
     def clear(self) -> None:
         """Drop all rows."""
+        for task in self._reads:
+            task.cancel()
         for key in list(self._entries):
             self._drop(key)
 

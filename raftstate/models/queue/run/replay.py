@@ -61,13 +61,18 @@ class Replay:
         """Return whether the last run was left in this call."""
         return name in self._open
 
+    def may_pass(self, name: str) -> bool:
+        """Return whether a call may be replayed at once: it was not open, and no turn of the loop is due."""
+        return name not in self._open and time.monotonic() < self._turn_due_s
+
     def hold(self, task: object, row: Put) -> None:
         """Hold a row back."""
         self._since_call.setdefault(task, {})[row.key] = row
 
     def note_call(self, task: object) -> None:
         """Take note that a task makes a named call."""
-        self._before_call[task] = self._since_call.pop(task, {})
+        if self._since_call or self._before_call:
+            self._before_call[task] = self._since_call.pop(task, {})
 
     def rows_before(self, task: object, name: str) -> list[Put]:
         """Return the rows that are to be written, because a task has got to this call without a result."""

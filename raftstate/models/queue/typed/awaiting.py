@@ -65,17 +65,20 @@ class Call(Coroutine[Any, Any, Any]):
     """The awaitable that a context's method returns. It raises if it is used like a result.
 
     The real coroutine is created only when this is awaited, and `replay` has no result; see `at_once`.
+    Both functions get the arguments in `given`.
     """
 
-    __slots__ = ("_coroutine", "_create", "_has_begun", "_replay", "_unawaited", "_what")
+    __slots__ = ("_coroutine", "_create", "_given", "_has_begun", "_replay", "_unawaited", "_what")
 
     def __init__(
         self,
         unawaited: Unawaited,
         what: Named,
-        create: Callable[[], Coroutine[Any, Any, Any]],
-        replay: Callable[[], Any] | None,
+        given: tuple[Any, ...],
+        create: Callable[..., Coroutine[Any, Any, Any]],
+        replay: Callable[..., Any] | None,
     ) -> None:
+        self._given = given
         self._replay = replay
         self._unawaited = unawaited
         self._what = unawaited.open[id(self)] = what
@@ -85,7 +88,7 @@ class Call(Coroutine[Any, Any, Any]):
 
     def _get_coroutine(self) -> Coroutine[Any, Any, Any]:
         if self._coroutine is None:
-            self._coroutine = self._create()
+            self._coroutine = self._create(*self._given)
         return self._coroutine
 
     def _mark_awaited(self) -> Coroutine[Any, Any, Any]:
@@ -123,7 +126,7 @@ class Call(Coroutine[Any, Any, Any]):
         if self._replay is not None and self._coroutine is None and not self._has_begun:
             self._has_begun = True
             self._unawaited.open.pop(id(self), None)
-            if (result := self._replay()) is not NOT_REPLAYED:
+            if (result := self._replay(*self._given)) is not NOT_REPLAYED:
                 return _returning(result)
         _ = self._mark_awaited()
         return self  # so that a task's chain of frames leads through it

@@ -56,11 +56,9 @@ def _call(method: F) -> F:
         first = args[0] if args else kwargs.get("name")
         if type(first) is not str and kind in NAMED:
             require_name(kind, first)
-        create = partial(run, self, args, kwargs)
         if not self._job._run.is_in_own_task():  # that one is noted already
             note_task()  # under `gather`, another task awaits the call
-        replaying = None if at_once is None else partial(replay, self, args, kwargs)
-        return Call(self._shared.unawaited, (kind, first), create, replaying)
+        return Call(self._shared.unawaited, (kind, first), (self, args, kwargs), run, at_once and replay)
 
     return cast(F, call)
 

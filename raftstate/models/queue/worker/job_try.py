@@ -43,7 +43,6 @@ async def run_try(
     """
     job, pool = running.job, places.pool
     run, record, rules, data = job._run, job._record, job._rules, job._data
-    run.claim.kept = pool.kept_rows.take(rules.name, record)
     await pool.ready()
     limit, outcome = asyncio.timeout(rules.timeout_s), None
 

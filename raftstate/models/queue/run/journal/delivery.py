@@ -105,9 +105,10 @@ class Journal:
         This does what `add` and `leave` would do, in a fraction of their time.
         """
         is_busy = self._open or self._others or self.pacer.turns or self.is_closed
-        if is_busy or caller is not self._main or not self.record.pass_own(self.key_of(name)):
+        count = self._outcomes.get(name, 0)
+        if is_busy or caller is not self._main or not self.record.pass_own(f"{count} {short_name(name)}"):
             return False
-        self._outcomes[name] = self._outcomes.get(name, 0) + 1
+        self._outcomes[name] = count + 1
         if self.errors.raised:
             self.errors.note_call(call := Made(name, kind, caller))
             self.errors.note_end(call)
