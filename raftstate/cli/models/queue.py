@@ -138,6 +138,8 @@ def _show_job(options: ClusterOptions, job: Job) -> None:
     for name, value in fields.items():
         if value is not None and name != "waiting_for":
             _print_field(name, printable(value.encode()) if isinstance(value, str) else json_text(value))
+    if fields["warning"]:
+        _print_field("to do", "check these steps, and undo them by hand if needed")
     for label in labels.items():
         _print_field("label", printable("=".join(label).encode()))
     for kept in rounds:

@@ -24,7 +24,7 @@ from raftstate.models.queue.stored.parents import link_in
 from raftstate.models.queue.stored.record import ENDED, JobRecord
 from raftstate.models.queue.stored.rows import WAITING, JobRows
 from raftstate.models.queue.stored.wait_keys import StepRow, below
-from raftstate.models.queue.stored.wait_record import JobLink, Parent
+from raftstate.models.queue.stored.wait_record import SET_ASIDE, JobLink, Parent
 
 Stall = Literal["no worker", "paused"]
 Kind = Literal["held", Stall, "unread", "never read"]
@@ -213,6 +213,8 @@ class _Search:
         else:
             found = f"{subject} has ended with unread messages: {listed}"
             advice = "see what was sent (raftstate queue timeline), and check the sender's topics"
+        if all(topic.endswith(SET_ASIDE) for topic in topics):
+            advice = "they had a wrong type. See why (raftstate queue timeline), and send corrected ones"
         kind: Kind = "unread" if wanted else "never read"
         self._hints.append(Hint(kind, str(rows.name), job.id, found, advice, dict(topics)))
 

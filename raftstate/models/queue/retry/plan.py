@@ -169,7 +169,7 @@ async def plan_for(
     ]
     if cancelled := [call.name for call in kept if child_statuses.get(call.part) == "cancelled"]:
         obstacles.append(f"these children were cancelled, and stay so: {format_names(cancelled)}")
-    if job.status == "cancelled" and any(call.last("cancel") for call in kept):
+    if job.status == "cancelled" and kept and any(call.last("cancel") for call in history.calls.values()):
         obstacles.append("its function got a tidy cancel, and may have undone the work of steps that stay")
     if unsure := _maybe_nested(history, from_step, kept):
         obstacles.append(

@@ -269,7 +269,8 @@ def _with_result(event: JobEvent, job: JobRecord, raw: bytes | None) -> JobEvent
     wait = codec.decode_row(raw, WaitRecord, "a wait")
     event = replace(event, wait=wait.to_public(), started_at=time_of(wait.since_ms))
     if not wait.ended_ms:
-        is_open = any(each.name == wait.name for each in job.waits) or (job.is_under_way and not job.waits)
+        is_unknown = job.is_under_way and (not job.waits or job.hold is not None)
+        is_open = is_unknown or any(each.name == wait.name for each in job.waits)
         return replace(event, status="waiting" if is_open else "cancelled", ended_at=None)
     status = "timed out" if wait.value is None and wait.kind != "sleep" else "done"
     result = codec.decode(wait.value) if wait.value is not None and wait.kind == "message" else None

@@ -34,7 +34,7 @@ from raftstate.models.queue.stored.wait_keys import StepRow, check_name
 from raftstate.models.queue.stored.wait_record import JobLink
 from raftstate.models.queue.stream.writer import StreamWriter
 from raftstate.models.queue.typed.awaiting import Unawaited
-from raftstate.models.queue.typed.set_aside import set_aside_if_fatal
+from raftstate.models.queue.typed.set_aside import may_set_aside, set_aside_if_fatal
 from raftstate.protocol.operations import Put
 
 T = TypeVar("T")
@@ -356,6 +356,8 @@ class BaseContext:
             except InvalidArgumentError as error:  # each try gets this message again
                 await set_aside_if_fatal(self._job._run, plain_name(name), failure_of(error))
                 advice = f"To wait for another one, retry the job with from_step={plain_name(name)!r:.80}"
+                if await may_set_aside(self._job._run.claim, plain_name(name)):
+                    advice = "If no worker can read it, the job's last try sets it aside"
                 raise InvalidArgumentError(f"{error.message.rstrip('.')}. {advice}") from error.__cause__
         if default is NO_DEFAULT:
             raise raw.timed_out()

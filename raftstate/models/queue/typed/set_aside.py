@@ -16,7 +16,7 @@ from raftstate.models.queue.run.claim import JobClaim
 from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_keys import StepRow, below
-from raftstate.models.queue.stored.wait_record import Requeued, WaitRecord
+from raftstate.models.queue.stored.wait_record import SET_ASIDE, Requeued, WaitRecord
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.models.queue.timeline.history import History
 from raftstate.protocol.operations import Put
@@ -26,14 +26,16 @@ async def set_aside_if_fatal(run: JobRun, name: str, failure: Failure) -> None:
     """Set the message of a wait aside, and suspend the function. Return if this try is to fail instead."""
     claim = run.claim
     with run.calling():
-        if (
-            await has_keys(claim.rows.store, *below(claim.keys.next_data()))
-            and await _is_last_try(claim)
-            and not await _has_gone_past(claim, name)
-        ):
+        if await may_set_aside(claim, name) and await _is_last_try(claim):
             await run.require_function()
             await _set_aside(claim, name, failure)
             run.suspend(Requeued((name,)))
+
+
+async def may_set_aside(claim: JobClaim, name: str) -> bool:
+    """Return whether the job is one of `send_or_add`, and no code has used the message of a wait."""
+    has_mailbox = await has_keys(claim.rows.store, *below(claim.keys.next_data()))
+    return has_mailbox and not await _has_gone_past(claim, name)
 
 
 async def _is_last_try(claim: JobClaim) -> bool:
@@ -59,7 +61,7 @@ async def _set_aside(claim: JobClaim, name: str, failure: Failure) -> None:
         wait = decode_row(row.value, WaitRecord, "a wait")
         if (message := wait.noted_value) is None:
             return  # only the reply to the commit was lost
-        topic = f"{wait.topic} (set aside)"
+        topic = f"{wait.topic}{SET_ASIDE}"
         text = f"it stays unread on the topic {topic!r:.100}: {failure.text}"
         # Not `claim.entry`: that would note that the function has got past the wait.
         entry_key = keys.of_run("timeline", now_ms(), claim.token, next(claim.numbers))

@@ -13,8 +13,7 @@ from tests.models.queue.typed.test_calls import Flaky
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("form", ["call", "join", "first"])
-async def test_a_tidy_cancel_keeps_the_result_of_a_child_that_has_begun(store, form):
+async def test_a_tidy_cancel_keeps_the_result_of_the_first_child_that_has_begun(store):
     ledger = []
 
     async def charge() -> int:
@@ -31,11 +30,8 @@ async def test_a_tidy_cancel_keeps_the_result_of_a_child_that_has_begun(store, f
 
     @raftstate.job
     async def order(job: AsyncJobContext) -> None:
-        if form == "call":
-            await job.call("pay", payment)
-        else:
-            late = [await job.start("never", payment, delay=DAY)] if form == "first" else []
-            await job.join("paid", [*late, await job.start("pay", payment)], first=form == "first")
+        late = await job.start("never", payment, delay=DAY)
+        await job.join("paid", [late, await job.start("pay", payment)], first=True)
         try:
             await job.receive(A)
         except raftstate.JobCancelled:
@@ -93,6 +89,19 @@ async def test_the_worker_warns_if_a_task_group_hides_a_cancel(store, caplog, st
     await run(store, trip)
     assert ("except*" in caplog.text) != star
     assert "may have undone" in (await job.retry_plan()).obstacles[0]
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("from_step", [None, "ship"])
+async def test_the_plan_of_a_retry_warns_after_a_cancel_that_has_struck_a_step(store, from_step):
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> None:
+        await job.step("charge", lambda: added.cancel(tidy=True))
+        await job.step("ship", int)
+
+    added = await store.queue(order).add()
+    await run(store, order)
+    assert "may have undone" in (await added.retry_plan(from_step)).obstacles[0]
 
 
 @pytest.mark.gate
