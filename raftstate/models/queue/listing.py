@@ -244,6 +244,7 @@ class Listing(NamedTuple):
             created_ms, id = unpack(row.key[len(prefix) :])
             time_ms = added_ms.get(row.key, cast(int, created_ms))
             if self.selection.period.has(time_of(time_ms)):
+                time_ms = max(time_ms, cast(int, created_ms))  # with a slow clock, pages would miss it
                 placed.append((Position(time_ms, number, pack((time_ms, id))), row))
         return placed
 

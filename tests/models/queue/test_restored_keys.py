@@ -135,3 +135,22 @@ async def test_lists_show_a_child_at_the_time_at_which_it_was_added(store, clock
     assert sorted(await names(until=child.created_at - timedelta(seconds=1))) == ["earlier", "parent"]
     if filters:
         assert await names() == ["parent", "earlier", "child", "later"]
+
+
+@pytest.mark.parametrize("newest_first", [False, True])
+async def test_pages_show_a_child_once_although_its_worker_s_clock_is_behind(store, clock, newest_first):  # noqa: F811
+    @raftstate.job
+    async def chat(job: raftstate.AsyncJobContext, name: str) -> None:
+        if name == "parent":
+            await job.start("child", chat, "child")
+
+    queue = store.queue(chat)
+    for name in "first", "second", "parent":
+        clock.now_s += 1
+        await queue.add(name, owner="ann")
+    clock.now_s -= 3
+    await run(store, chat)
+    found, after, options = [], None, {"owner": "ann", "limit": 1, "newest_first": newest_first}
+    while page := [each async for each in queue.jobs(after=after, **options)]:
+        found, after = [*found, page[0].data], page[0].cursor
+    assert sorted(found) == ["child", "first", "parent", "second"]
