@@ -21,8 +21,7 @@ import msgspec
 from raftstate.admin.follower_lag import lag_text
 from raftstate.admin.plural import counted
 from raftstate.models import Wait
-from raftstate.models.queue.diagnosis.held import answers_to
-from raftstate.models.queue.stored.wait_record import HELD
+from raftstate.models.queue.stored.wait_record import HELD, answers_to
 from raftstate.ui.events import as_json
 from raftstate.ui.status_poller import KEPT_S, Sample
 

@@ -30,7 +30,7 @@ from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import has_keys
 from raftstate.models.base.store import OneCommit, Row, Timeout
 from raftstate.models.base.tuples import unpack
-from raftstate.models.codec.codec import decode_row, encode_row
+from raftstate.models.codec.codec import decode_row, encode, encode_row
 from raftstate.models.codec.note_bytes import apart
 from raftstate.models.codec.shapes import PLAIN
 from raftstate.models.queue.definition import Topic
@@ -38,7 +38,7 @@ from raftstate.models.queue.stored.adding import encode_data
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import JobKeys, StepRow, below, check_name
-from raftstate.models.queue.stored.wait_record import NEVER_MS, Sent, WaitRecord
+from raftstate.models.queue.stored.wait_record import HELD, NEVER_MS, Sent, WaitRecord, answers_to
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
@@ -99,7 +99,11 @@ def _overdue_rival(job: JobRecord, wait: WaitRecord) -> WaitRecord | None:
 
 def _wake_with(rows: JobRows, job: JobRecord, count: Row | None, wait: WaitRecord, data: bytes) -> Change:
     """Return the change that wakes a parked job with a message that is in time for a wait."""
-    keys, (number, change) = rows.keys_of(job), _next_number(rows.keys_of(job), count)
+    keys = rows.keys_of(job)
+    if wait.topic == HELD and data not in map(encode, answers_to(wait.name)):
+        # It stays held. If it were ready, a worker of an earlier release could take it, and would go on.
+        return put_in_inbox(keys, count, HELD, data) + Change((rows.unmoved(job),))
+    number, change = _next_number(keys, count)
     if _needs_hand_over(job, wait):
         change += _put_wait(keys, replace(wait.ended(data, number), is_woken=True))
     else:

@@ -9,7 +9,7 @@ from raftstate.models.base.scan import read_keys
 from raftstate.models.codec import codec
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.stored.wait_record import HELD
+from raftstate.models.queue.stored.wait_record import HELD, answers_to
 
 _SAMPLE = 20
 
@@ -22,11 +22,6 @@ def hold_reason(job: JobRecord) -> str | None:
         return str(codec.decode(job.hold.question))
     except DataLossError:
         return "The reason can't be read."
-
-
-def answers_to(wait_name: str) -> tuple[bool, ...]:
-    """Return the answers that end a hold. Only that of a cancel is a choice; see `run.changes.hold`."""
-    return (True, False) if wait_name.startswith("held: cancel ") else (True,)
 
 
 def answer_commands(queue: str, id: str, wait_name: str) -> list[str]:
