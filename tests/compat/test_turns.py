@@ -22,14 +22,19 @@ from chaos.live.released import released_command
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.queue.run import journal
 from raftstate.models.queue.run.journal.pacer import Pacer
+from raftstate.models.queue.stored.wait_keys import StepRow, below
 from tests.compat import turns
-from tests.compat.releases import UNORDERED, UNTYPED
+from tests.compat.releases import NEWEST, UNORDERED, UNTYPED
 from tests.compat.with_models import ROOT
 from tests.support.commands import Run
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
 
-KINDS = {UNTYPED: ("plain",), UNORDERED: ("plain", "typed", "strict")}
+KINDS = {
+    UNTYPED: ("plain",),
+    UNORDERED: ("plain", "typed", "strict"),
+    NEWEST: ("plain", "scoped", "typed", "strict"),
+}
 ORDERED = "gathers", "two_errors", "dies_in_gather"
 """The programs that note the order of their outcomes."""
 
@@ -57,18 +62,25 @@ EFFECTS = {
     "from_step_in_gather": f"{_LOADED}, load a, save a, ship, ship, {_REST}",
     "other_way": f"choose, by air, choose, by sea, {_REST}",
     "changed": f"charge, ship, ship, {_REST}",
+    "long_names": f"charge, {_REST}",
+    "inserted": f"charge, {_LOADED}, pay a, pay b, {_REST}",
+    "swapped": "load, pay x, pay x",
 }
 STATUSES = {"children.bad_child": "dead", "tidy_cancel": "cancelled"}
 
 
+def steps_of(label: str) -> Counter[str]:
+    return Counter(EFFECTS[label].split(", "))
+
+
 def programs_for(release: str, kind: str) -> list[str]:
     """Return the programs for the main tests. The others have tests of their own."""
-    left_out = {"changed", "other_way"}
+    left_out = {"changed", "other_way", "inserted", "swapped"}
     if release == UNTYPED:
         left_out |= {*turns.RETRY_FROM}
     if kind == "plain":
         left_out.add("refunds_and_fails")
-    if kind == "strict":
+    if kind == "strict" and release == UNORDERED:
         left_out.add("follows_order")  # the release replays it in another order, and then refuses it
     return [label for label in EFFECTS if label not in left_out and "." not in label]
 
@@ -97,8 +109,8 @@ def releases(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Rel
                 env, path, python, *_ = released_command(folder / name, name)
             except FailedPreconditionError as error:
                 pytest.skip(error.message)  # a copy without the git history
-            # 99c2b6cc's export imports PyStemmer, which may not be installed. Jobs don't use it.
-            (folder / name / "Stemmer.py").write_text("class Stemmer: ...\n")
+            if name != NEWEST:  # their exports import PyStemmer, which may be missing. Jobs don't use it
+                (folder / name / "Stemmer.py").write_text("class Stemmer: ...\n")
             command = [env, f"{path}:{ROOT}", python, "-P"]
             program = [*command, "-c", "from tests.compat import turns; turns.main()"]
             process = subprocess.Popen(program, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
@@ -146,11 +158,16 @@ class Table:
             self.store.queue(name).add([program, program], id=program)
         return name
 
-    def play(self, *numbers: int) -> dict[str, Any]:
-        """Take these turns. Return what was read of the jobs that were dead before the last one."""
+    def play(self, *numbers: int, only: str | None = None) -> dict[str, Any]:
+        """Take these turns. Return what was read of the jobs that were dead before the last one.
+
+        `only`: one half of each turn, "unblock" or "work".
+        """
         seen = {}
         for turn in numbers:
             for action, letters in (("unblock", "rN"), ("work", "rR")):
+                if only not in (None, action):
+                    continue
                 released = [name for name in self.queues if name.partition("-")[2][turn] in letters]
                 shared = action, url_of(self.folder), str(self.folder / "effects"), turn
                 self.release.ask(*shared, released)
@@ -162,9 +179,26 @@ class Table:
                     seen = own | answer
         return seen
 
+    def command(self, run: Run, side: str, *arguments: Any) -> None:
+        if side == "n":
+            assert run(*arguments).code == 0
+        else:
+            subprocess.run([*self.release.python, "-m", "raftstate.cli", *arguments], check=True)
+
+    def topics(self, label: str) -> set[str | None]:
+        """Return the topics that this job waits for, in any queue."""
+        return {it.topic for name in self.queues for it in self.store.queue(name).job(label).waiting_for}
+
+    def has_rows(self, queue: str, label: str, kind: StepRow) -> bool:
+        job = self.store.queue(queue).job(label)._async
+        return bool(self.store.range(*below(job._rows.keys_of(job._record).of_run(kind)), limit=1).kvs)
+
     def effects(self, queue: str, label: str) -> list[tuple[int, str]]:
         lines = (self.folder / "effects" / f"{queue} {label}").read_text().splitlines()
         return [(int(turn), name) for turn, _, name in (line.partition(" ") for line in lines)]
+
+    def steps(self, queue: str, label: str) -> Counter[str]:
+        return Counter(name for _, name in self.effects(queue, label) if not name.startswith("saw "))
 
     def check(self, also: tuple[str, ...] = (), changed: tuple[str, ...] = ()) -> None:
         """Check each job's end, its effects and its "changed" events. `also`: further expected effects."""
@@ -172,10 +206,9 @@ class Table:
         for queue in self.queues:
             for job in self.store.queue(queue).jobs():
                 label = job.data[1]
-                steps = Counter(name for _, name in self.effects(queue, label) if not name.startswith("saw "))
                 events = tuple(each.name for each in job.timeline() if each.kind == "changed")
-                found[queue, label] = job.status, steps, events
-                wanted = Counter([*EFFECTS[label].split(", "), *also])
+                found[queue, label] = job.status, self.steps(queue, label), events
+                wanted = steps_of(label) + Counter(also)
                 expected[queue, label] = STATUSES.get(label, "done"), wanted, changed
         assert found
         assert found == expected
@@ -198,11 +231,12 @@ def table(release: str, releases: dict[str, Release], tmp_path: Path) -> Iterato
         yield Table(releases[release], store, tmp_path)
 
 
-both = pytest.mark.parametrize("release", KINDS)
-unordered = pytest.mark.parametrize("release", [UNORDERED])
+each_release = pytest.mark.parametrize("release", KINDS)
+typed = pytest.mark.parametrize("release", [UNORDERED, NEWEST])
+newest = pytest.mark.parametrize("release", [NEWEST])
 
 
-@both
+@each_release
 def test_jobs_repeat_no_step_while_workers_take_turns(release: str, table: Table) -> None:
     for kind in KINDS[release]:
         programs = programs_for(release, kind)
@@ -215,12 +249,12 @@ def test_jobs_repeat_no_step_while_workers_take_turns(release: str, table: Table
     for queue in table.queues:
         for label in ORDERED:
             orders = table.orders_seen(queue, label)
-            # A release records no order. This code then chooses one, and keeps it.
-            allowed = [{"ba"}] if "-n" in queue else [{"ab"}, {"ba"}]
+            # Older releases record no order. This code then chooses one, and keeps it.
+            allowed = [{"ba"}] if "-n" in queue or release == NEWEST else [{"ab"}, {"ba"}]
             assert orders in allowed, (queue, label)
 
 
-@unordered
+@typed
 def test_strict_refuses_a_renamed_step_whoever_has_stored_it(table: Table) -> None:
     for schedule in ("rn", "nn", "nr"):
         table.add("strict", schedule, ["renamed"])
@@ -233,7 +267,7 @@ def test_strict_refuses_a_renamed_step_whoever_has_stored_it(table: Table) -> No
         assert table.effects(queue, "renamed") == [(0, "charge")]
 
 
-@both
+@each_release
 def test_the_release_reads_and_continues_a_job_whose_code_has_changed(release: str, table: Table) -> None:
     for kind in KINDS[release]:
         table.add(kind, "nnrrr", ["changed"])
@@ -244,40 +278,34 @@ def test_the_release_reads_and_continues_a_job_whose_code_has_changed(release: s
         if release == UNTYPED:
             assert note == ["step", "", "failed"]  # it shows each kind that it doesn't know as unreadable
         else:
-            assert note == ["message", "pause", "done"]
+            assert note == ["changed" if release == NEWEST else "message", "pause", "done"]
             assert seen["changed"]["plan"] == [["ship"], ["pause", "charge", "charged"], []]
     table.play(3, 4)
     table.check(changed=("pause",))
 
 
-@both
+@each_release
 def test_jobs_go_on_after_an_export_by_one_side_and_an_import_by_the_other(
     release: str, table: Table, run: Run, tmp_path: Path
 ) -> None:
-    def command(side: str, *arguments: Any) -> None:
-        if side == "n":
-            assert run(*arguments).code == 0
-        else:
-            subprocess.run([*table.release.python, "-m", "raftstate.cli", *arguments], check=True)
-
     kind, programs = KINDS[release][-1], [*ORDERED, "task_group", "inner_steps", "children"]
     begun_here = table.add(kind, "nnrn", programs)
     table.add(kind, "rnrn", programs)
     table.play(0)
     for side in "rn":
-        command(side, "export", tmp_path / f"{side}.jsonl", "--url", url_of(tmp_path))
+        table.command(run, side, "export", tmp_path / f"{side}.jsonl", "--url", url_of(tmp_path))
     for exporter, importer in ("rn", "nr", "nn"):
         folder = tmp_path / f"{exporter}-to-{importer}"
         shutil.copytree(tmp_path / "effects", folder / "effects")
         with raftstate.connect(url_of(folder), timeout=60) as store:
-            command(importer, "import", tmp_path / f"{exporter}.jsonl", "--url", url_of(folder))
+            table.command(run, importer, "import", tmp_path / f"{exporter}.jsonl", "--url", url_of(folder))
             copy = Table(table.release, store, folder, table.queues)
             copy.play(1, 2, 3)
             copy.check()
             assert [copy.orders_seen(begun_here, label) for label in ORDERED] == [{"ba"}] * len(ORDERED)
 
 
-@both
+@each_release
 def test_code_is_not_blamed_if_the_release_has_repeated_a_step_whose_error_was_forgotten(
     table: Table,
 ) -> None:
@@ -286,9 +314,86 @@ def test_code_is_not_blamed_if_the_release_has_repeated_a_step_whose_error_was_f
     table.check(also=("ship",))  # in a plain job, only a wait keeps an error
 
 
-@unordered
-def test_a_job_goes_on_if_the_release_has_gone_another_way_after_a_retry_from_a_step(table: Table) -> None:
+@typed
+def test_a_job_goes_on_if_the_release_has_gone_another_way_after_a_retry_from_a_step(
+    release: str, table: Table
+) -> None:
     for schedule in ("nrnn", "nRnn"):
         table.add("typed", schedule, ["other_way"])
     table.play(*range(4))
-    table.check(changed=("by air",))  # the release has replaced results, and has left their old order
+    # 99c2b6cc replaces results, and leaves their old order.
+    table.check(changed=("by air",) if release == UNORDERED else ())
+
+
+@each_release
+def test_a_job_with_a_former_order_repeats_no_step(release: str, table: Table) -> None:
+    for kind in {*KINDS[release]} - {"strict", "scoped"}:
+        for schedule in ("nnrnrn", "nnrrnn", "nnnrnr", "nrnrnr"):
+            table.add(kind, schedule, ["inserted"])
+    table.play(0, 1)
+    assert all(
+        table.has_rows(name, "inserted", StepRow.FORMER_ORDER) for name in table.queues if "-nn" in name
+    )
+    table.play(2, 3, 4, 5)
+    for queue in table.queues:
+        assert table.steps(queue, "inserted") == steps_of("inserted")
+        assert table.store.queue(queue).job("inserted").status == "done"
+
+
+@each_release
+def test_the_release_leaves_a_held_job_alone_until_it_is_answered(release: str, table: Table) -> None:
+    for schedule in ("nrnrrrn", "nrnrNnr", "nrnrRrn"):  # the fingerprints outlast the release's turn
+        table.add(KINDS[release][-1], schedule, ["swapped"])
+    table.play(0, 1, 2)
+    for answer in None, False, "yes":
+        for name in table.queues:
+            job = table.store.queue(name).job("swapped")
+            job.send("other") if answer is None else job.send(turns.HELD, answer)
+        table.play(3, only="work")
+        assert table.topics("swapped") == {turns.HELD}, answer
+    table.play(4, 5, 6)
+    table.check()
+
+
+@newest
+def test_a_child_keeps_its_keys_in_a_retry_and_gets_new_ones_when_it_is_dropped(table: Table) -> None:
+    for schedule in ("nr", "rn", "nN", "nR"):
+        table.add("typed", schedule, ["child_dies", "child_dropped"])
+    table.play(0, 1)
+    for queue in table.queues:
+        for label, count in ("child_dies", 1), ("child_dropped", 2):
+            keys = [name for _, name in table.effects(queue, f"{label}.pay") if name.startswith("saw ")]
+            assert (len(keys), len(set(keys))) == (2, count)
+        assert [job.status for job in table.store.queue(queue).jobs()] == ["done"] * 5
+
+
+@typed
+def test_messages_holds_and_former_orders_outlast_the_other_side_s_export_and_import(
+    table: Table, run: Run, tmp_path: Path
+) -> None:
+    for schedule in ("nnnnrnr", "nnnRnrn"):
+        table.add("typed", schedule, ["inserted", "parallel_waits", "swapped"])
+    table.play(0, 1, 2)
+    for name in table.queues:
+        table.store.queue(name).job("inserted").send("paid a", 1)
+        table.store.queue(name).job("parallel_waits").send("rest 2", 1)
+        table.store.queue(name).add(["parallel_waits", "late"], id="late")
+    table.play(2, only="work")
+    for name in table.queues:
+        table.store.queue(name).job("inserted").send("rest 1", 1)  # it is copied into its wait
+        table.store.queue(name).job("late").send("answer b", 1)  # it is handed over
+    for side in "rn":
+        table.command(run, side, "export", tmp_path / f"{side}.jsonl", "--url", url_of(tmp_path))
+    for exporter, importer in ("rn", "nr", "nn"):
+        folder = tmp_path / f"{exporter}-to-{importer}"
+        shutil.copytree(tmp_path / "effects", folder / "effects")
+        with raftstate.connect(url_of(folder), timeout=60) as store:
+            table.command(run, importer, "import", tmp_path / f"{exporter}.jsonl", "--url", url_of(folder))
+            copy = Table(table.release, store, folder, table.queues)
+            copy.play(3, only="work")
+            assert copy.topics("swapped") == {turns.HELD}
+            copy.play(4, 5, 6)
+            for name in copy.queues:
+                for job in store.queue(name).jobs():
+                    program, label = job.data
+                    assert (job.status, copy.steps(name, label)) == ("done", steps_of(program))

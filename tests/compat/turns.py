@@ -1,7 +1,8 @@
 """Jobs that get one run further in each turn, and a worker that takes such turns. Releases run this, too.
 
 So it uses only ef8d5cf5's API for plain jobs, and 99c2b6cc's for typed ones. A queue's name begins with its
-kind: "plain", "typed" or "strict". A job's data are the name of its program and a label.
+kind: "plain", "typed", "strict", or "scoped", which has `cancel_scope="job"` on the side that knows it.
+A job's data are the name of its program and a label.
 
 `main` reads the arguments of `act` from stdin, as one line of JSON for each call, and answers each.
 """
@@ -9,6 +10,7 @@ kind: "plain", "typed" or "strict". A job's data are the name of its program and
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
 import sys
 from pathlib import Path
@@ -23,7 +25,10 @@ RETRY_FROM = {
     "from_step": "pack",
     "from_step_in_gather": "load a",
     "other_way": "choose",
+    "child_dropped": "pay",
 }
+HELD = "raftstate.held"
+LONG = "x" * 100
 
 
 class Programs:
@@ -213,6 +218,48 @@ class Programs:
         await self._step("by sea")
         await self._rest()
 
+    async def long_names(self) -> None:
+        await self._job.step(f"{LONG} charge", self._note, "charge")
+        await self._wait(f"{LONG} wait")
+        await self._rest()
+
+    async def _pay_by_child(self, program: str) -> None:
+        child = await self._job.start("pay", self._queue, [program, f"{self._data[1]}.pay"])
+        await self._job.join("paid", [child])
+
+    async def child_dies(self) -> None:
+        await self._pay_by_child("fails_with_key")
+
+    async def child_dropped(self) -> None:
+        await self._pay_by_child("notes_key")
+        await self._step("ship", fails=True)
+
+    async def notes_key(self, fails: bool = False) -> None:
+        def charge() -> None:
+            self._note(f"saw {raftstate.idempotency_key()}")
+            if self._note("charge") == 1 and fails:
+                raise ValueError
+
+        await self._job.step("charge", charge)
+
+    async def fails_with_key(self) -> None:
+        await self.notes_key(fails=True)
+
+    async def inserted(self) -> None:
+        """A deploy puts a wait before recorded calls, so the job parks with a former order."""
+        if self._turn:
+            await self._wait("audit")
+        await self._step("charge")
+        await self.follows_order()
+
+    async def swapped(self) -> None:
+        """In turn 2, a deploy gives the name of a finished step to other arguments."""
+        await asyncio.gather(self._step("load"))
+        for number, item in enumerate("xy" if self._turn < 2 else "yx"):
+            await self._job.step(f"pay {number}", self._note, f"pay {item}")
+            await self._wait(f"paid {number}")
+            await self._wait(f"booked {number}")
+
     async def renamed(self) -> None:
         await self._step("bill" if self._turn else "charge")
         await self._rest()
@@ -242,7 +289,7 @@ async def _unblock(job: Any, seen: dict[str, Any]) -> None:
         assert await job.cancel(tidy=True)
     else:
         for name in set(names) - set(OPEN_WAITS):
-            assert await job.send(name, 1)
+            assert await (job.send(HELD, True) if name.startswith("held: ") else job.send(name, 1))
 
 
 async def _act(store: Any, action: str, name: str, effects: Path, turn: int) -> dict[str, Any]:
@@ -258,7 +305,11 @@ async def _act(store: Any, action: str, name: str, effects: Path, turn: int) -> 
     elif name.startswith("plain"):
         await store.queue(name, retries=0).work(run_plain, until_empty=True)
     else:
-        definition = raftstate.job(name=name, retries=0, strict=name.startswith("strict"))(run)
+        is_scoped = (
+            name.startswith("scoped") and "cancel_scope" in inspect.signature(raftstate.job).parameters
+        )
+        scope: dict[str, Any] = {"cancel_scope": "job"} if is_scoped else {}
+        definition = raftstate.job(name=name, retries=0, strict=name.startswith("strict"), **scope)(run)
         await store.work(definition, until_empty=True)
     return seen
 
