@@ -13,6 +13,7 @@ from raftstate.models.queue import inbox
 from raftstate.models.queue.run.race import Race
 from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import HELD, WaitRecord
+from raftstate.models.queue.typed import set_aside
 from tests.models.queue.queues import clock  # noqa: F401
 from tests.models.queue.typed.running import DAY, A, B, run
 
@@ -270,6 +271,31 @@ async def test_a_message_of_the_wrong_type_is_set_aside_in_the_last_try(store, c
         *[("a (set aside)", "unread", each) for each in ("five", "six")],
     ]
     assert caplog.text.count("has set a message aside") == 2
+
+
+@pytest.mark.parametrize("retries", [0, 2])
+async def test_a_sibling_s_steps_do_not_keep_a_message_from_being_set_aside(store, monkeypatch, retries):
+    is_last_try, is_refused, has_stepped = set_aside._is_last_try, asyncio.Event(), asyncio.Event()
+
+    async def after_a_step(claim):  # as on a slow store
+        is_refused.set()
+        await has_stepped.wait()
+        return await is_last_try(claim)
+
+    @raftstate.job(retries=retries)
+    async def order(job: AsyncJobContext) -> None:
+        async def sibling() -> None:
+            await is_refused.wait()
+            await job.step("beside", int)
+            has_stepped.set()
+
+        await asyncio.gather(job.receive(A), sibling())
+
+    monkeypatch.setattr(set_aside, "_is_last_try", after_a_step)
+    await store.queue("order").send_or_add("o", "a", "five")
+    await run(store, order)
+    job = await store.queue(order).job("o")
+    assert (job.status, await messages_in(job)) == ("waiting", [("a", "failed", None)])
 
 
 async def test_a_message_that_the_job_has_used_is_not_set_aside(store):

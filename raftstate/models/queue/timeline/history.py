@@ -14,6 +14,7 @@ import math
 import re
 from bisect import bisect_right
 from collections import defaultdict
+from collections.abc import Container
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import NamedTuple, cast
@@ -163,6 +164,10 @@ class History:
             found.append(outer)
             call = outer
         return found
+
+    def runs_of(self, tokens: Container[Element]) -> set[tuple[float, int]]:
+        """Return the `Moment.run` of the runs whose claims had these tokens."""
+        return {run for run, written in self._runs.items() if unpack(written[0].key)[-2] in tokens}
 
     def began_after(self, call: Call, moment: Moment) -> bool:
         """Return whether a call began after a moment. A call that was under way then doesn't count, even if a

@@ -9,7 +9,8 @@ from __future__ import annotations
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.records import now_ms
-from raftstate.models.base.scan import has_keys
+from raftstate.models.base.scan import has_keys, scan
+from raftstate.models.base.tuples import unpack
 from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.queue import inbox
 from raftstate.models.queue.run.claim import JobClaim
@@ -26,11 +27,10 @@ async def set_aside_if_fatal(run: JobRun, name: str, failure: Failure) -> None:
     """Set the message of a wait aside, and suspend the function. Return if this try is to fail instead."""
     claim = run.claim
     with run.calling():
-        if (
-            await has_keys(claim.rows.store, *below(claim.keys.next_data()))
-            and await _is_last_try(claim)
-            and not await _has_gone_past(claim, name)
-        ):
+        if not await has_keys(claim.rows.store, *below(claim.keys.next_data())):
+            return
+        await claim.write(Put(claim.keys.named(StepRow.REFUSED, name, claim.token), b""))
+        if await _is_last_try(claim) and not await _has_gone_past(claim, name):
             await run.require_function()
             await _set_aside(claim, name, failure)
             run.suspend(Requeued((name,)))
@@ -44,12 +44,19 @@ async def _is_last_try(claim: JobClaim) -> bool:
 
 
 async def _has_gone_past(claim: JobClaim, name: str) -> bool:
-    """Return whether a call began after a wait. Then other code may have used its message."""
+    """Return whether a call began after a wait. Then other code may have used its message.
+
+    Runs that have refused the message don't count. Their later calls are those of other tasks.
+    """
     history = await History.read(claim.rows, claim.record, 0, None)
     if (wait := history.get(name)) is None:
         return True
     end = history.end_of(wait)
-    return any(history.began_after(call, end) for call in history.calls.values())
+    refusals = scan(claim.rows.store, *below(claim.keys.named(StepRow.REFUSED, name)), keys_only=True)
+    refusing = history.runs_of({unpack(row.key)[-1] async for row in refusals})
+    # A step that ends during the read seems to have a run of its own, so this run is known by revisions.
+    earlier = (call for call in history.calls.values() if call.began.run[0] < claim.token)
+    return any(history.began_after(call, end) and call.began.run not in refusing for call in earlier)
 
 
 async def _set_aside(claim: JobClaim, name: str, failure: Failure) -> None:
