@@ -109,7 +109,7 @@ async def _until_handlers_end(run: JobRun) -> None:
     # A function that has returned has seen the errors so far, as with `gather(return_exceptions=True)`.
     failed = set(filter(handlers.failure_of, handlers.tasks)) if run.error is None else set()
     with tasks.calling(is_in_step=True), tasks.idle():
-        while run.may_go_on and any(map(handlers.is_undoing, handlers.tasks - {run.task})):  # noqa: ASYNC110
+        while run.may_go_on and any(handlers.undoing(handlers.tasks - {run.task})):  # noqa: ASYNC110
             await asyncio.sleep(LINGER_S / 2)  # sooner than an ordinary wait would park the job
     for task in handlers.tasks.intersection(handlers.told) - failed:
         error = handlers.failure_of(task)

@@ -56,6 +56,8 @@ class JobTasks:
         self._siblings: set[Task] = set()
         """The tasks that were there when another one failed."""
         self.last_active_s = 0.0
+        self.last_call_s = 0.0
+        """When the last named call ended. Unlike `last_active_s`, a log line doesn't move this."""
 
     def current(self) -> Task | None:
         """Return the current task, if a coroutine function has started it."""

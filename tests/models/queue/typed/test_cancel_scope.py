@@ -1,14 +1,16 @@
 """With `cancel_scope="job"`, a tidy cancel lands at one point. `tests/system/ledger` has more."""
 
 import asyncio
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
 
 import pytest
 
 import raftstate
 from raftstate import AsyncJobContext, JobCancelled
 from raftstate.models.queue.run import slow_steps
-from raftstate.models.queue.run.cancel import landing
+from raftstate.models.queue.run.cancel import handlers, landing
+from raftstate.models.queue.timeline.history import History
 from tests.models.queue.typed.running import A, B
 from tests.models.queue.typed.test_calls import Flaky
 from tests.support.waiting import until_async
@@ -248,3 +250,208 @@ async def test_a_step_that_has_outlasted_the_grace_of_its_worker_finishes_first(
     await added.cancel(tidy=True)
     job, _ = await ended(store, added, order)
     assert (job.status, flaky.calls) == ("cancelled", {"charge": 2, "refund": 1})
+
+
+# ---- beside tasks that make no calls
+
+
+async def booking(job, flaky, part, undoing=None, seconds=0):
+    await job.step(f"charge {part}", flaky, "charge")
+    try:
+        await job.receive(A, name=f"wait {part}")
+    except JobCancelled:
+        async with undoing or nullcontext():
+            await job.step(f"release {part}", asyncio.sleep, seconds)
+            await job.step(f"refund {part}", flaky, "refund")
+        raise
+
+
+@pytest.fixture
+def short_grace(monkeypatch):
+    monkeypatch.setattr(handlers, "LOCK_S", 0.2)
+
+
+async def report(job):
+    while True:
+        await job.log("alive")
+        await asyncio.sleep(0.05)
+
+
+async def poll(job):
+    await job.log("polling")
+    while True:
+        await asyncio.gather(asyncio.sleep(0.05))
+
+
+async def consume(job):
+    await job.log("consuming")
+    await asyncio.gather(asyncio.sleep(0), asyncio.Queue().get())
+
+
+@pytest.mark.usefixtures("short_grace")
+@pytest.mark.parametrize("helper", [report, poll, consume])
+@pytest.mark.parametrize("in_group", [True, False])
+async def test_a_task_that_never_comes_to_a_call_does_not_keep_the_job(store, helper, in_group):
+    flaky = Flaky()
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        async with asyncio.TaskGroup() if in_group else nullcontext(asyncio) as group:
+            helping = group.create_task(helper(job))
+            await booking(job, flaky, "a")
+            helping.cancel()
+
+    job, warnings = await asyncio.wait_for(cancelled(store, order), 20)
+    assert (job.status, flaky.calls, warnings) == ("cancelled", {"charge": 1, "refund": 1}, [])
+
+
+@pytest.mark.usefixtures("short_grace")
+async def test_a_group_ends_a_body_that_waits_for_its_tasks(store):
+    flaky = Flaky()
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        is_booked = asyncio.Event()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(booking(job, flaky, "a"))
+            await is_booked.wait()
+
+    job, warnings = await asyncio.wait_for(cancelled(store, order), 20)
+    assert (job.status, flaky.calls, warnings) == ("cancelled", {"charge": 1, "refund": 1}, [])
+
+
+@pytest.mark.usefixtures("short_grace")
+async def test_a_slow_body_of_a_group_gets_the_cancel_in_its_next_call(store):
+    flaky = Flaky()
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        await job.step("charge", flaky, "charge")
+        await job.step("cancel", added.cancel, tidy=True)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(job.receive(A))
+            try:
+                await asyncio.sleep(0.6)
+                await job.step("ship", flaky, "ship")
+            except JobCancelled:
+                await job.step("refund", flaky, "refund")
+
+    added = await store.queue(order).add()
+    job, warnings = await ended(store, added, order)
+    assert (job.status, flaky.calls, warnings) == ("cancelled", {"charge": 1, "refund": 1}, [])
+
+
+@pytest.mark.usefixtures("short_grace")
+async def test_a_handler_may_wait_for_a_lock_that_a_slow_refund_holds(store):
+    flaky = Flaky()
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        lock = asyncio.Lock()
+        async with asyncio.TaskGroup() as group:
+            for part in "abc":
+                group.create_task(booking(job, flaky, part, lock, 0.4))
+
+    job, warnings = await cancelled(store, order)
+    assert (job.status, flaky.calls, warnings) == ("cancelled", {"charge": 3, "refund": 3}, [])
+
+
+async def test_a_body_that_goes_on_to_start_a_task_gets_the_cancel_there(store):
+    flaky = Flaky()
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        places = asyncio.Semaphore(2)
+        try:
+            async with asyncio.TaskGroup() as group:
+                for part in "abcde":
+                    await places.acquire()
+                    task = group.create_task(booking(job, flaky, part))
+                    task.add_done_callback(lambda _: places.release())
+        except* JobCancelled:
+            await job.step("mail", flaky, "mail")
+
+    job, warnings = await cancelled(store, order)
+    assert (job.status, flaky.calls, warnings) == ("cancelled", {"charge": 2, "refund": 2, "mail": 1}, [])
+
+
+# ---- wide jobs, and threads
+
+
+async def test_the_tasks_of_a_wide_job_share_one_reading_of_its_history(store, monkeypatch):
+    readings, read = [], History.read
+    monkeypatch.setattr(History, "read", lambda *given: readings.append(1) or read(*given))
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        await job.step("cancel", added.cancel, tidy=True)
+        await asyncio.gather(*(job.step(f"ship {number}", int) for number in range(30)))
+
+    added = await store.queue(order).add()
+    await store.work(order, until_empty=True)
+    assert len(readings) < 5
+
+
+@pytest.mark.parametrize("scope", ["job", "call"])
+@pytest.mark.parametrize("form", ["steps within a step", "refunds", "a timeout"])
+def test_other_threads_cause_no_hold_and_no_warning(url, scope, form):
+    flaky = Flaky()
+
+    @raftstate.job(cancel_scope=scope)
+    def order(job: raftstate.JobContext) -> None:
+        def both(verb: str) -> None:
+            with ThreadPoolExecutor(2) as pool:
+                run_all = pool.map if (verb == "charge") == (form == "steps within a step") else map
+                list(run_all(lambda part: job.step(f"{verb} {part}", flaky, verb), "ab"))
+
+        job.step("pay", both, "charge")
+        try:
+            job.receive(A)
+        except JobCancelled:
+            if form == "a timeout":
+                job.with_options(timeout=60).step("undo", lambda: job.step("all", flaky, "refund"))
+            else:
+                both("refund")
+            raise
+
+    with raftstate.connect(url, timeout=60) as store:
+        job = store.queue(order).add()
+        store.work(order, until_empty=True)
+        job.cancel(tidy=True)
+        store.work(order, until_empty=True)
+        job.refresh()
+        warnings = [event.error for event in job.timeline() if event.kind == "warning"]
+    assert (job.status, flaky.calls["refund"], warnings) == ("cancelled", 1 if form == "a timeout" else 2, [])
+
+
+async def test_a_worker_that_stops_gives_back_a_job_whose_cancel_waits_for_a_refused_refund(store):
+    flaky, is_undoing, may_refund = Flaky("ship"), asyncio.Event(), asyncio.Event()
+
+    async def release() -> None:
+        await added.cancel(tidy=True)
+        is_undoing.set()
+        await may_refund.wait()
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        async def ship() -> None:
+            try:
+                await job.step("ship", flaky, "ship")
+            except ConnectionError:
+                await job.step("release", release)
+                await job.step("refund", flaky, "refund")
+
+        async def mail() -> None:
+            await job.step("look", is_undoing.wait)
+            asyncio.get_running_loop().call_later(0.5, may_refund.set)
+            has_looked.set()
+            await job.step("mail", flaky, "mail")
+
+        await asyncio.gather(ship(), mail())
+
+    added, has_looked = await store.queue(order).add(), asyncio.Event()
+    async with asyncio.timeout(20), store.worker(order, grace=50) as worker:
+        await has_looked.wait()
+        worker.stop()
+    job, warnings = await ended(store, added, order)
+    assert (job.status, flaky.calls, warnings) == ("cancelled", {"ship": 1, "refund": 1}, [])

@@ -12,14 +12,15 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from types import FrameType
-from typing import Any, Literal
+from typing import Any, NoReturn
 
+from raftstate.errors import JobCancelledError
 from raftstate.models.queue.run.cancel.handlers import Handlers
-from raftstate.models.queue.run.escaping import is_cancel
+from raftstate.models.queue.run.escaping import JobCancelled, is_cancel
 from raftstate.models.queue.run.raised import Task
 from raftstate.models.queue.run.tasks import LINGER_S
 
@@ -31,7 +32,8 @@ class GroupShield:
         self._handlers = handlers
         self._may_go_on = may_go_on
         self._shielded: set[Task] = set()
-        self._put_off: set[Task] = set()
+        self._put_off: set[tuple[Task, asyncio.TaskGroup | None]] = set()
+        """The tasks to cancel, each with its own group if that has asked for it."""
 
     def shield_tasks(self) -> None:
         """Shield the tasks that the handlers know by now."""
@@ -46,37 +48,53 @@ class GroupShield:
             del self._shielded.pop().cancel
 
     def _cancel(self, task: Task, msg: Any = None) -> bool:
-        role = _role_in_group(sys._getframe(1))
-        if role is None or not (self._may_go_on() and self._handlers.is_undoing(task)):
+        group, is_owner = _cancelling_group(sys._getframe(1))
+        if group is None or not self._may_go_on():
             return type(task).cancel(task, msg)
-        # The task that has the group ends its block by itself. A later cancel would hit what comes after it.
-        if role == "member":
-            if not self._put_off:
-                asyncio.get_running_loop().call_soon(self._cancel_those_at_rest)
-            self._put_off.add(task)
+        if not self._put_off:
+            asyncio.get_running_loop().call_soon(self._cancel_those_at_rest)
+        self._put_off.add((task, group if is_owner else None))
+        vars(group)["create_task"] = _refuse_task
         return False
 
     def _cancel_those_at_rest(self) -> None:
-        for task in list(self._put_off):
-            if not (self._may_go_on() and self._handlers.is_undoing(task)):
-                self._put_off.remove(task)
-                type(task).cancel(task)
+        # Once a group's body has ended, a cancel of its owner could hit what comes after the group.
+        self._put_off = {(task, own) for task, own in self._put_off if not _has_body_ended(own)}
+        tasks, owners = {task for task, _ in self._put_off}, {task for task, own in self._put_off if own}
+        undoing = set(self._handlers.undoing(tasks, owners) if self._may_go_on() else ())
+        for task, own in [each for each in self._put_off if each[0] not in undoing]:
+            self._put_off.remove((task, own))
+            type(task).cancel(task)
         if self._put_off:  # sooner than an ordinary wait would park the job
             asyncio.get_running_loop().call_later(LINGER_S / 2, self._cancel_those_at_rest)
 
 
-def _role_in_group(frame: FrameType | None) -> Literal["member", "owner"] | None:
-    """Return as what a task group cancels a task; None: no group does, or not because of the tidy cancel.
+def _has_body_ended(group: asyncio.TaskGroup | None) -> bool:
+    return group is not None and getattr(group, "_exiting", True)
 
-    A group within a step may cancel its owner, too. But the shielded tasks are members of no such group.
+
+def _refuse_task(coro: Coroutine[Any, Any, Any], **_options: Any) -> NoReturn:
+    """Stand in for `create_task` of a group that is ending. Its caller has only come so far by the shield."""
+    coro.close()
+    if sys.exception() is not None:  # it may be a refund, which must not be lost in silence
+        raise RuntimeError("the TaskGroup is shutting down")
+    raise JobCancelled(JobCancelledError("the job was cancelled, so its TaskGroup starts no more tasks"))
+
+
+def _cancelling_group(frame: FrameType | None) -> tuple[asyncio.TaskGroup | None, bool]:
+    """Return the group that cancels a task, and whether the task owns it.
+
+    None: no group does, or not because of the tidy cancel. A group within a step may cancel its owner, too.
+    But the shielded tasks are members of no such group.
     """
     while frame is not None and (module := frame.f_globals.get("__name__", "")).startswith(
         ("asyncio.", __name__)
     ):
         if module == "asyncio.taskgroups":
-            if frame.f_code.co_name == "_abort":
-                return "member"
+            is_owner = frame.f_code.co_name != "_abort"
             errors = (each for each in frame.f_locals.values() if isinstance(each, BaseException))
-            return "owner" if any(map(is_cancel, errors)) else None
+            return frame.f_locals.get("self") if not is_owner or any(
+                map(is_cancel, errors)
+            ) else None, is_owner
         frame = frame.f_back
-    return None
+    return None, False

@@ -3,37 +3,45 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Iterator
 from weakref import WeakSet
 
 from raftstate.models.queue.run.escaping import is_cancel
 from raftstate.models.queue.run.journal.delivery import Journal
-from raftstate.models.queue.run.raised import Caller, Made, Task
+from raftstate.models.queue.run.raised import WORK, Caller, Made, Task
 from raftstate.models.queue.run.tasks import HANDLER_S, LOCK_S, JobTasks, awaited_tasks
 
 
 class Handlers:
-    """The tasks of one run, from the moment at which its cancel lands. `journal`: that of its function."""
+    """The tasks of one run, from the moment at which its cancel lands.
+
+    `journal`: that of its function. `thread`: the function's thread, if it is no coroutine.
+    """
 
     has_landed = False
     """Whether a call of this run has raised the cancel."""
 
-    def __init__(self, journal: Journal, tasks: JobTasks) -> None:
+    def __init__(self, journal: Journal, tasks: JobTasks, thread: threading.Thread | None) -> None:
         self._journal = journal
         self._tasks = tasks
+        self._thread = thread
         self.told: set[Caller] = set()
         """The tasks and threads that have got the cancel."""
         self.tasks: set[Task] = set()
         """The job's tasks that were there when it landed, or have got it since."""
-        self._present: WeakSet[Task] = WeakSet()
-        """All tasks of the event loop at that moment. A younger task acts for the one that has started it."""
+        self._present: WeakSet[Caller] = WeakSet()
+        """All tasks and threads at that moment. A younger one acts for the one that has started it."""
         self._sources: dict[Task, set[Task]] = defaultdict(set)
         """For each task, those that it was awaiting when the cancel reached one below it."""
+        self._seen_done_s: dict[Task, float] = {}
 
     def note_cancel(self, call: Made) -> None:
         """Take note that a call raises the cancel now."""
+        if not self.has_landed:
+            self._present.update(threading.enumerate())
         if not self.has_landed and call.lineage:
             self._present.update(asyncio.all_tasks())
             self.tasks.update(self._tasks.others, *(each.lineage for each in self._journal.open_calls))
@@ -49,32 +57,50 @@ class Handlers:
         if is_cancel(call.handling):  # as from `gather`
             self.told.add(call.caller)
         if not self.has_landed or not call.lineage:
-            return call.caller not in self.told
+            is_for_handler = self._thread in self.told and call.caller not in self._present
+            return call.caller not in self.told and not is_for_handler
         for task in reversed(call.lineage):
-            if task in self.told or any(map(_has_ended_with_cancel, self._sources.get(task, ()))):
+            if self._has_got_it(task):
                 return False
             if task in self._present:
                 break
         return True
 
-    def is_undoing(self, task: Task) -> bool:
-        """Return whether a task may still undo work. One that has gone on to an ordinary wait does not."""
-        if task.done():
-            return False
-        if calls := [each for each in self._journal.open_calls if each.caller is task]:
-            is_ordinary = calls[0].kind in ("sleep", "message") and not self._journal.errors.is_in_handler(
-                calls[0]
-            )
-            return self.is_owed(calls[0]) or not is_ordinary
-        if awaited := awaited_tasks(task):
-            return any(self._is_at_work(each) for each in awaited)
-        # It awaits something outside the job's calls, as a cleanup without a step does.
-        grace_s = HANDLER_S if task in self.told and awaited is not None else LOCK_S
-        return time.monotonic() < self._tasks.last_active_s + grace_s
+    def _has_got_it(self, task: Task) -> bool:
+        return task in self.told or any(map(_has_ended_with_cancel, self._sources.get(task, ())))
 
-    def _is_at_work(self, task: Task) -> bool:
-        # A task that a handler has started may well be in an ordinary wait, as in a race with a deadline.
-        return task.done() or task not in self._present or self.is_undoing(task)
+    def undoing(self, tasks: Iterable[Task], owners: Container[Task] = ()) -> Iterator[Task]:
+        """Yield the tasks that may still undo work. One that has gone on to an ordinary wait does not.
+
+        `owners`: tasks in the body of a group. They get more time for their next call.
+        """
+        calls = {each.caller: each for each in self._journal.open_calls}
+        is_working, now_s = any(each.kind in WORK for each in calls.values()), time.monotonic()
+
+        def is_undoing(task: Task) -> bool:
+            if task.done():
+                return False
+            if (call := calls.get(task)) is not None:
+                is_wait = call.kind in ("sleep", "message")
+                return not is_wait or self.is_owed(call) or self._journal.errors.is_in_handler(call)
+            awaited = awaited_tasks(task)
+            if any(map(is_at_work, awaited or ())):
+                return True
+            if awaited and all(each in self._present for each in awaited):
+                return False
+            # It awaits something outside the job's calls, as a cleanup without a step does, or a lock that
+            # a step's task holds.
+            is_slow = awaited is not None and (task in owners or self._has_got_it(task))
+            return is_working or now_s < self._tasks.last_call_s + (HANDLER_S if is_slow else LOCK_S)
+
+        def is_at_work(task: Task) -> bool:
+            if task not in self._present:  # a handler may have started it, as in a race with a deadline
+                return task in calls or is_undoing(task)
+            if task.done():  # the task that awaits it may be about to go on
+                return now_s < self._seen_done_s.setdefault(task, now_s) + LOCK_S
+            return is_undoing(task)
+
+        return filter(is_undoing, tasks)
 
     def unfinished(self, among: Iterable[Caller]) -> list[Task]:
         """Return the tasks that still run, were cut short, or have failed while they handled the cancel."""

@@ -18,7 +18,7 @@ from raftstate.models.queue.run.journal.open_call import Call
 from raftstate.models.queue.run.raised import WORK, Raised
 from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.run.tasks import LINGER_S
-from raftstate.models.queue.stored.wait_record import merge_waits
+from raftstate.models.queue.stored.wait_record import Requeued, merge_waits
 from raftstate.models.queue.timeline.events import TimelineRow, running_steps
 from raftstate.protocol.operations import Put
 
@@ -144,6 +144,8 @@ async def _until_all_tasks_stop(run: JobRun, call: Call) -> None:
             parked = {it.parked.waits[0].name: it.parked for it in going if it.parked and it.knows_of_cancel}
             if not going:
                 break
+            if calls.refused and all(each.name in calls.refused or each.parked for each in going):
+                run.suspend(Requeued())  # the worker is stopping, and these steps wait until all is quiet
             if len(parked) == len(going):
                 run.suspend(merge_waits(parked, calls.pauses))
         seen = calls.tasks.changes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterator
 from itertools import groupby
 
 from raftstate.models.queue.run.journal.order import name_in, short_name
@@ -12,8 +13,9 @@ from raftstate.models.queue.timeline.history import Call, History
 async def read_history(run: JobRun) -> History:
     """Return the job's calls as they were when this run first asked."""
     calls, claim = run.calls, run.claim
-    if calls.history is None:
-        calls.history = await History.read(claim.rows, claim.record, 0, None)
+    async with calls.loading:  # each task of a wide job asks at once
+        if calls.history is None:
+            calls.history = await History.read(claim.rows, claim.record, 0, None)
     return calls.history
 
 
@@ -29,10 +31,25 @@ async def unreplayed_calls(run: JobRun) -> list[str]:
     names = [name_in(key) for key in record.unreplayed()]
     if not calls.tasks.is_shared:  # steps that follow each other store no order until the first wait
         listed = {name_in(key) for key in record.listed}
-        steps = [each for each in finished_calls(await read_history(run)) if each.outer is None]
+        steps = _outside_replayed_steps(await read_history(run), asked)
         for _, of_run in groupby(steps, lambda each: each.began.run):
             left: list[str] = []
             for name in (short_name(each.map_name or each.name) for each in of_run):
                 left = [] if name in asked else [*left, name]  # a step before a replayed one was removed
             names += (name for name in left if name not in listed)
     return [name for name in dict.fromkeys(names) if name not in asked]
+
+
+def _outside_replayed_steps(history: History, asked: Container[str]) -> Iterator[Call]:
+    """Yield the finished calls of the function itself.
+
+    A call that began during a step may be within it, although it has no `outer`, as from a pool of threads.
+    """
+    finished, until = {each.name for each in finished_calls(history)}, None
+    for call in history.in_order():
+        is_asked = short_name(call.name) in asked
+        is_within = call.outer is not None or (not is_asked and until is not None and call.began < until)
+        if call.name in finished and not is_within:
+            yield call
+        if is_asked and (end := call.last("step") or call.last("attempt")) is not None:
+            until = end.moment if until is None else max(until, end.moment)
