@@ -59,7 +59,7 @@ async def finish(run: JobRun) -> None:
         return
     calls, known = run.calls, len(run.calls.tasks.errors)
     with suppress(ConflictError, Suspended):  # the job was taken, so this try does not count
-        if run.ending is None and calls.journal.is_loaded:
+        if run.ending is None and calls.journal.is_loaded and not _has_unrelated_error(run):
             await check_lost_class(run, calls.journal, END)
     if _waits_for_handlers(run) and _is_tidy(run.error):
         await _until_handlers_end(run)
@@ -78,6 +78,12 @@ async def finish(run: JobRun) -> None:
                 is_last = isinstance(run.ending, Tidied) or (run.ending is None and _is_tidy(run.error))
                 calls.cancels.warning = await warn_of_doubts(run, is_last)
             await _write_pending_reports(run)
+
+
+def _has_unrelated_error(run: JobRun) -> bool:
+    """Return whether the function has failed, but not of an error of its calls. A retry may then succeed."""
+    linked = linked_errors(run.error)
+    return bool(linked) and not any(id(each.error) in linked for _, each in run.calls.errors.raised)
 
 
 async def _write_pending_reports(run: JobRun) -> None:

@@ -25,6 +25,8 @@ _PLAIN_OPTIONS = frozenset({"name", "timeout", "default"})
 def _step(steps: JobSteps, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     if len(args) < 2 or type(name := args[0]) is not str or type(args[1]) is not FunctionType:
         return NOT_REPLAYED
+    if steps.run.calls.tasks.is_shared:  # the step needs its fingerprint
+        return NOT_REPLAYED
     try:
         if (encoded := steps.cached_result(name)) is None:
             return NOT_REPLAYED

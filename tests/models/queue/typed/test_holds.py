@@ -8,6 +8,7 @@ import pytest
 import raftstate
 from raftstate import AsyncJobContext
 from raftstate.models.queue.run import journal
+from raftstate.models.queue.run.changes import fingerprints
 from raftstate.models.queue.stored.wait_record import HELD
 from tests.models.queue.concerns import add_cancelled, add_held, invoice, new_invoice
 from tests.models.queue.typed.running import A, B, kinds_of
@@ -30,11 +31,16 @@ def pay_run(paid, invoices, form="step", is_concurrent=True):
     async def payment(job: AsyncJobContext, invoice: str) -> None:
         paid.append(invoice)
 
+    def pay(invoice: str) -> None:  # a replay has a quick path for plain functions
+        paid.append(invoice)
+
     @raftstate.job(name="pay_run")
     async def function(job: AsyncJobContext) -> None:
         await (asyncio.gather(job.step("load", int)) if is_concurrent else job.step("load", int))
+        for name in ("check", "approve"):  # from here on, the replay is straight
+            await job.step(name, int)
         for number, each in enumerate(invoices):
-            await getattr(job, form)(f"pay {number}", paid.append if form == "step" else payment, each)
+            await getattr(job, form)(f"pay {number}", pay if form == "step" else payment, each)
             await job.receive(A, name=f"pause {number}")
 
     return function, payment
@@ -69,6 +75,87 @@ async def test_changed_or_equal_arguments_are_no_reason(store, invoices, is_conc
     await job.send(A, 1), await job.send(A, 2)
     await store.work(*new, until_empty=True)
     assert await job.result(0) is None
+
+
+async def deployed(store, release):
+    """Run a job until it waits for A. Then send that, and let the next release go on."""
+    job = await store.queue(release(False)).add()
+    await store.work(release(False), until_empty=True)
+    await job.send(A, 1)
+    await store.work(release(True), until_empty=True)
+    return job
+
+
+async def test_the_first_call_of_a_gather_is_not_repeated_either(store):
+    paid = []
+
+    def release(is_new):
+        @raftstate.job(name="pay_run")
+        async def function(job: AsyncJobContext) -> None:
+            invoices = enumerate("zyx" if is_new else "xy")
+            await asyncio.gather(*(job.step(f"pay {at}", paid.append, each) for at, each in invoices))
+            await job.receive(A)
+
+        return function
+
+    assert (await topics_of(await deployed(store, release)), paid) == ([HELD], ["x", "y"])
+
+
+async def test_another_lambda_is_another_function(store):
+    done = []
+
+    def release(is_new):
+        @raftstate.job(name="order")
+        async def order(job: AsyncJobContext) -> None:
+            await asyncio.gather(job.step("load", int))
+            await job.step(
+                "charge", *((done.append, "charge") if is_new else (lambda: done.append("charge"),))
+            )
+            await job.receive(A)
+            await job.step("ship", lambda: done.append("ship"))
+
+        return order
+
+    assert (await topics_of(await deployed(store, release)), done) == ([], ["charge", "ship"])
+
+
+async def test_a_list_that_grows_is_not_encoded_whole_for_each_step(store, monkeypatch):
+    lengths, encoded = [0], fingerprints._encoded
+    monkeypatch.setattr(fingerprints, "_encoded", lambda it: lengths.append(len(encoded(it))) or encoded(it))
+
+    @raftstate.job
+    async def chat(job: AsyncJobContext) -> None:
+        for turn in range(50):
+            await asyncio.gather(job.step(f"turn {turn}", len, ["x" * 100] * turn))
+
+    await store.queue(chat).add()
+    await store.work(chat, until_empty=True)
+    assert 0 < max(lengths) < 1_000
+
+
+@pytest.mark.parametrize("is_caught", [True, False])
+async def test_an_unknown_class_holds_no_job_that_fails_for_another_reason(store, is_caught):
+    gone, runs = type("NoSuchKeyError", (KeyError,), {"__module__": "factory"}), []
+
+    def get() -> None:
+        raise gone
+
+    def release(is_new):
+        gone.__module__ = "an ended process" if is_new else "factory"
+
+        @raftstate.job(name="order", wait=0)
+        async def order(job: AsyncJobContext) -> None:
+            runs.append(1)
+            with suppress(KeyError if is_caught else gone):
+                await job.step("get", get)
+            if len(runs) == 2:
+                raise ConnectionError("the database is restarting")
+            await job.receive(A)
+
+        return order
+
+    job = await deployed(store, release)
+    assert (await topics_of(job), job.status) == (([], "done") if is_caught else ([HELD], "waiting"))
 
 
 async def test_a_yes_that_was_sent_before_the_hold_does_not_count(store):

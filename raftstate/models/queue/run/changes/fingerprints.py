@@ -14,11 +14,15 @@ from collections import Counter
 from collections.abc import Iterator
 from functools import partial
 from hashlib import blake2b
+from types import FunctionType
 
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.claim import JobClaim
 from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.protocol.operations import Put
+
+_END_ITEMS = 3
+"""A long list counts by its length and so many items at each end. A chat passes its history to each step."""
 
 
 class Fingerprints:
@@ -66,6 +70,12 @@ def _parts_of(values: tuple[object, ...]) -> Iterator[bytes]:
             yield from _parts_of((value.func, *value.args, *value.keywords, *value.keywords.values()))
         elif callable(value):  # not the object of a method, which may change from run to run
             yield codec.encode(str(getattr(value, "__qualname__", type(value).__qualname__)))
+            if isinstance(value, FunctionType) and value.__name__ == "<lambda>":  # they all have this name
+                code = value.__code__
+                constants = [each for each in code.co_consts if isinstance(each, str | int | float)]
+                yield ascii((code.co_names, code.co_freevars, constants)).encode()
+        elif isinstance(value, list) and len(value) > 2 * _END_ITEMS:
+            yield _encoded([len(value), *value[:_END_ITEMS], *value[-_END_ITEMS:]])
         else:
             yield _encoded(value)
 
