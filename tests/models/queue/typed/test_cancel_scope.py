@@ -375,6 +375,47 @@ async def test_a_body_that_goes_on_to_start_a_task_gets_the_cancel_there(store):
     assert (job.status, flaky.calls, warnings) == ("cancelled", {"charge": 2, "refund": 2, "mail": 1}, [])
 
 
+async def test_a_function_that_waits_for_an_event_still_gets_the_cancel(store):
+    flaky = Flaky()
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        await job.step("charge", flaky, "charge")
+        await job.step("cancel", added.cancel, tidy=True)
+        watchdog, is_ready = asyncio.create_task(job.receive(B)), asyncio.Event()
+        watchdog.add_done_callback(lambda _: is_ready.set())
+        try:
+            await is_ready.wait()
+            await job.receive(A)
+        except JobCancelled:
+            await job.step("refund", flaky, "refund")
+
+    added = await store.queue(order).add()
+    job, _ = await ended(store, added, order)
+    assert (job.status, flaky.calls) == ("cancelled", {"charge": 1, "refund": 1})
+
+
+@pytest.mark.parametrize("form", ["anyio", "as_completed"])
+async def test_a_function_that_has_got_the_cancel_from_a_task_does_not_get_it_again(store, form):
+    flaky, anyio = Flaky(), pytest.importorskip("anyio")
+
+    @whole
+    async def order(job: AsyncJobContext) -> None:
+        await job.step("charge", flaky, "charge")
+        try:
+            if form == "anyio":
+                async with anyio.create_task_group() as group:
+                    group.start_soon(job.receive, A)
+            else:
+                await next(iter(asyncio.as_completed([job.receive(A)])))
+        except* JobCancelled:
+            pass
+        await job.step("refund", flaky, "refund")
+
+    job, warnings = await cancelled(store, order)
+    assert (job.status, flaky.calls, warnings) == ("cancelled", {"charge": 1, "refund": 1}, [])
+
+
 # ---- wide jobs, and threads
 
 

@@ -12,7 +12,7 @@ from weakref import WeakSet
 from raftstate.models.queue.run.escaping import is_cancel
 from raftstate.models.queue.run.journal.delivery import Journal
 from raftstate.models.queue.run.raised import WORK, Caller, Made, Task
-from raftstate.models.queue.run.tasks import HANDLER_S, LOCK_S, JobTasks, awaited_tasks
+from raftstate.models.queue.run.tasks import HANDLER_S, LOCK_S, JobTasks, awaited_tasks, hides_tasks
 
 
 class Handlers:
@@ -49,8 +49,7 @@ class Handlers:
         self.told.add(call.caller)
         self.tasks.update(call.lineage)
         for task in set(call.lineage[:-1]) - {each.caller for each in self._journal.open_calls}:
-            awaited = awaited_tasks(task)
-            self._sources[task].update(call.lineage[-1:] if awaited is None else awaited)
+            self._sources[task].update(call.lineage[-1:] if hides_tasks(task) else awaited_tasks(task) or ())
 
     def is_owed(self, call: Made) -> bool:
         """Return whether the task of a call has yet to get the cancel."""
