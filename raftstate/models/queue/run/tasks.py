@@ -56,6 +56,8 @@ class JobTasks:
         self._siblings: set[Task] = set()
         """The tasks that were there when another one failed."""
         self.last_active_s = 0.0
+        self.last_call_s = 0.0
+        """When the last named call ended. Unlike `last_active_s`, a log line doesn't move this."""
 
     def current(self) -> Task | None:
         """Return the current task, if a coroutine function has started it."""
@@ -171,6 +173,13 @@ def awaited_tasks(task: Task) -> list[Task] | None:
         else:
             pending += _parts_of(part) or ()
     return found
+
+
+def hides_tasks(task: Task) -> bool:
+    """Return whether a task awaits tasks that `awaited_tasks` can't list: in `as_completed`, or in anyio."""
+    places = [(frame.f_globals.get("__name__", ""), frame.f_code.co_name) for frame in frames_of(task)]
+    is_in_group = any(module.startswith("anyio.") and name == "__aexit__" for module, name in places)
+    return is_in_group or ("asyncio.tasks", "_wait_for_one") in places
 
 
 def awaits_race(main: object, in_calls: Container[object]) -> bool:
