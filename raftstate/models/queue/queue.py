@@ -245,6 +245,9 @@ class AsyncQueue(Generic[In, Out]):
 
         Waiting jobs come roughly in the order in which they will run, and ended ones newest first.
 
+        With an owner, a label or a wait, each page reads the records of all children and scheduled jobs that
+        fit, to sort them. That takes about a second for 5,000 of them, so read many without `after`.
+
         Each job comes once, even if its status changes meanwhile; those that are added meanwhile don't come.
         The filters apply to a job as it is when it is read. If the store compacts its history during the
         iteration, that goes on, but may miss a job whose status has changed.

@@ -44,7 +44,8 @@ def left_with(run: JobRun, error: BaseException) -> BaseException:
 
 def _warn_of_group(run: JobRun, group: Exception) -> None:
     linked, errors = linked_errors(group), run.calls.journal.errors
-    if any(id(each.error) in linked and not errors.calls_after(each) for each in errors.raised):
+    first = next((each for each in errors.raised if id(each.error) in linked), None)
+    if first is not None and not errors.calls_after(first):
         log.warning(
             "%s has undone nothing after its cancel. A TaskGroup has wrapped that, so `except` misses it;"
             " write `except*`",

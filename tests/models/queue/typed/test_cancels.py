@@ -92,6 +92,35 @@ async def test_the_worker_warns_if_a_task_group_hides_a_cancel(store, caplog, st
 
 
 @pytest.mark.gate
+async def test_a_branch_with_nothing_to_undo_is_no_reason_for_that_warning(store, caplog):
+    @raftstate.job(cancel_scope="job")
+    async def trip(job: AsyncJobContext) -> None:
+        async def book():
+            try:
+                await job.receive(A)
+            except raftstate.JobCancelled:
+                await job.step("release", is_undoing.set)
+                raise
+
+        async def listen():
+            await job.sleep("start", 0)
+            if is_cancelled:
+                await is_undoing.wait()
+                await asyncio.sleep(0)
+            await job.receive(B)
+
+        is_undoing = asyncio.Event()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(book()), group.create_task(listen())
+
+    is_cancelled = False
+    job = await finished(store, trip)
+    is_cancelled = await job.cancel(tidy=True)
+    await run(store, trip)
+    assert ((await job.timeline())[-1].status, "except*" in caplog.text) == ("cancelled", False)
+
+
+@pytest.mark.gate
 @pytest.mark.parametrize("from_step", [None, "ship"])
 async def test_the_plan_of_a_retry_warns_after_a_cancel_that_has_struck_a_step(store, from_step):
     @raftstate.job

@@ -87,14 +87,12 @@ def _cancelling_group(frame: FrameType | None) -> tuple[asyncio.TaskGroup | None
     None: no group does, or not because of the tidy cancel. A group within a step may cancel its owner, too.
     But the shielded tasks are members of no such group.
     """
-    while frame is not None and (module := frame.f_globals.get("__name__", "")).startswith(
-        ("asyncio.", __name__)
-    ):
+    while frame is not None:
+        module = frame.f_globals.get("__name__", "")
         if module == "asyncio.taskgroups":
             is_owner = frame.f_code.co_name != "_abort"
             errors = (each for each in frame.f_locals.values() if isinstance(each, BaseException))
-            return frame.f_locals.get("self") if not is_owner or any(
-                map(is_cancel, errors)
-            ) else None, is_owner
-        frame = frame.f_back
+            is_by_cancel = not is_owner or any(map(is_cancel, errors))
+            return frame.f_locals.get("self") if is_by_cancel else None, is_owner
+        frame = frame.f_back if module.startswith(("asyncio.", __name__)) else None
     return None, False

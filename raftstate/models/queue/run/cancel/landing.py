@@ -1,4 +1,14 @@
-"""Decides which calls raise a tidy cancel, and when. The package's docstring has the rules."""
+"""Decides which calls raise a tidy cancel, and when. The package's docstring has the rules.
+
+`check_cancel` takes a new call through these questions. The first answer counts.
+
+    no cancel is requested, or it has passed over this call       the call goes on
+    recorded calls are still to come, with the scope "job"        the job is held; see `_meet_deploy`
+    its task has got the cancel; with "call", any task has        the call goes on, unless it is an older wait
+    it is a step that an interrupted run may have begun           the call goes on
+    it is work in an error's handler or in a step, with "job"     the call goes on; see `_passes_over`
+    otherwise                                                     it raises, once all tasks have stopped
+"""
 
 from __future__ import annotations
 
@@ -30,21 +40,27 @@ async def check_cancel(run: JobRun, call: Call, wait: Row | None = None) -> None
 
 
 async def is_due(run: JobRun, call: Call, wait: Row | None = None) -> bool:
-    """Return whether a new call must raise `JobCancelledError`. `wait`: its row, if it is a stored wait."""
-    cancels = run.calls.cancels
-    call.knows_of_cancel = await cancels.look(call)
+    """Return whether a new call must raise `JobCancelledError`. This may put the job on hold instead.
+
+    `wait`: its row, if it is a stored wait.
+    """
+    call.knows_of_cancel = await run.calls.cancels.look(call)
     if not call.knows_of_cancel or call.is_spared:
         return False
     await _meet_deploy(run, call)
-    is_whole = run.claim.rules.cancel_scope == "job"
-    if is_whole and call.is_ordered and (call.lineage or not run.calls.handlers.has_landed):
-        is_owed = run.calls.handlers.is_owed(call)
-    else:
-        is_owed = await cancels.is_first_or_was_open(call, wait)
-    if not is_owed or call.is_spared or await _may_have_begun(run, call, wait):
+    if call.is_spared or not await _is_owed(run, call, wait) or await _may_have_begun(run, call, wait):
         return False
-    call.is_spared = is_whole and await _passes_over(run, call)
+    call.is_spared = run.claim.rules.cancel_scope == "job" and await _passes_over(run, call)
     return not call.is_spared
+
+
+async def _is_owed(run: JobRun, call: Call, wait: Row | None) -> bool:
+    """Return whether the cancel has yet to reach a call. Threads get it as with the scope "call"."""
+    handlers = run.calls.handlers
+    is_first_or_in_task = bool(call.lineage) or not handlers.has_landed
+    if run.claim.rules.cancel_scope == "job" and call.is_ordered and is_first_or_in_task:
+        return handlers.is_owed(call)
+    return await run.calls.cancels.is_first_or_was_open(call, wait)
 
 
 async def _meet_deploy(run: JobRun, call: Call) -> None:
@@ -52,7 +68,8 @@ async def _meet_deploy(run: JobRun, call: Call) -> None:
     calls = run.calls
     if calls.handlers.has_landed or not call.is_ordered:
         return
-    is_whole, is_known = run.claim.rules.cancel_scope == "job", call.journal.record.former.place_of(call.key)
+    is_whole = run.claim.rules.cancel_scope == "job"
+    is_known = call.journal.record.former.place_of(call.key) > 0
     if not is_whole:
         await calls.journal.let_record_go_first(call)
     if is_known or (is_whole and _runs_in_spared_step(run, call)):

@@ -39,7 +39,7 @@ async def warn_of_doubts(run: JobRun, is_last_run: bool) -> str:
     advice = "" if claim.rules.cancel_scope == "job" else '. Define the job with cancel_scope="job"'
     text = f"{format_names(names, _NAMES_MAX)} may not have been undone: {'; '.join(doubts)}{advice}"
     if text != old.text:
-        log.warning("%s was cancelled, and %s", claim.what, text)
+        log.warning("%s was cancelled, and %s. Check these steps, and undo them by hand", claim.what, text)
         first = next((call.name for call in history.in_order() if call.last("cancel")), "")
         entry = claim.entry(TimelineRow.of_remark("warning", first, text))
         await claim.write(Put(key, codec.encode_row(CancelWarning(doubts, text))), entry)

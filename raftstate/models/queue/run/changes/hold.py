@@ -20,10 +20,11 @@ from raftstate.models.base.scan import scan
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.journal.delivery import Journal
 from raftstate.models.queue.run.journal.open_call import Call
+from raftstate.models.queue.run.replay import END
 from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_keys import StepRow, below
-from raftstate.models.queue.stored.wait_record import HELD, Parked, WaitRecord
+from raftstate.models.queue.stored.wait_record import HELD, Parked, WaitRecord, answers_to
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.models.queue.timeline.history import format_names
 from raftstate.protocol.compare import where
@@ -56,10 +57,11 @@ async def check_lost_class(run: JobRun, journal: Journal, name: str) -> None:
     """Hold the job if it leaves its record after an error whose class is unknown. `name`: where it is."""
     lost = journal.errors.lost_class
     if lost is not None and not journal.record.is_passed:
+        other_way = "ends without the recorded calls" if name == END else f"makes the new call {name!r:.80}"
         question = (
             f"the class {lost:.200} of a stored error is unknown here, and the replay has then gone another"
             " way than the first run. Keep the old name as an alias, or import the class. If the job goes"
-            " on, it takes the other way"
+            f" on, it {other_way}"
         )
         await _ask(run, f"class {lost}", name, question)
 
@@ -71,7 +73,7 @@ async def ask_before_cancel(run: JobRun, call: Call, unreplayed: list[str]) -> b
         f" {format_names(unreplayed)}. If the call was added, answer true: it runs, and the cancel comes"
         " later. If the recorded calls were removed, answer false: the new call gets the cancel"
     )
-    answer = await _ask(run, f"cancel {call.name}", call.name, question, takes_no=True)
+    answer = await _ask(run, f"cancel {call.name}", call.name, question)
     await leave_if_held(run, call)
     return answer
 
@@ -84,8 +86,8 @@ async def leave_if_held(run: JobRun, call: Call) -> None:
         run.suspend(hold)
 
 
-async def _ask(run: JobRun, reason: str, call: str, question: str, *, takes_no: bool = False) -> bool:
-    """Return the stored answer for a reason, or put the job on hold. `takes_no`: false is an answer, too."""
+async def _ask(run: JobRun, reason: str, call: str, question: str) -> bool:
+    """Return the stored answer for a reason, or put the job on hold."""
     claim, calls = run.claim, run.calls
     name = f"held: {reason:.{_NAME_MAX}}"
     key, messages = claim.keys.named(StepRow.WAIT, name), below(claim.keys.message(HELD))
@@ -94,7 +96,7 @@ async def _ask(run: JobRun, reason: str, call: str, question: str, *, takes_no: 
             row = await claim.rows.store.get(key)
             wait = WaitRecord("message", name, now_ms(), topic=HELD, schema=_YES_OR_NO)
             wait = wait if row is None else codec.decode_row(row.value, WaitRecord, "a hold")
-            answers = {codec.encode(True), *([codec.encode(False)] if takes_no else [])}
+            answers = set(map(codec.encode, answers_to(name)))
             if wait.value in answers:
                 return wait.value == codec.encode(True)
             # Messages that were sent before this question was asked are no answers.

@@ -306,7 +306,8 @@ class Journal:
                 self._enqueue(call)
             if not is_expected:
                 self._has_changed, name = True, name_in(missing)
-                log.warning("%s has not come to its call %r, so its code has changed", self._claim.what, name)
+                message = "%s has not come to its call %r in the recorded place, so its code has changed"
+                log.warning(message, self._claim.what, name)
                 self.writer.notes.append(self._claim.entry(TimelineRow.of_change(name)))
 
         timeout_s = min(journal.GAP_TIMEOUT_S, self._timeout_s) if absence.is_expected else self._timeout_s

@@ -5,6 +5,14 @@ destroys the record, however often it fails or waits before it has passed the fo
 
 A recorded call is *early* while entries before its own still miss calls. Those may come after a new call,
 or the deploy may have removed them. The `journal` decides when to stop waiting for them.
+
+An example: the first run made "a" and "b". A deploy removes "a", and adds "x" before "b".
+
+1. The function calls "x", while the next entry lists "a". The order ends there, and both entries become the
+   former order. They don't know "x", so that runs, and gets the next entry of the order.
+2. The function calls "b". That is early, because the entry before its own misses "a".
+3. No other call is open, so "a" can't come any more. Its entry now lists it as CUT, which means removed here.
+4. "b" returns its stored result, and gets the entry after that of "x".
 """
 
 from __future__ import annotations
