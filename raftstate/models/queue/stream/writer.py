@@ -93,11 +93,8 @@ class StreamWriter:
     async def write(self, kind: str, data: bytes, step: str | None = None, *extra_puts: Put) -> None:
         """Add an event. `step`: the call that it belongs to. `extra_puts`: rows for the same commit."""
         run = self._run
-        writer = (
-            run.claim.token,
-            next(run.claim.numbers),
-            run.claim.record.started_ms,
-        )  # another store repeats the tokens
+        # Another store repeats the tokens, so the time is part of this.
+        writer = run.claim.token, next(run.claim.numbers), run.claim.record.started_ms
         while True:
             stream, end = self._stream or await self._find_stream()
             event = stream.event(kind, data, step, writer)

@@ -106,9 +106,8 @@ class TypedRun:
         value = shape.decode(raw, what)
         with suppress(InvalidArgumentError):  # the value can't be stored, so each run validates it anew
             put = Put(key, codec.encode_row((checksum, shape.encode(value, "data"))))
-            RunningSteps.in_background(
-                run.claim.write_lasting(put)
-            )  # a wait here would reorder the job's tasks
+            # A wait here would reorder the job's tasks.
+            RunningSteps.in_background(run.claim.write_lasting(put))
         return value
 
     def fail(self, error: Exception) -> Escaping:

@@ -99,23 +99,15 @@ async def test_a_branch_with_nothing_to_undo_is_no_reason_for_that_warning(store
             try:
                 await job.receive(A)
             except raftstate.JobCancelled:
-                await job.step("release", is_undoing.set)
+                await job.step("release", int)
                 raise
 
-        async def listen():
-            await job.sleep("start", 0)
-            if is_cancelled:
-                await is_undoing.wait()
-                await asyncio.sleep(0)
+        async with asyncio.TaskGroup() as group:  # the function's own task gets the cancel last
+            group.create_task(book())
             await job.receive(B)
 
-        is_undoing = asyncio.Event()
-        async with asyncio.TaskGroup() as group:
-            group.create_task(book()), group.create_task(listen())
-
-    is_cancelled = False
     job = await finished(store, trip)
-    is_cancelled = await job.cancel(tidy=True)
+    await job.cancel(tidy=True)
     await run(store, trip)
     assert ((await job.timeline())[-1].status, "except*" in caplog.text) == ("cancelled", False)
 
