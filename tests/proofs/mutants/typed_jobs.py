@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from tests.proofs.mutants.mutant import Edit, Mutant
 
-_RAISED = "raftstate/models/queue/run/raised.py"
+_RUN = "raftstate/models/queue/run"
+_RAISED = f"{_RUN}/raised.py"
 _WRITER = "raftstate/models/queue/stream/writer.py"
 
 MUTANTS = (
@@ -51,5 +52,31 @@ MUTANTS = (
             "self._line.insert(0, runner)",
         ),
         caught_by="test_queues_take_turns_on_one_thread",
+    ),
+    Mutant(
+        167,
+        "a replay that leaves its order lets recorded calls overtake a new one",
+        Edit(
+            f"{_RUN}/journal/delivery.py", "call.is_early = place > former.reached", "call.is_early = False"
+        ),
+        caught_by="test_the_winner_of_a_race_stays_the_winner_although_it_gets_a_new_wait",
+    ),
+    Mutant(
+        168,
+        "a new call may repeat a finished one",
+        Edit(f"{_RUN}/changes/fingerprints.py", "self._displaced[self._own[name]] > 0", "False"),
+        caught_by="test_a_call_that_would_repeat_another_is_held",
+    ),
+    Mutant(
+        169,
+        "a task group cuts the handlers of a tidy cancel short",
+        Edit(f"{_RUN}/outcomes.py", "run.calls.shield.shield_tasks()", "pass"),
+        caught_by="test_a_group_lets_a_slow_handler_end_but_not_a_task_that_is_stuck",
+    ),
+    Mutant(
+        170,
+        "a tidy cancel skips a step that an interrupted run had begun",
+        Edit(f"{_RUN}/cancel/landing.py", " or await _may_have_begun(run, call, wait)", ""),
+        caught_by="test_a_step_that_has_outlasted_the_grace_of_its_worker_finishes_first",
     ),
 )
