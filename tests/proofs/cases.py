@@ -167,6 +167,10 @@ TITLES: dict[int, str] = {
     128: "a job's outcome reaches its code before the next one is delivered",
     129: "an error that has escaped a function stays stored if a step has followed it on its way out",
     130: "a try that has got less far than an earlier one forgets no error",
+    167: "the winner of a race stays the winner when a deploy gives it a new call",
+    168: "a new call that would repeat a finished one holds the job",
+    169: "a task group lets the handlers of a tidy cancel end",
+    170: "a tidy cancel waits for a step that an earlier worker has begun",
     # Less work for each read and write
     131: "a follower's question confirms its read only if it and the leader are a quorum",
     132: "in a joint configuration, they must be a quorum of both halves",

@@ -38,6 +38,7 @@ def test_another_scope_is_refused():
         raftstate.job(cancel_scope="task")
 
 
+@pytest.mark.case(169)
 async def test_a_group_lets_a_slow_handler_end_but_not_a_task_that_is_stuck(store):
     flaky = Flaky()
 
@@ -224,6 +225,7 @@ async def test_a_worker_that_runs_within_an_except_block_spares_no_step(url):
 
 
 @pytest.mark.parametrize("scope", ["job", "call"])
+@pytest.mark.case(170)
 async def test_a_step_that_has_outlasted_the_grace_of_its_worker_finishes_first(store, monkeypatch, scope):
     monkeypatch.setattr(slow_steps, "SLOW_S", 0.01)
     flaky = Flaky()

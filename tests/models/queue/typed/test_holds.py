@@ -48,6 +48,7 @@ def pay_run(paid, invoices, form="step", is_concurrent=True):
 
 @pytest.mark.parametrize("form", ["step", "call", "start"])
 @pytest.mark.parametrize("freed_by", ["a rollback", "yes"])
+@pytest.mark.case(168)
 async def test_a_call_that_would_repeat_another_is_held(store, form, freed_by):
     paid = []
     old, new = pay_run(paid, "xy", form), pay_run(paid, "yx", form)
@@ -202,6 +203,7 @@ def test_a_worker_replays_a_held_job_as_soon_as_it_may_claim_it(url):
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.case(167)
 async def test_the_winner_of_a_race_stays_the_winner_although_it_gets_a_new_wait(store, is_stored):
     bought, has_bought = [], asyncio.Event()
 
