@@ -1,7 +1,7 @@
 """The end of a run, after its function has returned or raised. `worker.job_try` calls these in their order.
 
 1. `left_with` notes the function's error.
-2. `finish` lets the handlers of a tidy cancel end, and the running steps.
+2. `finish` lets the handlers of a tidy cancel end, and the running steps. See `after_interruption`, too.
 3. `close` cancels the function's other tasks, and stores the last results.
 4. `conclude` decides how the try has ended.
 """
@@ -79,6 +79,23 @@ async def finish(run: JobRun) -> None:
                 is_last = isinstance(run.ending, Tidied) or (run.ending is None and _is_tidy(run.error))
                 calls.cancels.warning = await warn_of_doubts(run, is_last)
             await _write_pending_reports(run)
+
+
+async def after_interruption(
+    run: JobRun, result: bytes | Failure | Ending
+) -> bytes | Failure | Ending | None:
+    """Return what counts of a result if the timeout or a stop has interrupted `finish`; None: nothing does.
+
+    After a tidy cancel, that may have cut another task's refund. So the job must run again, or say so.
+    """
+    if not isinstance(outcome_of(run, result), Tidied):
+        return result
+    if run.claim.is_stopped or run.claim.rules.cancel_scope == "job":
+        return None
+    if run.has_calls:
+        with suppress(ConflictError, Suspended):
+            run.calls.cancels.warning = await warn_of_doubts(run, is_last_run=True)
+    return result
 
 
 def _has_unrelated_error(run: JobRun) -> bool:

@@ -44,7 +44,7 @@ async def run_try(
     job, pool = running.job, places.pool
     run, record, rules, data = job._run, job._record, job._rules, job._data
     await pool.ready()
-    limit, outcome = asyncio.timeout(rules.timeout_s), None
+    limit, outcome, is_finished = asyncio.timeout(rules.timeout_s), None, False
 
     async def record_late(result: bytes) -> None:  # a thread can't be stopped, so it may still return
         if not limit.expired() and not run.claim.knows_of_stop and ending.outcome_of(run, result) is result:
@@ -60,11 +60,14 @@ async def run_try(
                     outcome = None  # it may have left its work half done
                 elif not limit.expired():
                     await ending.finish(run)
+                    is_finished = True
     except asyncio.CancelledError:
         if running.may_interrupt:  # `stop` has not sent this, so its worker has ended
             raise
     was_stopped, running.may_interrupt = run.claim.is_stopped, False
     outcome = run.early_outcome if outcome is None else outcome
+    if outcome is not None and not is_finished:
+        outcome = await ending.after_interruption(run, outcome)
     if outcome is None and not was_stopped:
         outcome = Failure(f"it took longer than {rules.timeout_s} s")
 

@@ -1,6 +1,7 @@
 """With `cancel_scope="job"`, a tidy cancel lands at one point. `tests/system/ledger` has more."""
 
 import asyncio
+import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 
@@ -496,3 +497,70 @@ async def test_a_worker_that_stops_gives_back_a_job_whose_cancel_waits_for_a_ref
         worker.stop()
     job, warnings = await ended(store, added, order)
     assert (job.status, flaky.calls, warnings) == ("cancelled", {"ship": 1, "refund": 1}, [])
+
+
+async def refund_in_a_sibling(job: AsyncJobContext, marker: str) -> None:
+    """The function ends with the cancel while another task refunds. The first refund hangs."""
+
+    async def refund() -> None:
+        if not os.path.exists(marker):  # noqa: ASYNC240
+            os.mkdir(marker)
+            await asyncio.Event().wait()
+
+    async def pay() -> None:
+        await job.step("charge", int)
+        try:
+            await job.receive(B)
+        except JobCancelled:
+            await job.step("refund", refund)
+            raise
+
+    async def wait() -> None:
+        try:
+            await job.receive(A)
+        except JobCancelled:
+            await job.step("look", until_async, lambda: asyncio.to_thread(os.path.exists, marker))
+            raise
+
+    await asyncio.gather(wait(), pay())
+
+
+@raftstate.job(cancel_scope="job", wait=0, timeout=3)
+async def whole_refund(job: AsyncJobContext, marker: str) -> None:
+    await refund_in_a_sibling(job, marker)
+
+
+@raftstate.job(wait=0, timeout=3)
+async def plain_refund(job: AsyncJobContext, marker: str) -> None:
+    await refund_in_a_sibling(job, marker)
+
+
+@pytest.mark.parametrize("by", ["the timeout", "a worker's end"])
+@pytest.mark.parametrize(
+    ("order", "options"),
+    [
+        (whole_refund, {}),
+        (plain_refund, {}),
+        pytest.param(whole_refund, {"processes": 1}, marks=pytest.mark.processes),
+    ],
+    ids=["job", "call", "job in a process"],
+)
+async def test_a_refund_that_is_cut_after_the_function_s_end_is_not_lost(store, tmp_path, order, options, by):
+    async def steps_of(job):
+        return [event.name for event in await job.timeline() if event.kind == "step" and not event.running]
+
+    async def has_looked():
+        return "look" in await steps_of(added)
+
+    added = await store.queue(order).add(str(tmp_path / "refund"))
+    await store.work(order, until_empty=True)
+    await added.cancel(tidy=True)
+    if by == "the timeout":
+        await store.work(order, until_empty=True, **options)
+    else:
+        async with store.worker(order, grace=0.3, **options):
+            await until_async(has_looked)
+    job, warnings = await ended(store, added, order)
+    is_refunded = "refund" in await steps_of(job)
+    assert (job.status, len(warnings)) == ("cancelled", 0 if is_refunded else 1)
+    assert is_refunded or order is plain_refund
