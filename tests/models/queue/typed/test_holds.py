@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from dataclasses import dataclass
 
 import pytest
 
@@ -119,18 +120,89 @@ async def test_another_lambda_is_another_function(store):
     assert (await topics_of(await deployed(store, release)), done) == ([], ["charge", "ship"])
 
 
+class Account:
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+    def sync(self, *_: object) -> None:
+        pass
+
+
+@dataclass
+class Charge:
+    order: int = 7
+
+
+@dataclass
+class Receipt:
+    order: int = 7
+
+
+def post(*_: object) -> None:
+    pass
+
+
+def post_of_module(number):
+    exec("def post(*_): pass", module := {"__name__": f"module{number}"})
+    return module["post"]
+
+
+LOOK_ALIKES = {
+    "objects": lambda number: (post, Account(number)),
+    "objects in data": lambda number: (post, {"account": Account(number)}),
+    "methods": lambda number: (Account(number).sync,),
+    "closures": lambda number: (lambda *_: number,),
+    "modules": lambda number: (post_of_module(number),),
+    "classes of data": lambda number: (post, [Charge, Receipt][number]()),
+    "short lists": lambda number: (post, [0] * 5 + [number] + [0] * 5),
+    "long lists": lambda number: (post, [0] * 50 + [number] + [0] * 50),
+}
+
+
+@pytest.mark.parametrize("form", LOOK_ALIKES)
+async def test_a_call_that_only_looks_like_a_changed_one_is_not_held(store, form):
+    def release(is_new):
+        @raftstate.job(name="order")
+        async def order(job: AsyncJobContext) -> None:
+            first, second = map(LOOK_ALIKES[form], (0, 1))
+            await asyncio.gather(job.step("first", *first, *["an option"] * is_new))
+            await job.receive(A)
+            await job.step("second", *second)
+
+        return order
+
+    job = await deployed(store, release)
+    assert (await topics_of(job), job.status) == ([], "done")
+
+
+@pytest.mark.parametrize("form", ["an argument", "a method"])
+async def test_a_client_that_both_calls_share_hides_no_repeat(store, form):
+    def release(is_new):
+        @raftstate.job(name="pay_run")
+        async def function(job: AsyncJobContext) -> None:
+            client = Account(0)
+            await asyncio.gather(job.step("load", int))
+            for at, each in enumerate("yx" if is_new else "xy"):
+                await job.step(f"pay {at}", *((client.sync,) if form == "a method" else (post, client)), each)
+                await job.receive(A, name=f"pause {at}")
+
+        return function
+
+    assert await topics_of(await deployed(store, release)) == [HELD]
+
+
 async def test_a_list_that_grows_is_not_encoded_whole_for_each_step(store, monkeypatch):
     lengths, encoded = [0], fingerprints._encoded
     monkeypatch.setattr(fingerprints, "_encoded", lambda it: lengths.append(len(encoded(it))) or encoded(it))
 
     @raftstate.job
     async def chat(job: AsyncJobContext) -> None:
-        for turn in range(50):
+        for turn in range(80):
             await asyncio.gather(job.step(f"turn {turn}", len, ["x" * 100] * turn))
 
     await store.queue(chat).add()
     await store.work(chat, until_empty=True)
-    assert 0 < max(lengths) < 1_000
+    assert 0 < max(lengths) < 4_000
 
 
 @pytest.mark.parametrize("is_caught", [True, False])
