@@ -9,7 +9,8 @@ from __future__ import annotations
 from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
-from raftstate.models.queue.stored.record import JobRecord
+from raftstate.models.queue.stored.limits import QueueLimits, Usage
+from raftstate.models.queue.stored.record import WHOLE_QUEUE, JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_record import HELD
 
@@ -23,29 +24,47 @@ class HeldJobs:
     def __init__(self, rows: JobRows) -> None:
         self._rows = rows
         self._listed: list[Row] = []
+        self._behind: dict[bytes, list[Row]] = {}
+        """Those that wait for a slot of their key, by its hash."""
         self._tried: set[tuple[str, int]] = set()
         """The ids of the jobs that it has replayed, each with the beginning of its hold."""
         self._offered: set[tuple[str, int]] = set()
-        """Those that it has wanted to claim, but has not, as under a limit."""
+        """Those that it has wanted to claim, but has not, as under a rate."""
 
     async def look(self, have_workers_changed: bool) -> None:
         """List the held jobs if a worker has joined or left, as in a rollback, or if one is left over."""
         if (have_workers_changed or self._offered) and self._rows.limits_revision:  # else no job has waited
             span = self._rows.span("parked on", id_component(HELD, "message", "topic"))
             self._listed = [row async for row in scan(self._rows.store, *span, keys_only=True)]
-            self._offered, self.is_busy = set(), self.is_busy or bool(self._listed)
+            self._behind, self._offered = {}, set()
+            self.is_busy = self.is_busy or bool(self._listed)
 
     async def take(self, count: int) -> list[JobRecord]:
         """Return up to so many jobs to claim. The claims of the last ones must be over."""
         found: list[JobRecord] = []
-        while self._listed and not found:
+        if self._listed or self._behind:
+            count = int(min(1 if self._rows.limits.limit_per_key else count, await self._slots(WHOLE_QUEUE)))
+        for key_hash, behind in list(self._behind.items()):
+            if count > 0 and not self._listed and await self._slots(key_hash) > 0:
+                self._listed.append(behind.pop())
+                if not behind:
+                    self._behind.pop(key_hash, None)
+        while count > 0 and self._listed and not found:
             listed = self._listed
             jobs = await self._rows.of(listed[-count:])
-            del listed[-count:]  # only now, because an outage must not lose them
             found = [job for job in jobs if job.hold is not None and _hold_of(job) not in self._tried]
+            if found and found[0].key_hash and await self._slots(found[0].key_hash) <= 0:
+                self._behind.setdefault(found[0].key_hash, []).extend(listed[-count:])
+                found = []
+            del listed[-count:]  # only now, because an outage must not lose them
         self._offered.update(map(_hold_of, found))
-        self.is_busy = bool(found)
+        self.is_busy = bool(found or self._listed or self._behind)
         return found
+
+    async def _slots(self, key_hash: bytes) -> float:
+        """Return how many slots are free. Rates don't count: other jobs would wait behind all replays."""
+        limits = QueueLimits(self._rows.limits.limit, limit_per_key=self._rows.limits.limit_per_key)
+        return (await Usage(self._rows, limits, key_hash).read()).room
 
     def note_claimed(self, job: JobRecord) -> None:
         """Take note that this worker has claimed a job."""

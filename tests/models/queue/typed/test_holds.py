@@ -273,6 +273,20 @@ def test_a_worker_replays_a_held_job_as_soon_as_it_may_claim_it(url):
         assert "refund" in [event.name for event in job.timeline()]
 
 
+@pytest.mark.parametrize("limits", [{"limit": 1}, {"limit_per_key": 1}])
+def test_a_rollback_frees_more_jobs_than_may_run_at_once(url, limits):
+    with raftstate.connect(url, timeout=60) as store:
+        queue = store.queue(invoice)
+        jobs = [queue.add(key=key) for key in "aaabb"]
+        store.work(invoice, until_empty=True)
+        for job in jobs:
+            job.cancel(tidy=True)
+        store.work(new_invoice, until_empty=True)
+        queue.set_limits(**limits)
+        store.work(invoice, until_empty=True, threads=4)
+        assert [queue.job(job.id).status for job in jobs] == ["cancelled"] * 5
+
+
 @pytest.mark.parametrize("is_stored", [False, True])
 async def test_the_winner_of_a_race_stays_the_winner_although_it_gets_a_new_wait(store, is_stored):
     bought, has_bought = [], asyncio.Event()
