@@ -40,7 +40,7 @@ MUTANTS = (
     Mutant(
         130,
         "a try forgets errors although an earlier run has got further",
-        Edit("raftstate/models/queue/run/failing.py", "[] if record.has_lagged else", "[] if False else"),
+        Edit(f"{_RUN}/journal/record.py", "any(map(self.missing, self.rest))", "False"),
         caught_by="test_a_try_that_fails_before_it_repeats_a_refund_forgets_nothing",
     ),
     Mutant(
