@@ -62,6 +62,7 @@ _TYPES: dict[Element, Any] = {
     StepRow.ORDER: list[Entry],
     StepRow.FORMER_ORDER: list[Entry],
     StepRow.FINGERPRINT: bytes,
+    StepRow.CANCEL_SCOPE: str,
     StepRow.CANCEL_WARNING: CancelWarning,
     StepRow.PAUSE: StepPause,
     StepRow.DESCENDANT: JobLink,

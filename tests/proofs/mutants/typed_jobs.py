@@ -64,7 +64,7 @@ MUTANTS = (
     Mutant(
         168,
         "a new call may repeat a finished one",
-        Edit(f"{_RUN}/changes/fingerprints.py", "self._displaced[self._own[name]] > 0", "False"),
+        Edit(f"{_RUN}/changes/fingerprints.py", "self._displaced[own] > 0", "False"),
         caught_by="test_a_call_that_would_repeat_another_is_held",
     ),
     Mutant(
@@ -76,7 +76,7 @@ MUTANTS = (
     Mutant(
         170,
         "a tidy cancel skips a step that an interrupted run had begun",
-        Edit(f"{_RUN}/cancel/landing.py", " or await _may_have_begun(run, call, wait)", ""),
+        Edit(f"{_RUN}/cancel/landing.py", "if await _may_have_begun(run, call, wait):", "if False:"),
         caught_by="test_a_step_that_has_outlasted_the_grace_of_its_worker_finishes_first",
     ),
 )

@@ -36,6 +36,24 @@ def test_a_share_of_all_cases_keeps_the_books_right() -> None:
     assert_none_is_wrong(sample(all_cases(), 11))
 
 
+@pytest.mark.gate
+@pytest.mark.sqlite
+def test_cases_that_are_right_on_a_release_are_still_right() -> None:
+    names = {
+        "race | nest note slow 2 | deploy at wait end",
+        "race in a task | un-nest note slow 2 | deploy at wait end",
+        "pay run by position | nest note slow 2 | deploy at wait 0",
+        "nested groups | kill and cancel before charge a",
+        "again beside a listener | kill and cancel before charge 0",
+        "background | add a wait before charge a | deploy at wait a | cancel at wait a",
+        "other carrier | rename the error of ship a | deploy at wait undone | cancel at wait undone",
+    }
+
+    results = run_apart([case for case in all_cases() if case.name in names], lanes=8, processes=1)
+
+    assert {name: each["verdict"] for name, each in results.items()} == dict.fromkeys(names, "right")
+
+
 def test_there_are_thousands_of_cases_with_names_of_their_own() -> None:
     cases = all_cases()
 

@@ -145,7 +145,7 @@ def _take_batch(missing: deque[Child]) -> list[Child]:
 async def _add(run: JobRun, call: Call, batch: list[Child]) -> list[Child]:
     """Add children in one commit, and return them. Return nothing if that was refused."""
     rows, added = run.claim.rows.of_queue(batch[0].queue), []
-    is_spared = run.claim.rules.cancel_scope == "job" and call.journal.errors.is_in_handler(call)
+    is_spared = run.calls.cancels.scope == "job" and call.journal.errors.is_in_handler(call)
     await run.end_replay(call.name)
     if not run.calls.steps.is_in_step():
         await run.require_function()

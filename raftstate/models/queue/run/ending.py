@@ -60,7 +60,8 @@ async def finish(run: JobRun) -> None:
         return
     calls, known = run.calls, len(run.calls.tasks.errors)
     with suppress(ConflictError, Suspended):  # the job was taken, so this try does not count
-        if run.ending is None and calls.journal.is_loaded and not _has_unrelated_error(run):
+        is_struck = calls.cancels.scope == "call" and is_cancel(run.error)  # a warning names what is left
+        if run.ending is None and calls.journal.is_loaded and not (is_struck or _has_unrelated_error(run)):
             await check_lost_class(run, calls.journal, END)
     if _waits_for_handlers(run) and _is_tidy(run.error):
         await _until_handlers_end(run)
@@ -124,7 +125,7 @@ def _is_tidy(error: BaseException | None) -> bool:
 
 
 def _waits_for_handlers(run: JobRun) -> bool:
-    return run.claim.rules.cancel_scope == "job" and run.calls.handlers.has_landed
+    return run.calls.cancels.scope == "job" and run.calls.handlers.has_landed
 
 
 async def _until_handlers_end(run: JobRun) -> None:

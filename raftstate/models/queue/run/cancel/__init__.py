@@ -14,8 +14,8 @@ With `cancel_scope="job"`:
 With `cancel_scope="call"`, the first new call raises it, and so does each wait that was open then. Other
 tasks go on, and the job ends with its function.
 
-In both forms, a step that a lost worker may have begun finishes first. If work may not have been undone, a
-warning says so.
+In both forms, a step that a lost worker may have begun finishes first. Its task then has work to undo, so
+that cancel reaches all tasks, as with "job". If work may not have been undone, a warning says so.
 
 - `check` finds out whether a cancel was requested.
 - `landing` decides which call raises it, and when.

@@ -42,6 +42,8 @@ class CancelCheck:
         self._claim = claim
         self.key = claim.keys.of_run(StepRow.CANCELLED)
         """The key of the row that stores the name of that call."""
+        self.scope = claim.rules.cancel_scope
+        """How the cancel lands: as defined, or as with "job" once it has waited for an interrupted step."""
         self._no_request = Change((unmoved(claim.keys.tidy, None),))
         self.raised_in: set[str] = set()
         """The names of the calls that have raised `JobCancelledError` in this run."""

@@ -28,6 +28,7 @@ from raftstate.models.queue.run.journal.open_call import Call
 from raftstate.models.queue.run.raised import WORK, Raised
 from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.run.tasks import LINGER_S
+from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import Requeued, merge_waits
 from raftstate.models.queue.timeline.events import TimelineRow, running_steps
 from raftstate.protocol.operations import Put
@@ -48,9 +49,13 @@ async def is_due(run: JobRun, call: Call, wait: Row | None = None) -> bool:
     if not call.knows_of_cancel or call.is_spared:
         return False
     await _meet_deploy(run, call)
-    if call.is_spared or not await _is_owed(run, call, wait) or await _may_have_begun(run, call, wait):
+    if call.is_spared or not await _is_owed(run, call, wait):
         return False
-    call.is_spared = run.claim.rules.cancel_scope == "job" and await _passes_over(run, call)
+    if await _may_have_begun(run, call, wait):
+        await _widen_scope(run)
+        await hold.check_new_call(run, call)  # that has counted on the cancel to stop this call
+        return False
+    call.is_spared = run.calls.cancels.scope == "job" and await _passes_over(run, call)
     return not call.is_spared
 
 
@@ -58,7 +63,7 @@ async def _is_owed(run: JobRun, call: Call, wait: Row | None) -> bool:
     """Return whether the cancel has yet to reach a call. Threads get it as with the scope "call"."""
     handlers = run.calls.handlers
     is_first_or_in_task = bool(call.lineage) or not handlers.has_landed
-    if run.claim.rules.cancel_scope == "job" and call.is_ordered and is_first_or_in_task:
+    if run.calls.cancels.scope == "job" and call.is_ordered and is_first_or_in_task:
         return handlers.is_owed(call)
     return await run.calls.cancels.is_first_or_was_open(call, wait)
 
@@ -78,9 +83,18 @@ async def _meet_deploy(run: JobRun, call: Call) -> None:
         return
     if not is_whole:
         calls.cancels.doubt(f"a deploy has put {call.name!r:.80} before recorded calls")
+        await _let_older_waits_go_first(run, call)
     elif await hold.ask_before_cancel(run, call, unreplayed):
         call.is_spared = True
         calls.cancels.entered.add(call.name)
+
+
+async def _let_older_waits_go_first(run: JobRun, call: Call) -> None:
+    """With the scope "call", the first call gets the cancel. The journal may have held that one back."""
+    cancels, made = run.calls.cancels, call.journal.open_calls
+    older = [each for each in made if each.made_at < call.made_at and each.kind in ("sleep", "message")]
+    while cancels.scope == "call" and not cancels.is_told and not all(each.is_over for each in older):
+        await _pause(run)
 
 
 def _runs_in_spared_step(run: JobRun, call: Call) -> bool:
@@ -124,13 +138,20 @@ async def _may_have_begun(run: JobRun, call: Call, wait: Row | None) -> bool:
     )
 
 
+async def _widen_scope(run: JobRun) -> None:
+    """Let the cancel reach all tasks. Otherwise another task would end the job while this step does work."""
+    if run.calls.cancels.scope != "job":
+        run.calls.cancels.scope = "job"
+        await run.claim.write(Put(run.claim.keys.of_run(StepRow.CANCEL_SCOPE), codec.encode("job")))
+
+
 async def raise_cancel(run: JobRun, call: Call) -> None:
     """End a call with `JobCancelledError`. Return if another call has just become the first to do so."""
     calls, claim = run.calls, run.claim
     cancels, error = calls.cancels, outcomes.cancel_error(run)
     await run.end_replay(call.name)
     if call.journal.scope is None:
-        if claim.rules.cancel_scope == "job" and call.lineage:
+        if cancels.scope == "job" and call.lineage:
             await _until_all_tasks_stop(run, call)
         await run.require_function()
     if call.journal.errors.is_in_handler(call) and calls.handlers.is_owed(call):

@@ -42,7 +42,8 @@ async def check_new_call(run: JobRun, call: Call) -> None:
         and call.journal.errors.lost_class is None
     ):
         return  # its step has begun, and may finish
-    await check_lost_class(run, call.journal, call.name)
+    if call.journal.errors.lost_class is not None and not await _gets_cancel(run, call):
+        await check_lost_class(run, call.journal, call.name)
     if run.calls.hold is None and await run.calls.fingerprints.is_repeat(call.name):
         question = (
             f"{call.name!r:.80} would repeat a finished call: it has the same function and arguments, and"
@@ -51,6 +52,13 @@ async def check_new_call(run: JobRun, call: Call) -> None:
         )
         await _ask(run, f"repeat {call.name}", call.name, question)
     await leave_if_held(run, call)
+
+
+async def _gets_cancel(run: JobRun, call: Call) -> bool:
+    """Return whether a new call will raise a tidy cancel with the scope "call", and so begins nothing."""
+    cancels = run.calls.cancels
+    is_first = cancels.scope == "call" and not (cancels.is_told or run.calls.tasks.is_shared)
+    return is_first and await cancels.look(call)
 
 
 async def check_lost_class(run: JobRun, journal: Journal, name: str) -> None:

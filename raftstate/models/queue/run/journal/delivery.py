@@ -258,7 +258,8 @@ class Journal:
         for heap in (self._loose, self._early):
             while heap and (heap[0][2].is_over or heap[0][2].has_turn):
                 heapq.heappop(heap)
-        if self._early and not self._loose and self.record.former.advance(self._early[0][0]):
+        is_former_due = bool(self._loose) and self._loose[0][0] < 0  # see `FormerOrder.rank_of`
+        if self._early and not is_former_due and self.record.former.advance(self._early[0][0]):
             self._early_since_s = math.inf
             self._enqueue(heapq.heappop(self._early)[2])
             return True

@@ -4,7 +4,8 @@ They are stored apart, and the order goes on from that point with what the new c
 destroys the record, however often it fails or waits before it has passed the former entries.
 
 A recorded call is *early* while entries before its own still miss calls. Those may come after a new call,
-or the deploy may have removed them. The `journal` decides when to stop waiting for them.
+or the deploy may have removed them. A missing call whose outcome came later has lost, and holds nothing up.
+The `journal` decides when to stop waiting for them.
 
 An example: the first run made "a" and "b". A deploy removes "a", and adds "x" before "b".
 
@@ -37,6 +38,13 @@ class FormerOrder:
         self._overtaken_at = len(entries)
         self._places = {key: len(entries) for each in entries for key in each.calls}
         self._places |= {each.key: at for at, each in reversed([*enumerate(entries, 1)]) if each.key}
+        self._needs: list[dict[str, int]] = [{} for _ in entries]
+        """The calls that each entry waits for. One with an outcome counts only at that outcome's entry."""
+        for at, entry in enumerate(entries):
+            for key, how in entry.calls.items():
+                needed_at = at if self.rank_of(key) is None else max(at, self._places[key] - 1)
+                if how != CUT:
+                    self._needs[needed_at][key] = how
 
     def place_of(self, key: str) -> int:
         """Return how many entries must be passed before a call goes on; 0: they don't know the call.
@@ -54,6 +62,10 @@ class FormerOrder:
         for entry in entries:
             yield from (each for each in entry.calls.items() if each[1] != CUT and each[0] not in self._made)
 
+    def _awaited(self, start: int, end: int) -> Iterator[tuple[str, int]]:
+        needs = (each for entry in self._needs[start:end] for each in entry.items())
+        return (each for each in needs if each[0] not in self._made)
+
     @property
     def has_missing(self) -> bool:
         """Whether this run has yet to make recorded calls that don't count as removed."""
@@ -65,22 +77,22 @@ class FormerOrder:
 
     def makers_of_missing(self, place: int) -> set[int]:
         """Return who has yet to make a call before a place: OWN, OTHER, or both."""
-        return {how for _, how in self._missing(self.order.entries[self.reached : place])}
+        return {how for _, how in self._awaited(self.reached, place)}
 
     # ---- going on
 
     def advance(self, place: int) -> bool:
         """Pass the entries that miss no call, up to a place. Return whether that is reached."""
-        entries = self.order.entries
-        while self.reached < place and not any(self._missing([entries[self.reached]])):
+        while self.reached < place and not any(self._awaited(self.reached, self.reached + 1)):
             self.reached += 1
         return self.reached >= place
 
     def remove_missing(self, place: int) -> None:
         """Take the missing calls before a place as removed. Later runs don't wait for them either."""
-        for at in range(self.reached, place):
-            entry = self.order.entries[at]
-            if removed := {key: CUT for key, _ in self._missing([entry])}:
+        missing = {key for key, _ in self._awaited(self.reached, place)}
+        for at, entry in enumerate(self.order.entries[:place]):
+            self._needs[at] = {key: how for key, how in self._needs[at].items() if key not in missing}
+            if removed := dict.fromkeys(missing & entry.calls.keys(), CUT):
                 self.order.replace(at, entry._replace(calls=entry.calls | removed))
 
     def overtake(self, place: int) -> None:
