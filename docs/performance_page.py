@@ -188,8 +188,7 @@ def _lag(figures: dict[str, Any]) -> Iterator[str]:
             lags = [f"{row[kind][rank]:.1f}" if kind in row else "" for kind, rank in columns.values()]
             rows.append((rate, name, f"{row['load_per_s']:,}", *lags, f"{row['stolen_percent']:.1f}"))
     yield prose(LAG)
-    if "commit" in figures:
-        yield f"This part had {figures['runs']} runs at commit `{figures['commit']}`: {figures['machine']}."
+    yield from _own_run(figures)
     if figures["against"]:
         yield f"`{figures['against']}` is raftstate at that commit, in the same runs."
     yield table(("writes/s", "system", "reached", *columns, "stolen CPU, %"), rows)
@@ -289,9 +288,16 @@ def _jobs(figures: dict[str, Any]) -> Iterator[str]:
     yield _settings(systems)
 
 
+def _own_run(figures: dict[str, Any]) -> Iterator[str]:
+    """Name the commit and the machine of a part that was measured apart from the others."""
+    if "commit" in figures:
+        yield f"This part had {figures['runs']} runs at commit `{figures['commit']}`: {figures['machine']}."
+
+
 def _durable(figures: dict[str, Any]) -> Iterator[str]:
     systems = [figures["figures"][engine]["systems"][name] for engine, name in DURABLE_SYSTEMS.values()]
     yield prose(DURABLE)
+    yield from _own_run(figures)
     yield table(
         ("", *DURABLE_SYSTEMS),
         [(case, *(cell.format(**its) for its in systems)) for case, cell in DURABLE_CASES.items()],
