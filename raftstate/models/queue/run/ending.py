@@ -91,7 +91,7 @@ async def after_interruption(
     """
     if not isinstance(outcome_of(run, result), Tidied):
         return result
-    if run.claim.is_stopped or run.claim.rules.cancel_scope == "job":
+    if run.claim.is_stopped or run.calls.cancels.scope == "job":
         return None
     if run.has_calls:
         with suppress(ConflictError, Suspended):

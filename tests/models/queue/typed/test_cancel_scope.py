@@ -566,3 +566,45 @@ async def test_a_refund_that_is_cut_after_the_function_s_end_is_not_lost(store, 
     is_refunded = "refund" in await steps_of(job)
     assert (job.status, len(warnings)) == ("cancelled", 0 if is_refunded else 1)
     assert is_refunded or order is plain_refund
+
+
+# ---- without the option, after an interrupted step
+
+
+async def interrupted(store, monkeypatch, order, *given):
+    """Add a job, end its worker during a step that hangs, and cancel it."""
+
+    async def is_shown():
+        return any(event.running for event in await added.timeline())
+
+    monkeypatch.setattr(slow_steps, "SLOW_S", 0.01)
+    added = await store.queue(order).add(*given)
+    async with store.worker(order, grace=0):
+        await until_async(is_shown)
+    await added.cancel(tidy=True)
+    return added
+
+
+async def hang_once(flaky, name):
+    flaky(name)
+    if flaky.calls[name] == 1:
+        await asyncio.Event().wait()
+
+
+async def test_a_refund_that_the_timeout_cuts_after_an_interrupted_step_runs_again(store, monkeypatch):
+    flaky = Flaky()
+
+    @raftstate.job(wait=0, timeout=2)
+    async def order(job: AsyncJobContext) -> None:
+        async def pay() -> None:
+            await job.step("charge", hang_once, flaky, "charge")
+            try:
+                await job.receive(B)
+            except JobCancelled:
+                await job.step("refund", hang_once, flaky, "refund")
+                raise
+
+        await asyncio.gather(pay(), job.receive(A))
+
+    job, warnings = await ended(store, await interrupted(store, monkeypatch, order), order)
+    assert (job.status, flaky.calls, warnings) == ("cancelled", {"charge": 2, "refund": 2}, [])
