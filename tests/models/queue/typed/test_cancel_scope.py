@@ -608,3 +608,58 @@ async def test_a_refund_that_the_timeout_cuts_after_an_interrupted_step_runs_aga
 
     job, warnings = await ended(store, await interrupted(store, monkeypatch, order), order)
     assert (job.status, flaky.calls, warnings) == ("cancelled", {"charge": 2, "refund": 2}, [])
+
+
+@pytest.mark.parametrize("undoer", ["the function", "another task"])
+async def test_a_task_that_only_hears_of_the_cancel_may_refund(store, monkeypatch, undoer):
+    flaky = Flaky()
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> None:
+        async def ship() -> None:
+            try:
+                await job.step("ship", hang_once, flaky, "ship")
+                await job.receive(A)
+            except JobCancelled:
+                is_cancelled.set()
+
+        async def undo() -> None:
+            await is_cancelled.wait()
+            await job.step("refund", flaky, "refund")
+
+        async def poll() -> None:
+            await is_cancelled.wait()
+            for number in range(10_000):
+                await job.step(f"poll {number}", int)
+                await asyncio.sleep(0.05)
+
+        is_cancelled = asyncio.Event()
+        await job.step("charge", flaky, "charge")
+        own, other = (undo, ship) if undoer == "the function" else (ship, undo)
+        task, _ = asyncio.create_task(other()), asyncio.create_task(poll())
+        await own()
+        await task
+
+    added = await interrupted(store, monkeypatch, order)
+    job, _ = await asyncio.wait_for(ended(store, added, order), 20)
+    assert (job.status, flaky.calls.get("refund")) == ("cancelled", 1)
+
+
+@pytest.mark.parametrize("in_group", [True, False])
+async def test_a_task_that_polls_does_not_keep_a_job_with_an_interrupted_step(store, monkeypatch, in_group):
+    flaky = Flaky()
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> None:
+        async def look() -> None:
+            await job.step("ship", hang_once, flaky, "ship")
+            for number in range(10_000):
+                await asyncio.sleep(0.2)
+                await job.step(f"look {number}", int)
+
+        async with asyncio.TaskGroup() if in_group else nullcontext(asyncio) as group:
+            tasks = [group.create_task(each) for each in (look(), job.receive(A))]
+            await tasks[1]
+
+    added = await interrupted(store, monkeypatch, order)
+    assert (await asyncio.wait_for(ended(store, added, order), 20))[0].status == "cancelled"

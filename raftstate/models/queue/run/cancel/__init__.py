@@ -15,7 +15,8 @@ With `cancel_scope="call"`, the first new call raises it, and so does each wait 
 tasks go on, and the job ends with its function.
 
 In both forms, a step that a lost worker may have begun finishes first. Its task then has work to undo, so
-that cancel reaches all tasks, as with "job". If work may not have been undone, a warning says so.
+that cancel reaches all open calls and later waits, as with "job". Later steps still go on until the function
+or their group ends. If work may not have been undone, a warning says so.
 
 - `check` finds out whether a cancel was requested.
 - `landing` decides which call raises it, and when.

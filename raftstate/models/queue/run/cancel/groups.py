@@ -42,6 +42,10 @@ class GroupShield:
                 task.cancel = partial(self._cancel, task)  # type: ignore[method-assign]
                 self._shielded.add(task)
 
+    def protects(self, lineage: tuple[Task, ...]) -> bool:
+        """Return whether a group would have cancelled one of these tasks by now."""
+        return any(task in lineage for task, _ in self._put_off)
+
     def close(self) -> None:
         """Shield no task any more."""
         while self._shielded:

@@ -34,6 +34,8 @@ class Handlers:
         """The job's tasks that were there when it landed, or have got it since."""
         self._present: WeakSet[Caller] = WeakSet()
         """All tasks and threads at that moment. A younger one acts for the one that has started it."""
+        self._open: set[Made] = set()
+        """The function's calls that were open at that moment."""
         self._sources: dict[Task, set[Task]] = defaultdict(set)
         """For each task, those that it was awaiting when the cancel reached one below it."""
         self._seen_done_s: dict[Task, float] = {}
@@ -42,6 +44,7 @@ class Handlers:
         """Take note that a call raises the cancel now."""
         if not self.has_landed:
             self._present.update(threading.enumerate())
+            self._open.update(self._journal.open_calls)
         if not self.has_landed and call.lineage:
             self._present.update(asyncio.all_tasks())
             self.tasks.update(self._tasks.others, *(each.lineage for each in self._journal.open_calls))
@@ -50,6 +53,10 @@ class Handlers:
         self.tasks.update(call.lineage)
         for task in set(call.lineage[:-1]) - {each.caller for each in self._journal.open_calls}:
             self._sources[task].update(call.lineage[-1:] if hides_tasks(task) else awaited_tasks(task) or ())
+
+    def is_later(self, call: Made) -> bool:
+        """Return whether a call was made after the cancel had landed."""
+        return self.has_landed and call not in self._open
 
     def is_owed(self, call: Made) -> bool:
         """Return whether the task of a call has yet to get the cancel."""

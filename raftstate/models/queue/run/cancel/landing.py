@@ -64,8 +64,20 @@ async def _is_owed(run: JobRun, call: Call, wait: Row | None) -> bool:
     handlers = run.calls.handlers
     is_first_or_in_task = bool(call.lineage) or not handlers.has_landed
     if run.calls.cancels.scope == "job" and call.is_ordered and is_first_or_in_task:
-        return handlers.is_owed(call)
+        return handlers.is_owed(call) and not _goes_on_without_option(run, call)
     return await run.calls.cancels.is_first_or_was_open(call, wait)
+
+
+def _goes_on_without_option(run: JobRun, call: Call) -> bool:
+    """Return whether a call is later work of a job that is defined with the scope "call".
+
+    Such a job expects its other tasks to go on, so this may be a refund. A widened cancel strikes it only if
+    the end of the function, or of a group, would stop its task anyway.
+    """
+    calls = run.calls
+    if run.claim.rules.cancel_scope == "job" or call.kind not in WORK or not calls.handlers.is_later(call):
+        return False
+    return not run.has_finished and not calls.shield.protects(call.lineage)
 
 
 async def _meet_deploy(run: JobRun, call: Call) -> None:
