@@ -76,7 +76,7 @@ MUTANTS = (
     Mutant(
         170,
         "a tidy cancel skips a step that an interrupted run had begun",
-        Edit(f"{_RUN}/cancel/landing.py", "if await _may_have_begun(run, call, wait):", "if False:"),
+        Edit(f"{_RUN}/cancel/landing.py", "await _may_have_begun(run, [call]):", "False:"),
         caught_by="test_a_step_that_has_outlasted_the_grace_of_its_worker_finishes_first",
     ),
 )

@@ -663,3 +663,28 @@ async def test_a_task_that_polls_does_not_keep_a_job_with_an_interrupted_step(st
 
     added = await interrupted(store, monkeypatch, order)
     assert (await asyncio.wait_for(ended(store, added, order), 20))[0].status == "cancelled"
+
+
+@pytest.mark.parametrize("is_wait_first", [True, False])
+async def test_a_sibling_s_cancel_does_not_overtake_an_interrupted_step(store, monkeypatch, is_wait_first):
+    flaky = Flaky()
+
+    async def charge() -> None:
+        await hang_once(flaky, "charge")
+        await asyncio.sleep(0.2)
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> None:
+        async def pay() -> None:
+            charges.append(await job.step("charge", charge))
+
+        charges, calls = [], [pay(), job.receive(A)]
+        try:
+            await asyncio.gather(*(reversed(calls) if is_wait_first else calls))
+        except JobCancelled:
+            if charges:
+                await job.step("refund", flaky, "refund")
+            raise
+
+    job, warnings = await ended(store, await interrupted(store, monkeypatch, order), order)
+    assert (job.status, flaky.calls, warnings) == ("cancelled", {"charge": 2, "refund": 1}, [])

@@ -51,10 +51,16 @@ async def is_due(run: JobRun, call: Call, wait: Row | None = None) -> bool:
     await _meet_deploy(run, call)
     if call.is_spared or not await _is_owed(run, call, wait):
         return False
-    if await _may_have_begun(run, call, wait):
+    if call.kind == "step" and wait is None and await _may_have_begun(run, [call]):
         await _widen_scope(run)
         await hold.check_new_call(run, call)  # that has counted on the cancel to stop this call
         return False
+    if (
+        run.calls.cancels.scope == "call" and not run.calls.cancels.is_told
+    ):  # it must not overtake such a step
+        steps = [each for each in run.calls.journal.open_calls if each.is_new_step and each is not call]
+        if steps and await _may_have_begun(run, steps):
+            await _widen_scope(run)
     call.is_spared = run.calls.cancels.scope == "job" and await _passes_over(run, call)
     return not call.is_spared
 
@@ -130,13 +136,11 @@ async def _passes_over(run: JobRun, call: Call) -> bool:
     return True
 
 
-async def _may_have_begun(run: JobRun, call: Call, wait: Row | None) -> bool:
-    """Return whether an earlier run may have been interrupted in this step, which then has to finish."""
-    job = run.claim.record
-    if call.kind != "step" or wait is not None:
-        return False
-    last = job.attempts[-1] if job.attempts else None
-    if job.tries > 1 and last is not None and last.outcome == "lost" and not call.follows_new_outcome:
+async def _may_have_begun(run: JobRun, steps: list[Call]) -> bool:
+    """Return whether an earlier run may have been interrupted in one of these, which then has to finish."""
+    job, names = run.claim.record, {each.name for each in steps}
+    is_lost = job.tries > 1 and bool(job.attempts) and job.attempts[-1].outcome == "lost"
+    if is_lost and not all(each.follows_new_outcome for each in steps):
         return True
     # A slow step has left a row, as when its worker's `grace` was over. One that has timed out is over.
     failed = [
@@ -145,7 +149,7 @@ async def _may_have_begun(run: JobRun, call: Call, wait: Row | None) -> bool:
         if it.outcome == "failed" and it.ended_at
     ]
     return any(
-        step.name == call.name and not any(start <= ms_of(step.since) <= end for start, end in failed)
+        step.name in names and not any(start <= ms_of(step.since) <= end for start, end in failed)
         for step in await running_steps(run.claim.rows, job, None)
     )
 

@@ -31,6 +31,8 @@ class Call(Made):
     """Whether it was made after an outcome that this run has produced. Then no earlier run has begun it."""
     knows_of_cancel = is_spared = has_stopped = False
     """Whether it has seen a tidy cancel; whether that passes over it; whether it is about to raise that."""
+    has_begun = False
+    """Whether it is a step that has passed the check for a cancel."""
     parked: Parked | None = None
     """Its wait, while that is ready to park the job."""
     is_own = False
@@ -49,6 +51,11 @@ class Call(Made):
         self.journal = journal
         self.loop = asyncio.get_running_loop()
         self.key = journal.key_of(name)
+
+    @property
+    def is_new_step(self) -> bool:
+        """Whether it is a step without an outcome that this run has yet to begin."""
+        return self.kind == "step" and self.rank is None and not self.has_begun
 
     def __enter__(self) -> None:
         pass
