@@ -688,3 +688,39 @@ async def test_a_sibling_s_cancel_does_not_overtake_an_interrupted_step(store, m
 
     job, warnings = await ended(store, await interrupted(store, monkeypatch, order), order)
     assert (job.status, flaky.calls, warnings) == ("cancelled", {"charge": 2, "refund": 1}, [])
+
+
+# ---- a deploy while the handlers wait
+
+
+@pytest.mark.parametrize("answer", [True, "a rollback"])
+async def test_a_new_call_before_the_stored_cancel_of_its_task_is_held(store, answer):
+    flaky = Flaky()
+
+    def release(is_new):
+        @raftstate.job(name="order", cancel_scope="job", timeout=4)
+        async def order(job: AsyncJobContext) -> None:
+            async def pay() -> None:
+                await job.step("charge", flaky, "charge")
+                if is_new:
+                    await job.step("audit", int)
+                try:
+                    await job.receive(B)
+                except JobCancelled:
+                    await job.receive(A, name="may refund")
+                    await job.step("refund", flaky, "refund")
+                    raise
+
+            await asyncio.gather(job.receive(A), pay())
+
+        return order
+
+    old, new = release(False), release(True)
+    job, _ = await cancelled(store, old)
+    await job.send(A, 1)
+    job, _ = await ended(store, job, new)
+    assert [wait.topic for wait in job.waiting_for] == ["raftstate.held"]
+    if answer is True:
+        await job.send("raftstate.held", True)
+    job, _ = await ended(store, job, new if answer is True else old)
+    assert (job.status, flaky.calls) == ("cancelled", {"charge": 1, "refund": 1})

@@ -89,9 +89,10 @@ def _goes_on_without_option(run: JobRun, call: Call) -> bool:
 async def _meet_deploy(run: JobRun, call: Call) -> None:
     """Handle a new call that comes before recorded ones, whose handlers the cancel would not reach."""
     calls = run.calls
-    if calls.handlers.has_landed or not call.is_ordered:
-        return
     is_whole = run.claim.rules.cancel_scope == "job"
+    # A replay may have given another task its stored cancel, while this one has yet to come to its own.
+    if not call.is_ordered or (calls.handlers.has_landed and not (is_whole and calls.handlers.is_owed(call))):
+        return
     is_known = call.journal.record.former.place_of(call.key) > 0
     if not is_whole:
         await calls.journal.let_record_go_first(call)
