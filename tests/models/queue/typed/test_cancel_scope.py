@@ -690,6 +690,46 @@ async def test_a_sibling_s_cancel_does_not_overtake_an_interrupted_step(store, m
     assert (job.status, flaky.calls, warnings) == ("cancelled", {"charge": 2, "refund": 1}, [])
 
 
+async def test_the_task_of_an_interrupted_step_gets_the_cancel_after_another_await(store, monkeypatch):
+    flaky = Flaky()
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> None:
+        async def pay() -> None:
+            await job.step("charge", hang_once, flaky, "charge")
+            try:
+                await asyncio.sleep(0.3)
+                await job.step("ship", flaky, "ship")
+            except JobCancelled:
+                await job.step("refund", flaky, "refund")
+                raise
+
+        await asyncio.gather(pay(), job.receive(A))
+
+    job, warnings = await ended(store, await interrupted(store, monkeypatch, order), order)
+    assert (job.status, flaky.calls, warnings) == ("cancelled", {"charge": 2, "refund": 1}, [])
+
+
+async def test_a_cancel_that_strikes_a_later_wait_after_an_interrupted_step_warns(store, monkeypatch):
+    flaky = Flaky()
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> None:
+        async def ship() -> None:
+            with suppress(JobCancelled):
+                await job.step("ship", hang_once, flaky, "ship")
+                await job.receive(A)
+
+        has_ended = asyncio.Event()
+        asyncio.create_task(ship()).add_done_callback(lambda _: has_ended.set())
+        await has_ended.wait()
+        await job.sleep("before the refund", 0.1)
+        await job.step("refund", flaky, "refund")
+
+    _, warnings = await ended(store, await interrupted(store, monkeypatch, order), order)
+    assert "refund" in flaky.calls or "'before the refund'" in "".join(warnings)
+
+
 # ---- a deploy while the handlers wait
 
 

@@ -70,18 +70,18 @@ async def _is_owed(run: JobRun, call: Call, wait: Row | None) -> bool:
     handlers = run.calls.handlers
     is_first_or_in_task = bool(call.lineage) or not handlers.has_landed
     if run.calls.cancels.scope == "job" and call.is_ordered and is_first_or_in_task:
-        return handlers.is_owed(call) and not _goes_on_without_option(run, call)
+        return handlers.is_owed(call) and not (call.kind in WORK and _would_go_on(run, call))
     return await run.calls.cancels.is_first_or_was_open(call, wait)
 
 
-def _goes_on_without_option(run: JobRun, call: Call) -> bool:
-    """Return whether a call is later work of a job that is defined with the scope "call".
+def _would_go_on(run: JobRun, call: Call) -> bool:
+    """Return whether a call would go on, had the cancel not been widened from the scope "call".
 
-    Such a job expects its other tasks to go on, so this may be a refund. A widened cancel strikes it only if
-    the end of the function, or of a group, would stop its task anyway.
+    The job expects that, so the call may belong to a refund. Work does go on. A wait might never end, so it
+    gets the cancel, and a warning says so.
     """
     calls = run.calls
-    if run.claim.rules.cancel_scope == "job" or call.kind not in WORK or not calls.handlers.is_later(call):
+    if run.claim.rules.cancel_scope == "job" or not calls.handlers.is_later(call):
         return False
     return not run.has_finished and not calls.shield.protects(call.lineage)
 
@@ -173,6 +173,8 @@ async def raise_cancel(run: JobRun, call: Call) -> None:
         await run.require_function()
     if call.journal.errors.is_in_handler(call) and calls.handlers.is_owed(call):
         cancels.doubt(f"the cancel has struck {call.name!r:.80} in an error's handler")
+    if cancels.scope == "job" and _would_go_on(run, call):
+        cancels.doubt(f"the cancel has also struck the later {call.name!r:.80}")
     if cancels.is_told:
         await outcomes.fail_call(run, call, Raised(call, error), Change())
         raise error
