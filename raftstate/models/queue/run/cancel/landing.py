@@ -51,10 +51,16 @@ async def is_due(run: JobRun, call: Call, wait: Row | None = None) -> bool:
     await _meet_deploy(run, call)
     if call.is_spared or not await _is_owed(run, call, wait):
         return False
-    if await _may_have_begun(run, call, wait):
+    if call.kind == "step" and wait is None and await _may_have_begun(run, [call]):
         await _widen_scope(run)
         await hold.check_new_call(run, call)  # that has counted on the cancel to stop this call
         return False
+    if (
+        run.calls.cancels.scope == "call" and not run.calls.cancels.is_told
+    ):  # it must not overtake such a step
+        steps = [each for each in run.calls.journal.open_calls if each.is_new_step and each is not call]
+        if steps and await _may_have_begun(run, steps):
+            await _widen_scope(run)
     call.is_spared = run.calls.cancels.scope == "job" and await _passes_over(run, call)
     return not call.is_spared
 
@@ -64,16 +70,29 @@ async def _is_owed(run: JobRun, call: Call, wait: Row | None) -> bool:
     handlers = run.calls.handlers
     is_first_or_in_task = bool(call.lineage) or not handlers.has_landed
     if run.calls.cancels.scope == "job" and call.is_ordered and is_first_or_in_task:
-        return handlers.is_owed(call)
+        return handlers.is_owed(call) and not (call.kind in WORK and _would_go_on(run, call))
     return await run.calls.cancels.is_first_or_was_open(call, wait)
+
+
+def _would_go_on(run: JobRun, call: Call) -> bool:
+    """Return whether a call would go on, had the cancel not been widened from the scope "call".
+
+    The job expects that, so the call may belong to a refund. Work does go on. A wait might never end, so it
+    gets the cancel, and a warning says so.
+    """
+    calls = run.calls
+    if run.claim.rules.cancel_scope == "job" or not calls.handlers.is_later(call):
+        return False
+    return not run.has_finished and not calls.shield.protects(call.lineage)
 
 
 async def _meet_deploy(run: JobRun, call: Call) -> None:
     """Handle a new call that comes before recorded ones, whose handlers the cancel would not reach."""
     calls = run.calls
-    if calls.handlers.has_landed or not call.is_ordered:
-        return
     is_whole = run.claim.rules.cancel_scope == "job"
+    # A replay may have given another task its stored cancel, while this one has yet to come to its own.
+    if not call.is_ordered or (calls.handlers.has_landed and not (is_whole and calls.handlers.is_owed(call))):
+        return
     is_known = call.journal.record.former.place_of(call.key) > 0
     if not is_whole:
         await calls.journal.let_record_go_first(call)
@@ -118,13 +137,11 @@ async def _passes_over(run: JobRun, call: Call) -> bool:
     return True
 
 
-async def _may_have_begun(run: JobRun, call: Call, wait: Row | None) -> bool:
-    """Return whether an earlier run may have been interrupted in this step, which then has to finish."""
-    job = run.claim.record
-    if call.kind != "step" or wait is not None:
-        return False
-    last = job.attempts[-1] if job.attempts else None
-    if job.tries > 1 and last is not None and last.outcome == "lost" and not call.follows_new_outcome:
+async def _may_have_begun(run: JobRun, steps: list[Call]) -> bool:
+    """Return whether an earlier run may have been interrupted in one of these, which then has to finish."""
+    job, names = run.claim.record, {each.name for each in steps}
+    is_lost = job.tries > 1 and bool(job.attempts) and job.attempts[-1].outcome == "lost"
+    if is_lost and not all(each.follows_new_outcome for each in steps):
         return True
     # A slow step has left a row, as when its worker's `grace` was over. One that has timed out is over.
     failed = [
@@ -133,7 +150,7 @@ async def _may_have_begun(run: JobRun, call: Call, wait: Row | None) -> bool:
         if it.outcome == "failed" and it.ended_at
     ]
     return any(
-        step.name == call.name and not any(start <= ms_of(step.since) <= end for start, end in failed)
+        step.name in names and not any(start <= ms_of(step.since) <= end for start, end in failed)
         for step in await running_steps(run.claim.rows, job, None)
     )
 
@@ -156,6 +173,8 @@ async def raise_cancel(run: JobRun, call: Call) -> None:
         await run.require_function()
     if call.journal.errors.is_in_handler(call) and calls.handlers.is_owed(call):
         cancels.doubt(f"the cancel has struck {call.name!r:.80} in an error's handler")
+    if cancels.scope == "job" and _would_go_on(run, call):
+        cancels.doubt(f"the cancel has also struck the later {call.name!r:.80}")
     if cancels.is_told:
         await outcomes.fail_call(run, call, Raised(call, error), Change())
         raise error
