@@ -55,9 +55,8 @@ async def is_due(run: JobRun, call: Call, wait: Row | None = None) -> bool:
         await _widen_scope(run)
         await hold.check_new_call(run, call)  # that has counted on the cancel to stop this call
         return False
-    if (
-        run.calls.cancels.scope == "call" and not run.calls.cancels.is_told
-    ):  # it must not overtake such a step
+    if run.calls.cancels.scope == "call" and not run.calls.cancels.is_told:
+        # The cancel must not land before another task's interrupted step has widened it.
         steps = [each for each in run.calls.journal.open_calls if each.is_new_step and each is not call]
         if steps and await _may_have_begun(run, steps):
             await _widen_scope(run)
