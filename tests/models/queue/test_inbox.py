@@ -358,3 +358,12 @@ async def test_a_message_is_found_while_a_deadline_gives_way(store, clock, monke
     job = await queue.add(id="o")
     async with store.worker(order):
         assert await job.result(10) == "message"
+
+
+@pytest.mark.parametrize("by", SENDERS)
+async def test_the_timeline_shows_an_answer_before_a_run_has_taken_it(store, by):
+    job = await parked(store, waiting(A, "a", is_beside_sleep=False))
+    await send(store, by, 7)
+
+    waits = [(each.status, each.result) for each in await job.timeline() if each.kind == "wait"]
+    assert waits == [("done", 7)]

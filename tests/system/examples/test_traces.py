@@ -76,6 +76,7 @@ def test_each_order_of_the_refund_example_is_one_trace(tmp_path: Path) -> None:
     assert traces_of(tmp_path, REFUND) == [
         (5, sorted([*both, *["process order"] * 4, "signal order", "wait sleep"])),
         (4, sorted([*both, *["process order"] * 3])),
+        (4, sorted([*(each for each in both if each != "wait message"), *["process order"] * 3])),
     ]
 
 

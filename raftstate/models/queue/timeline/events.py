@@ -236,9 +236,26 @@ async def event_in(rows: JobRows, job: JobRecord, row: Row, timeout: Timeout) ->
         if entry.kind not in ROW_OF:
             return event
         found = await rows.store.get(rows.keys_of(job).named(ROW_OF[entry.kind], entry.name), timeout=timeout)
-        return _with_result(event, job, None if found is None else found.value)
+        event = _with_result(event, job, None if found is None else found.value)
+        if found is not None and event.status == "waiting":
+            return await _with_waking_message(event, rows, job, found, timeout)
+        return event
     except DataLossError as error:
         return replace(event, status="failed", error=f"this can't be read: {error}")
+
+
+async def _with_waking_message(
+    event: JobEvent, rows: JobRows, job: JobRecord, row: Row, timeout: Timeout
+) -> JobEvent:
+    """Return a wait as done if its message has come, although no run has taken that from the inbox yet."""
+    wait, keys = codec.decode_row(row.value, WaitRecord, "a wait"), rows.keys_of(job)
+    if not wait.is_woken or wait.topic is None or wait.number is None:
+        return event
+    message = await rows.store.get(keys.message(wait.topic, wait.number), timeout=timeout)
+    if message is None:
+        return event
+    woken_at = time_of(max(job.was_due_ms, wait.since_ms))
+    return replace(event, status="done", ended_at=woken_at, result=codec.decode(message.value))
 
 
 def _with_failure(event: JobEvent, failure: Failure | None) -> JobEvent:
