@@ -349,7 +349,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     `erased_index`: everything erased up to this index is gone from the node's files. Erasing is complete when
     it has reached `last_erase_index`. `state_free_bytes`: the unused part of `state_bytes`. `rebuild`: why
-    the node is rewriting its state files, and how far it is, if it is doing so.
+    the node is rewriting its state files, and how far it is, if it is doing so. `snapshot`: "making",
+    "sending", "receiving" or "verifying" while the node works on a snapshot, and how far that stage is.
 
     `restricted`: your user may not see the details, so most numbers are 0. `user` and `rights`: who you are
     to this node, and what you may do. Both are empty while the cluster is open.
@@ -400,6 +401,9 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     rebuild: str = ""
     rebuild_done_bytes: int = 0
     rebuild_total_bytes: int = 0
+    snapshot: str = ""
+    snapshot_done_bytes: int = 0
+    snapshot_total_bytes: int = 0
     scrub_age_ms: int = 0
     scrub_period_ms: int = 0
     restricted: bool = False

@@ -19,8 +19,9 @@ from raftstate.server.storage.directory import mark_eio
 from raftstate.server.storage.state.generation import current_generation
 from raftstate.server.storage.state.snapshot import write_snapshot
 from raftstate.server.storage.state.start import distrust_state
+from raftstate.server.storage.state.whole_state import Work
 from raftstate.supervisor import LocalCluster
-from tests.server.storage.snapshot_helpers import blank_state, meta_of, no_pause, prepare, snapshot_of
+from tests.server.storage.snapshot_helpers import blank_state, meta_of, prepare, snapshot_of
 
 ordinary_user = pytest.mark.skipif(os.geteuid() == 0, reason="root has all rights on files")
 
@@ -79,7 +80,7 @@ def test_a_snapshot_and_the_state_made_of_it_are_private(tmp_path: Path) -> None
     store = blank_state(tmp_path / "data")
     prepared = prepare(store, snapshot_of(store))
     with store.read() as tables:
-        write_snapshot(tables, meta_of(store), tmp_path / "data" / "snapshot-1", no_pause)
+        write_snapshot(tables, meta_of(store), tmp_path / "data" / "snapshot-1", Work())
     assert (tmp_path / "data" / "state-2").exists()
     assert modes(tmp_path / "data") == {}
     prepared.discard()

@@ -291,6 +291,9 @@ def _notes(nodes: list[NodeStatus]) -> Iterator[Text]:
         if node.rebuild:
             copied = f"{megabytes(node.rebuild_done_bytes)} of {megabytes(node.rebuild_total_bytes)}"
             yield Text(f"{node.name}: rewriting its files ({node.rebuild}), {copied}")
+        if node.snapshot:
+            done = f", {megabytes(node.snapshot_done_bytes)} of {megabytes(node.snapshot_total_bytes)}"
+            yield Text(f"{node.name}: {node.snapshot} a snapshot{done if node.snapshot_total_bytes else ''}")
         if node.erased_index < node.last_erase_index:
             yield Text(f"{node.name}: still has erased data in its files")
         for alarm in node.alarms:

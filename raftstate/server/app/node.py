@@ -30,7 +30,7 @@ from raftstate.server.node.consensus.leader_logging import LeaderLogging
 from raftstate.server.node.environment import GoneError, World
 from raftstate.server.node.files.applier import ApplierEvents, StateApplier
 from raftstate.server.node.files.defragment import Defragmenter
-from raftstate.server.node.files.disk_space import DiskSettings, DiskWatch
+from raftstate.server.node.files.disk_space import SOFT_FLOOR_BYTES_MAX, DiskSettings, DiskWatch
 from raftstate.server.node.files.erase import Eraser
 from raftstate.server.node.files.erase_files import NodeFiles
 from raftstate.server.node.files.old_entries import OldEntries
@@ -41,6 +41,7 @@ from raftstate.server.node.members.member_cache import MemberCache
 from raftstate.server.node.members.membership import Membership
 from raftstate.server.node.members.peer_access import OwnMember
 from raftstate.server.node.members.wiped_peers import WipedPeers
+from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
 from raftstate.server.node.repair.copied_state import NodeRepair
 from raftstate.server.node.repair.integrity import Integrity
@@ -156,7 +157,11 @@ class Node(DriverPart):
             clock_ns=self._clock.monotonic_ns,
             release=stores.reserve.release,
         )
-        self._snapshot_disk = StateSnapshots(stores.state, stores.directory.path, stores.machine.cluster_id)
+        floors = (SOFT_FLOOR_BYTES_MAX, settings.disk_soft_floor_bytes, settings.disk_hard_floor_bytes)
+        self._pacer = Pacer(lambda: self.driver.lag.take_peak_ns(), max(floor or 0 for floor in floors))
+        self._snapshot_disk = StateSnapshots(
+            stores.state, stores.directory.path, stores.machine.cluster_id, self._pacer
+        )
         self._applier = StateApplier(
             stores.machine,
             stores.state,
@@ -195,6 +200,7 @@ class Node(DriverPart):
         self.driver = Driver(raw, machine, world, timing, history_retention_ns=retention_ns)
         self._directory_watch = DirectoryWatch(self.driver, self._stores.directory)
         LeaderLogging(self.driver)
+        self.driver.add(self._pacer)
         self._stores.log.budget = WaitBudget()
         self._log_reads = Workers("raftstate-log-read")
         old = OldEntries(self._stores.log, self._log_reads, raw.raft.max_message_bytes, self._send_entries)
@@ -285,6 +291,7 @@ class Node(DriverPart):
             self._rebuilder,
             self._clock,
             stores.directory.path,
+            pacer=self._pacer,
             why_not=self._why_not_copied,
             on_halt=self._halt,
             bytes_min=self._settings.defragment_bytes_min,
@@ -313,6 +320,7 @@ class Node(DriverPart):
             scrubber=self._scrubber,
             defragmenter=self._defragmenter,
             eraser=self._eraser,
+            snapshot_disk=self._snapshot_disk,
             name=self._settings.name,
             version=VERSION,
         )

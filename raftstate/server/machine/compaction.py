@@ -138,18 +138,15 @@ class Sweeper:
     def _delete(self, tables: WriteTables, rows_max: int) -> int:
         """Delete the next superfluous rows and return their number."""
         to_delete = self._to_delete
-        deleted = 0
+        rows = [to_delete.pop() for _ in range(min(rows_max, len(to_delete)))]
         position = self._start
-        while to_delete and deleted < rows_max:
-            row_key, milestone = to_delete.pop()
-            tables.delete(Table.CHANGES, row_key)
-            if milestone:
-                tables.delete(Table.MILESTONES, milestone)
-            revision, sub = read_change_key(row_key)
+        if rows:
+            tables.delete_many(Table.CHANGES, [row_key for row_key, _ in rows])
+            tables.delete_many(Table.MILESTONES, sorted(milestone for _, milestone in rows if milestone))
+            revision, sub = read_change_key(rows[-1][0])
             position = revision, sub + 1
-            deleted += 1
         if not to_delete:
             position, self._at = self._at, (0, 0)
         position = max(position, self._start)
         tables.put(Table.HOT, SWEEP_KEY, sweep_row(SweepProgress(*position, self._target)))
-        return deleted
+        return len(rows)

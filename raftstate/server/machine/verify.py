@@ -80,14 +80,8 @@ _READ_SINGLE: dict[bytes, Callable[[ReadTables], object]] = {
 """Reads the rows of HOT that exist only once."""
 
 
-def check_state(tables: ReadTables, pause: Callable[[], None] = lambda: None) -> hot_rows.Meta:
-    """Check a complete state. This takes some seconds for a million rows, so run it on a thread that nobody
-    waits for.
-
-    Args:
-        tables: one read transaction.
-        pause: called after each millisecond or two of work, so that other threads can run. It may raise to
-            stop the check.
+def check_state(tables: ReadTables) -> hot_rows.Meta:
+    """Check a complete state, in one read transaction. This takes some seconds for a million rows.
 
     Returns:
         The machine's own record, which the rows confirm.
@@ -96,16 +90,22 @@ def check_state(tables: ReadTables, pause: Callable[[], None] = lambda: None) ->
         DataLossError: a row is damaged, missing, or contradicts another one; the message names it.
         StorageError: the disk or LMDB failed.
     """
+    for _ in check_in_slices(tables):
+        pass
+    return hot_rows.read_meta(tables)
+
+
+def check_in_slices(tables: ReadTables) -> Iterator[dict[Table, int]]:
+    """Do the checks of `check_state`. After each slice, yield how many rows of each table were checked."""
     scrub = Scrub(SumChanges)
     while not scrub.is_done:
         scrub.step(tables)
-        pause()
+        yield scrub.rows
     for table, found in scrub.rows.items():
         if found != tables.count(table):
             raise VanishedError(
                 f"table {table.name} has {found} rows, and its record says {tables.count(table)}"
             )
-    return hot_rows.read_meta(tables)
 
 
 class Scrub:

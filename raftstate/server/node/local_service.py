@@ -59,6 +59,7 @@ if TYPE_CHECKING:  # so that this module can be imported without lmdb
     from raftstate.server.node.files.defragment import Defragmenter
     from raftstate.server.node.files.erase import Eraser
     from raftstate.server.node.repair.scrub import Scrubber
+    from raftstate.server.node.snapshots.disk import StateSnapshots
     from raftstate.server.storage.log.log import LogStore
     from raftstate.server.storage.state.state import StateStore
 
@@ -90,6 +91,7 @@ class LocalService(DriverPart):
     scrubber: Scrubber
     defragmenter: Defragmenter
     eraser: Eraser
+    snapshot_disk: StateSnapshots
     name: str
     version: str
     before_read: Callable[[], None] = lambda: None
@@ -442,6 +444,8 @@ class LocalService(DriverPart):
         clients use all readers' slots.
         """
         scrub_age_ms, scrub_period_ms = self.scrubber.times_ms()
+        stages = self.driver.snapshots.progress() | self.snapshot_disk.progress
+        stage, (done_bytes, total_bytes) = stages.popitem() if stages else ("", (0, 0))
         status = cluster_pb2.StatusResponse(
             name=self.name,
             version=self.version,
@@ -460,6 +464,9 @@ class LocalService(DriverPart):
             rebuild=self.defragmenter.why,
             rebuild_done_bytes=self.defragmenter.done_bytes,
             rebuild_total_bytes=self.defragmenter.total_bytes,
+            snapshot=stage,
+            snapshot_done_bytes=done_bytes,
+            snapshot_total_bytes=total_bytes,
             scrub_age_ms=scrub_age_ms,
             scrub_period_ms=scrub_period_ms,
             stream_port=self.stream_port,

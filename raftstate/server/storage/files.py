@@ -250,7 +250,7 @@ def copy_file(
             open(source, "rb", buffering=0) as reading,
             open(target, "xb", buffering=0, opener=data_opener) as writing,
         ):
-            _copy_bytes(reading.fileno(), writing.fileno(), source.stat().st_size if size is None else size)
+            copy_range(reading.fileno(), writing.fileno(), 0, source.stat().st_size if size is None else size)
             change(writing.fileno())
             sync_file(writing.fileno())
     except OSError as error:
@@ -259,15 +259,16 @@ def copy_file(
         raise
 
 
-def _copy_bytes(source: int, target: int, size: int) -> None:
-    """Copy up to `size` bytes between two descriptors. File systems like XFS and Btrfs copy by reference."""
-    done = 0
+def copy_range(source: int, target: int, start: int, end: int) -> None:
+    """Copy the bytes from `start` to `end` between two descriptors, as far as the source has them. File
+    systems like XFS and Btrfs copy by reference. Raises `OSError`."""
+    done = start
     by_kernel = hasattr(os, "copy_file_range")  # Linux has it
-    while done < size:
-        wanted = min(_COPY_BYTES, size - done)
+    while done < end:
+        wanted = min(_COPY_BYTES, end - done)
         if sys.platform == "linux" and by_kernel:
             try:
-                copied = os.copy_file_range(source, target, wanted if done else size, done, done)
+                copied = os.copy_file_range(source, target, wanted if done else end, done, done)
             except OSError as error:
                 if error.errno not in (errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP):
                     raise

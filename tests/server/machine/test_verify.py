@@ -37,7 +37,7 @@ from raftstate.server.machine.rows.layout import (
 )
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import CompactTo
-from raftstate.server.machine.verify import check_state
+from raftstate.server.machine.verify import check_in_slices, check_state
 from tests.server.machine.rig import CLUSTER, MEMBERS, Rig, delete, grant, put, recount
 from tests.server.machine.test_apply import CONF_STATES, PROGRAM
 
@@ -303,24 +303,12 @@ def test_a_missing_change_that_a_later_one_replaced_is_noticed() -> None:
         check_state(rig.tables)
 
 
-def test_the_check_pauses_after_each_portion_of_work_and_a_pause_may_end_it() -> None:
+def test_the_check_can_pause_after_each_portion_of_work() -> None:
     rig = Rig()
     rig.write(*(put(n, b"key-%04d" % n, b"v" * 2_000) for n in range(1, 500)))
-    pauses = 0
-
-    def pause() -> None:
-        nonlocal pauses
-        pauses += 1
-
-    check_state(rig.tables, pause)
+    pauses = len(list(check_in_slices(rig.tables)))
     portions = (500 * (2_000 + 1_024) + 500 * 1_100) / (512 << 10)
     assert portions <= pauses <= portions + len(Table)  # the end of a table also ends a portion
-
-    def give_up() -> None:
-        raise InterruptedError
-
-    with pytest.raises(InterruptedError):
-        check_state(rig.tables, give_up)
 
 
 def test_the_row_of_the_sweep_is_checked() -> None:

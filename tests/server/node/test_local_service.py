@@ -38,6 +38,7 @@ from raftstate.server.node.files.applier import KEYS_ON_LOOP_MAX, ApplierEvents,
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.members.membership import Membership
 from raftstate.server.node.members.peer_access import OwnMember
+from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.peers.messages import PeerBody
 from raftstate.server.node.reader import SHORT_RANGE_KEYS, LocalReader
 from raftstate.server.node.service import ReadConsistency, WatchSpec
@@ -79,7 +80,7 @@ class Rig:
         with self.state.read() as tables:
             self.machine = machine = Machine(tables)
         self.writer = LogWriter(self.log, loop.call_soon_threadsafe, clock_ns=clock.monotonic_ns)
-        self.snapshot_disk = StateSnapshots(self.state, path, 7)
+        self.snapshot_disk = StateSnapshots(self.state, path, 7, Pacer())
         self.applier = StateApplier(
             machine,
             self.state,
@@ -123,6 +124,7 @@ class Rig:
             scrubber=Mock(times_ms=lambda: (0, 0)),
             defragmenter=Mock(free_bytes=lambda: 0, why="", done_bytes=0, total_bytes=0),
             eraser=Mock(erased_index=0),
+            snapshot_disk=self.snapshot_disk,
             name="n1",
             version="0",
         )

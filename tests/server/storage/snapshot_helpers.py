@@ -8,11 +8,11 @@ from pathlib import Path
 
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.rows.hot_rows import read_meta
-from raftstate.server.machine.verify import check_state
 from raftstate.server.raft.types import Entry
-from raftstate.server.storage.state.snapshot import PreparedGeneration, content_of, write_snapshot
+from raftstate.server.storage.state.snapshot import PreparedGeneration, write_snapshot
 from raftstate.server.storage.state.snapshot_format import SnapshotMeta
 from raftstate.server.storage.state.state import StateStore
+from raftstate.server.storage.state.whole_state import Work, content_of
 from tests.server.machine.rig import CLUSTER, MEMBERS
 from tests.server.machine.test_apply import CONF_STATES, PROGRAM
 
@@ -71,7 +71,7 @@ def snapshot_of(store: StateStore) -> bytes:
     path = store.path.parent / "snapshot-test"
     meta = meta_of(store)
     with store.read() as tables:
-        size = write_snapshot(tables, meta, path, no_pause)
+        size = write_snapshot(tables, meta, path, Work())
     content = path.read_bytes()
     path.unlink()
     assert size == len(content)
@@ -84,7 +84,7 @@ def prepare(store: StateStore, snapshot: bytes, piece_bytes: int = 64 << 10) -> 
     try:
         for start in range(0, len(snapshot), piece_bytes):
             builder.feed(snapshot[start : start + piece_bytes])
-        return builder.finish(check_state)
+        return builder.finish(Work())
     except BaseException:
         builder.discard()
         raise

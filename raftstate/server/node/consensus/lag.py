@@ -16,7 +16,7 @@ and older releases ignore it:
     `commit`        its applied index; 0: no report
     `reject_hint`   its longest time for applying since the previous answer (us)
 
-Nothing but status and metrics depends on the lag.
+The lag shows in status and metrics, and paces background work (`pacer`). No guarantee depends on it.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from raftstate.server.machine.types import EntryResult
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.consensus.replication import LogAges
 from raftstate.server.node.environment import LAZY_S
+from raftstate.server.raft.progress import ProgressState
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import Message, MessageType
 
@@ -81,6 +82,7 @@ class LagMeter(DriverPart):
         self._applying_ns = 0
         self._acknowledged = LogAges()
         self._followers: dict[int, _Follower] = defaultdict(_Follower)
+        self._peak_ns = self._ticked_ns = 0
         self._elected_index = 0
         """A leader doesn't know when the entries before this one were acknowledged."""
 
@@ -98,6 +100,15 @@ class LagMeter(DriverPart):
             self._acknowledged.note(now_ns, index)
         while self._due and self._due[0][0] <= index:
             self._applying_ns = max(self._applying_ns, now_ns - self._due.popleft()[1])
+            self._peak_ns = max(self._peak_ns, self._applying_ns)
+
+    def take_peak_ns(self) -> int:
+        """Return the highest lag since the last tick: of the followers that keep up with the log, or of this
+        node. A late tick counts, too, because a lone node has no other lag. Call this once at each tick."""
+        before_ns, self._ticked_ns = self._ticked_ns, self._now_ns()
+        late_ns = self._ticked_ns - before_ns - self._driver.timing.heartbeat_ms * 1_000_000
+        peak_ns, self._peak_ns = self._peak_ns, 0
+        return max(peak_ns, late_ns if before_ns else 0)
 
     # -- on a follower
 
@@ -147,7 +158,10 @@ class LagMeter(DriverPart):
             age_ns = self._age_ns(now_ns, follower.applied_index)
             follower.note_delivery(min(age_ns, now_ns - report.index * 1_000))
         if was_behind or follower.delivery_ns:
-            follower.note_lag(now_ns, self._lag_ns(report.from_, now_ns, report.reject_hint * 1_000))
+            lag_ns = self._lag_ns(report.from_, now_ns, report.reject_hint * 1_000)
+            follower.note_lag(now_ns, lag_ns)
+            if self._raft.tracker.progress[report.from_].state is ProgressState.REPLICATE:
+                self._peak_ns = max(self._peak_ns, lag_ns)
         follower.applied_index = report.commit
         follower.reported_ns = now_ns if report.commit >= self._elected_index else None
         if report.commit >= follower.delivery_index or follower.reported_ns is None:

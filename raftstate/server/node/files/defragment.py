@@ -10,7 +10,6 @@ CURRENT names either the old generation or the new one. The next start uses that
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
@@ -21,18 +20,17 @@ from raftstate.errors import ClosedError, FailedPreconditionError, RaftstateErro
 from raftstate.server.machine.compaction import pending
 from raftstate.server.machine.rows.hot_rows import read_meta
 from raftstate.server.machine.rows.tables import Table
-from raftstate.server.machine.verify import check_state
 from raftstate.server.node.environment import Clock
 from raftstate.server.node.files.state_swap import StateRebuilder
+from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.snapshots.build import why_no_room
 from raftstate.server.storage.state.erased import read_erased, write_erased
-from raftstate.server.storage.state.snapshot import PreparedGeneration, content_of, describe, feed_state
+from raftstate.server.storage.state.snapshot import PreparedGeneration, describe
 from raftstate.server.storage.state.state import StateStore
+from raftstate.server.storage.state.whole_state import content_of, feed_state
 
 log = get_logger("raftstate.node.files.defragment")
 
-PAUSE_S = 0.002
-"""Pause of the thread after a millisecond or two of work. So the event loop gets about half of the time."""
 AUTO_CHECK_S = 60.0
 """Interval between checks whether half of a large file is free."""
 AUTO_RETRY_S = 3_600.0
@@ -68,6 +66,7 @@ class Defragmenter:
     clock: Clock
     data_directory: Path
     _: KW_ONLY
+    pacer: Pacer
     why_not: Callable[[], str]
     on_halt: Callable[[BaseException], None]
     bytes_min: int
@@ -130,8 +129,7 @@ class Defragmenter:
             ResourceExhaustedError: the disk has no room for a copy.
             ClosedError: the node is stopping.
         """
-        if self._closing:
-            raise ClosedError("this node is stopping")
+        self._require_open()
         why_not = self.why_not()
         if why_not:
             raise FailedPreconditionError(f"this node's files are not rewritten now: {why_not}")
@@ -203,8 +201,9 @@ class Defragmenter:
                 description = describe(tables, meta)
                 self.total_bytes = description.raw_bytes
                 is_swept = not pending(tables, meta.compacted_revision)
-                feed_state(tables, description, builder.feed, self._pause, self._count_copied)
-            prepared = builder.finish(lambda tables: check_state(tables, self._pause))
+                work = self.pacer.work(self._require_open, self._report_copied)
+                feed_state(tables, description, builder.feed, work)
+            prepared = builder.finish(self.pacer.work(self._require_open, lambda _done, _total: None))
         except BaseException:
             builder.discard()
             raise
@@ -213,13 +212,12 @@ class Defragmenter:
             write_erased(prepared.path, erased_index)
         return prepared, max(erased_index, meta.last_erase_index if is_swept else 0)
 
-    def _count_copied(self, size_bytes: int) -> None:
-        self.done_bytes += size_bytes
+    def _report_copied(self, done_bytes: int, total_bytes: int) -> None:
+        self.done_bytes, self.total_bytes = done_bytes, total_bytes
 
-    def _pause(self) -> None:
+    def _require_open(self) -> None:
         if self._closing:
             raise ClosedError("this node is stopping")
-        time.sleep(PAUSE_S)
 
     async def close(self) -> None:
         """Cancel a rewrite in progress, and end the thread. Close the rebuilder before."""

@@ -1,7 +1,11 @@
 """Deletes the history that compactions have made superfluous, in slices between the batches of entries.
 
 Each slice is a transaction on the event loop, and nobody waits for it. So slices are short, with pauses
-between them. The pauses get shorter if compactions come faster than the sweep.
+between them.
+
+The sweep must also keep up, or the file would grow for as long as the writes go on. So each new change adds
+to what it owes. While it owes more than a slice, it doesn't pause. If that isn't enough, its slices get
+longer, and the writes slow down.
 
 A sweep that meets cold pages stays on the thread until it is done, because each aborted slice makes it walk
 its window of changes again.
@@ -14,6 +18,7 @@ from dataclasses import KW_ONLY, dataclass
 
 from raftstate._util.logs import get_logger
 from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.rows.tables import Table
 from raftstate.server.node.environment import Clock
 from raftstate.server.node.files.state_queue import StateQueue
 from raftstate.server.storage.state.state import StateStore
@@ -23,19 +28,21 @@ log = get_logger("raftstate.node.files.sweep")
 
 SLICE_NS = 3_000_000
 """How long a slice may block the event loop. A batch of entries takes as long."""
-THREAD_SLICE_NS = 20_000_000
-"""How long a slice on the thread may keep entries from being applied."""
+LONG_SLICE_NS = 20_000_000
+"""How long a slice may keep entries from being applied, on the thread or when the sweep is far behind."""
 CHANGES = 200
 """Changes in the first slice. It takes about 3 ms if each change also deletes rows of other keys."""
-CHANGES_MAX = 2_000
+CHANGES_MAX = 4_000
 """The most changes in a slice, even if slices are quick, because the next rows may take longer."""
 PAUSE_S = 0.015
 """Pause between two slices. It leaves most of the event loop's time to other work."""
 PAUSE_BUSY_S = 0.030
 """Pause between two slices if entries were applied meanwhile."""
-PAUSE_S_MIN = 0.003
-"""The shortest pause, however far the sweep is behind. It leaves about half of the event loop's time to other
-work."""
+STEPS_PER_CHANGE = 3
+"""What the sweep owes for each new change. Two would keep up: it walks the change once, and deletes it once.
+The third lets it catch up."""
+FAR_BEHIND_STEPS = 30_000
+"""If the sweep owes more although it doesn't pause, its slices get long."""
 
 
 @dataclass(eq=False, repr=False)
@@ -69,27 +76,23 @@ class Sweep:
         self._is_cold = False
         self._is_busy = False
         """Whether entries were applied since the last slice."""
-        self._is_pending = False
-        self._compactions_behind = 0
-        """Number of compactions that came before the sweep had finished earlier ones."""
+        self._owed = 0
+        """The steps that the sweep lacks to keep up with the writes."""
+        self._rows: int | None = None
+        """The number of changes in the state after the last slice. None: no sweep is under way."""
 
     def applied(self) -> None:
         """Take note that entries were applied."""
         self._is_busy = True
 
-    def compacted(self) -> None:
-        """Take note of a compaction."""
-        self._compactions_behind += self._is_pending
-
     def resume(self) -> None:
-        """Schedule the next slice after a pause, if anything is left to sweep."""
-        self._is_pending = self.machine.sweep_pending
-        if not self._is_pending:
-            self._compactions_behind = 0
+        """Schedule the next slice, if anything is left to sweep."""
+        if not self.machine.sweep_pending:
+            self._owed, self._rows = 0, None
         elif not self._is_scheduled:
             pause_s = PAUSE_BUSY_S if self._is_busy else PAUSE_S
-            # If the sweep didn't keep up, the files would grow as long as the writes go on.
-            pause_s = max(PAUSE_S_MIN, pause_s / (1 + self._compactions_behind))
+            if self._owed > self._changes:
+                pause_s = 0.0
             self._is_busy = False
             self._is_scheduled = True
             self.clock.call_later(pause_s, self._put_slice)
@@ -102,6 +105,7 @@ class Sweep:
         if not self.machine.sweep_pending or not self.may_write():
             return  # another state may have replaced the one that was to be swept
         if self.needs_before(self.machine.compacted_revision):
+            self._owed = 0  # or it would ask again without a pause
             self.resume()
             return
         if self._is_cold or self.is_disk_slow():
@@ -116,11 +120,15 @@ class Sweep:
         except Exception as error:  # noqa: BLE001 - not swallowed: it is passed on
             self.failed(error)
         else:
-            self._finish(began_ns, SLICE_NS, swept)
+            self._finish(began_ns, LONG_SLICE_NS if self._owed > FAR_BEHIND_STEPS else SLICE_NS, swept)
 
     def _sweep(self) -> int:
         with self.state.write(self._budget) as tables:
-            return self.machine.sweep(tables, self._changes)
+            added = 0 if self._rows is None else max(0, tables.count(Table.CHANGES) - self._rows)
+            swept = self.machine.sweep(tables, self._changes)
+            rows = tables.count(Table.CHANGES)
+        self._owed, self._rows = max(0, self._owed + STEPS_PER_CHANGE * added - swept), rows
+        return swept
 
     def _sweep_on_thread(self, *, was_tried: bool) -> None:
         def sweep() -> int:
@@ -130,7 +138,7 @@ class Sweep:
             return self._sweep()
 
         began_ns = self.clock.monotonic_ns()
-        self.queue.end_on_thread(sweep, lambda swept: self._finish(began_ns, THREAD_SLICE_NS, swept))
+        self.queue.end_on_thread(sweep, lambda swept: self._finish(began_ns, LONG_SLICE_NS, swept))
 
     def _finish(self, began_ns: int, slice_ns: int, swept: int | BaseException) -> None:
         if isinstance(swept, BaseException):

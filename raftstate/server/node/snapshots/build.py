@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from raftstate._util.logs import get_logger
 from raftstate._util.threads import GivenUpError
 from raftstate.errors import InvariantError
-from raftstate.server.machine.verify import check_state
 from raftstate.server.node.environment import Done, PreparedState, Thread
 from raftstate.server.raft.types import SnapshotMetadata
 from raftstate.server.storage.space import file_system
 from raftstate.server.storage.state.snapshot import PreparedGeneration, SnapshotBuilder
 from raftstate.server.storage.state.state import StateStore
+from raftstate.server.storage.state.whole_state import Work
 
 log = get_logger("raftstate.node.snapshots.build")
 
@@ -83,13 +83,21 @@ class StateBuild:
     Args:
         thread: runs the jobs, in order.
         begin: creates the builder, on that thread.
-        pause_s: how long the thread sleeps after each millisecond or two of verifying.
+        verifying: is open while the state is verified, and controls that. It gets a function that raises if
+            the build was discarded.
     """
 
-    def __init__(self, thread: Thread, begin: Callable[[], SnapshotBuilder], pause_s: float = 0.0) -> None:
+    def __init__(
+        self,
+        thread: Thread,
+        begin: Callable[[], SnapshotBuilder],
+        verifying: Callable[[Callable[[], None]], AbstractContextManager[Work]] = lambda check: nullcontext(
+            Work(check)
+        ),
+    ) -> None:
         self._thread = thread
         self._begin = begin
-        self._pause_s = pause_s
+        self._verifying = verifying
         self._builder: SnapshotBuilder | None = None
         self._is_discarded = False
 
@@ -103,10 +111,6 @@ class StateBuild:
         if self._is_discarded:
             raise GivenUpError
 
-    def _pause(self) -> None:
-        self._raise_if_discarded()
-        time.sleep(self._pause_s)
-
     def feed(self, data: bytes, done: Done) -> None:
         """See `environment.SnapshotBuild.feed`."""
         self._thread.run(lambda: self._get_builder().feed(data), done)
@@ -115,7 +119,8 @@ class StateBuild:
         """See `environment.SnapshotBuild.finish`."""
 
         def finish() -> PreparedState:
-            generation = self._get_builder().finish(lambda tables: check_state(tables, self._pause))
+            with self._verifying(self._raise_if_discarded) as work:
+                generation = self._get_builder().finish(work)
             if self._is_discarded:
                 generation.discard()
             self._raise_if_discarded()

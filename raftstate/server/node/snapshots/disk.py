@@ -4,39 +4,33 @@
     data/snapshot-<index>-<n>   a file for followers; not needed after a restart
     data/state-<n>              a new state (`state.snapshot`); a start removes it if it is not current
 
-One thread makes files, one reads them, and one builds states. They share the interpreter with the event loop,
-and the disk with the log. So the first and the last one sleep after each millisecond or two of work.
+One thread makes files, one reads them, and one builds states. They leave most of the work on a large
+state to a child process (`whole_state`), and the `Pacer` slows them down if the lag rises.
 """
 
 from __future__ import annotations
 
 import itertools
 import os
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
-from raftstate._util.fsync import sync_content
 from raftstate._util.logs import get_logger
 from raftstate._util.threads import GivenUpError, Workers
 from raftstate.server.machine.rows.hot_rows import read_meta
 from raftstate.server.node.environment import PreparedState, SnapshotFile
+from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.snapshots.build import ADOPT_S, StateBuild, adopt, generation_of, why_no_room
 from raftstate.server.raft.types import SnapshotMetadata
-from raftstate.server.storage.files import disk_errors, open_descriptor
+from raftstate.server.storage.files import disk_errors
 from raftstate.server.storage.state.snapshot import describe, write_snapshot
 from raftstate.server.storage.state.state import StateStore
+from raftstate.server.storage.state.whole_state import Work
 
 log = get_logger("raftstate.node.snapshots.disk")
 
-PAUSE_S = 0.002
-"""The sleep after each slice of work. It leaves about as much time to the event loop and, on a small machine,
-to other processes.
-"""
-PAUSES_PER_SYNC = 64
-"""A file is synced after this many slices, some 16 MiB. Otherwise the system might write hundreds of them at
-once, and the log's own sync would have to wait.
-"""
 _FILES = "snapshot-*"
 
 
@@ -45,14 +39,18 @@ class StateSnapshots:
 
     Args:
         cluster_id: the cluster whose snapshots are accepted.
+        pacer: paces making and verifying.
 
     Raises `StorageError` if an old file can't be removed.
     """
 
-    def __init__(self, state: StateStore, data_directory: Path, cluster_id: int) -> None:
+    def __init__(self, state: StateStore, data_directory: Path, cluster_id: int, pacer: Pacer) -> None:
         self._state = state
         self._data_directory = data_directory
         self._cluster_id = cluster_id
+        self._pacer = pacer
+        self.progress: dict[str, tuple[int, int]] = {}
+        """(bytes done, total) for "making" and "verifying", while under way. The threads write it."""
         self._maker = Workers("raftstate-snapshot")
         self._reader = Workers("raftstate-snapshot-read")
         self._builder = Workers("raftstate-snapshot-build")
@@ -60,16 +58,30 @@ class StateSnapshots:
         for path in data_directory.glob(_FILES):
             self._unlink(path)
 
+    @contextmanager
+    def _work(self, stage: str, check: Callable[[], None]) -> Iterator[Work]:
+        def report(done_bytes: int, total_bytes: int) -> None:
+            self.progress[stage] = done_bytes, total_bytes
+
+        report(0, 0)
+        try:
+            yield self._pacer.work(check, report)
+        finally:
+            del self.progress[stage]
+
     # -- snapshots for other nodes
 
     def make(self, done: Callable[[SnapshotFile | BaseException], None]) -> Callable[[], None]:
         """See `environment.SnapshotDisk.make`."""
         is_cancelled = False
 
-        def pause() -> None:
+        def check() -> None:
             if is_cancelled:
                 raise GivenUpError
-            time.sleep(PAUSE_S)
+
+        def make() -> SnapshotFile:
+            with self._work("making", check) as work:
+                return self._make(work)
 
         def cancel() -> None:
             nonlocal is_cancelled
@@ -81,26 +93,17 @@ class StateSnapshots:
             elif isinstance(result, SnapshotFile):
                 self.remove(result)
 
-        self._maker.run(lambda: self._make(pause), made)
+        self._maker.run(make, made)
         return cancel
 
-    def _make(self, pause: Callable[[], None]) -> SnapshotFile:
+    def _make(self, work: Work) -> SnapshotFile:
         with self._state.read() as tables:
             # One transaction for everything, so that the description matches the data.
             description = describe(tables, read_meta(tables))
             # The number is needed because an earlier snapshot of the same index may still be in use.
             name = f"snapshot-{description.index}-{next(self._numbers)}"
             path = self._data_directory / name
-            pauses = 0
-
-            def write_back_and_pause() -> None:
-                nonlocal pauses
-                pauses += 1
-                if pauses % PAUSES_PER_SYNC == 0:
-                    _write_back(path)
-                pause()
-
-            size_bytes = write_snapshot(tables, description, path, write_back_and_pause)
+            size_bytes = write_snapshot(tables, description, path, work)
         metadata = SnapshotMetadata(description.conf_state, description.index, description.term)
         return SnapshotFile(name, metadata, size_bytes, description.raw_bytes)
 
@@ -137,7 +140,9 @@ class StateSnapshots:
 
     def build(self) -> StateBuild:
         """See `environment.SnapshotDisk.build`."""
-        return StateBuild(self._builder, lambda: self._state.build(self._cluster_id), PAUSE_S)
+        return StateBuild(
+            self._builder, lambda: self._state.build(self._cluster_id), partial(self._work, "verifying")
+        )
 
     def make_current(self, prepared: PreparedState) -> None:
         """See `environment.SnapshotDisk.make_current`. Raises what `StateStore.make_current` does."""
@@ -151,8 +156,3 @@ class StateSnapshots:
         """End the threads. The driver must have stopped, which cancels their work."""
         for thread in (self._maker, self._reader, self._builder):
             thread.shutdown()
-
-
-def _write_back(path: Path) -> None:
-    with disk_errors("writing a snapshot", path), open_descriptor(path, os.O_RDONLY) as descriptor:
-        sync_content(descriptor)

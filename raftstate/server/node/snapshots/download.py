@@ -64,7 +64,8 @@ class Download:
         self._pulled_to = 0
         """All bytes before this offset were requested."""
         self._received_to = 0
-        self._processed_to = 0
+        self.processed_to = 0
+        """All bytes before this offset are in the new state."""
         self._early: dict[int, bytes] = {}
         """Offset -> bytes that arrived ahead of earlier ones."""
         self._asked_ns = self._progress_ns = self.now_ns()
@@ -74,7 +75,7 @@ class Download:
         """Request more bytes, up to `AHEAD_BYTES`."""
         while (
             self._pulled_to < self.size_bytes
-            and self._pulled_to + PULL_BYTES - self._processed_to <= AHEAD_BYTES
+            and self._pulled_to + PULL_BYTES - self.processed_to <= AHEAD_BYTES
         ):
             self.pull(self._pulled_to, PULL_BYTES)
             self._pulled_to = min(self._pulled_to + PULL_BYTES, self.size_bytes)
@@ -108,7 +109,7 @@ class Download:
             if error is not None:
                 self._fail(error)
                 return
-            self._processed_to = end
+            self.processed_to = end
             self._progress_ns = self.now_ns()  # the time until now was spent on this node's disk
             if end == self.size_bytes:
                 self._verify()
@@ -150,7 +151,7 @@ class Download:
         if not self.is_pulling:
             if now_ns - self._asked_ns > PULL_AGAIN_NS:
                 self._send_keepalive()
-        elif self._processed_to < self._received_to:
+        elif self.processed_to < self._received_to:
             return  # this node's disk is slow, not the other node
         elif now_ns - self._progress_ns > STALL_NS:
             self._fail(NoCopyError(f"no byte came in {STALL_NS // 1_000_000_000} s"))

@@ -105,6 +105,12 @@ class SnapshotReceiver:
         """Whether the core has asked for an install that is not done yet."""
         return self._incoming is not None and self._incoming.download.has_ended
 
+    def progress(self) -> tuple[int, int] | None:
+        """Return how many bytes were processed, and the snapshot's size. None: none is being received."""
+        if self._incoming is None:
+            return None
+        return self._incoming.download.processed_to, self._incoming.download.size_bytes
+
     # -- messages from the leader
 
     def offered(self, sender: int, offer: SnapshotOffer) -> None:

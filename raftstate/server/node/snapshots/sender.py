@@ -120,6 +120,14 @@ class SnapshotSender:
         """The number of followers that are receiving a snapshot."""
         return sum(transfer.phase is _Phase.OFFERED for transfer in self._transfers.values())
 
+    def progress(self) -> tuple[int, int] | None:
+        """Return how many bytes the followers have requested, and how many they need. None: there is no
+        transfer."""
+        uploads = [each.upload for each in self._transfers.values() if each.phase is _Phase.OFFERED]
+        if not uploads:
+            return None
+        return sum(each.asked_to for each in uploads), sum(each.file.size_bytes for each in uploads)
+
     # -- requests from the core
 
     def send(self, message: Message) -> None:

@@ -89,6 +89,11 @@ class Snapshots:
         needed = (self.sender.log_needed_from(), self.own.log_needed_from())
         return min((index for index in needed if index is not None), default=None)
 
+    def progress(self) -> dict[str, tuple[int, int]]:
+        """Return "sending" or "receiving" -> (bytes done, total), while that is under way."""
+        stages = {"sending": self.sender.progress(), "receiving": self.receiver.progress()}
+        return {stage: progress for stage, progress in stages.items() if progress is not None}
+
     def installed(self) -> None:
         """Take note that this node now uses the received state."""
         self.own.state_replaced()

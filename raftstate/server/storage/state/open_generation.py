@@ -34,6 +34,7 @@ from raftstate.server.storage.state.buffer import (
     BufferVersion,
 )
 from raftstate.server.storage.state.checkpoint import Checkpoint, CheckpointRecord, Pin, lost_slot_error
+from raftstate.server.storage.state.commit import Commit
 from raftstate.server.storage.state.generation import Generation
 from raftstate.server.storage.state.large_values import LARGE_BYTES, value_offset
 from raftstate.server.storage.state.read_ahead import read_ahead
@@ -102,6 +103,10 @@ class ReadTransaction(BufferedReads[_CommittedRows]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self.end()
+
+    def end(self) -> None:
+        """End the transaction, unless it has ended."""
         source, self._source, self._buffers = self._source, None, {}
         if source is not None:
             self._transaction.abort()
@@ -125,6 +130,14 @@ class ReadTransaction(BufferedReads[_CommittedRows]):
     def stored_bytes(self, table: Table) -> int:
         """Return the size of a table's pages. Buffered rows have none yet."""
         return self._stored.stored_bytes(table)
+
+    def commit(self) -> Commit:
+        """Return the commit being read, for another process. It is valid until the transaction ends."""
+        source = self._source
+        if source is None:
+            raise StorageError("the state is handed on after the transaction has ended")
+        records = {table: self._stored._record(table) for table in Table}
+        return Commit(source._data_fd, source.path, source.page_bytes, records, self._buffers)
 
     def read_ahead(self, pause: Callable[[], None]) -> None:
         """Prepare for a scan of all rows; see the module `read_ahead`."""

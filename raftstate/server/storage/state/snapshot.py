@@ -4,26 +4,26 @@ file.
 Snapshots contain rows, not pages. So damage to a tree page is not copied, page sizes may differ, and the new
 file has no free pages. `snapshot_format` defines the format.
 
-    with store.read() as tables: write_snapshot(tables, meta, path, pause)      on a thread
+    with store.read() as tables: write_snapshot(tables, meta, path, work)       on a thread
 
     builder = store.build(cluster_id)           on a thread, like the calls up to `finish`
     builder.feed(bytes)                         pieces of any size
-    prepared = builder.finish(check_state)      now it is verified and durable, with its own checkpoint
+    prepared = builder.finish(work)             now it is verified and durable, with its own checkpoint
     store.make_current(prepared)                from here on, a start opens it
     store.adopt(prepared)                       on the thread that applies
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import lmdb
 
+from raftstate._util.fsync import sync_content
 from raftstate._util.permissions import data_opener
 from raftstate.errors import DataLossError, InvariantError, WrongClusterError
-from raftstate.server.machine.rows.hot_rows import Meta
+from raftstate.server.machine.rows.hot_rows import Meta, read_meta
 from raftstate.server.machine.rows.tables import ReadTables, Table
 from raftstate.server.storage.directory import raise_format
 from raftstate.server.storage.files import disk_failure, fsync_directory, remove
@@ -31,35 +31,23 @@ from raftstate.server.storage.state.checkpoint import sync_data
 from raftstate.server.storage.state.generation import new_generation
 from raftstate.server.storage.state.open_generation import OpenGeneration, ReadTransaction, remove_closed
 from raftstate.server.storage.state.snapshot_format import (
-    BLOCK_BYTES,
     Block,
-    Row,
-    SnapshotEncoder,
     SnapshotMeta,
     SnapshotParser,
 )
 from raftstate.server.storage.state.transactions import WritableRows, lmdb_errors
+from raftstate.server.storage.state.whole_state import Work, content_of, feed_state, verify_state
 
-PAUSE_WORK = 256 << 10
-"""The work between two pauses of `write_snapshot` in bytes, with `ROW_WORK` added for each row. It takes a
-millisecond or two.
+WRITE_BACK_BYTES = 16 << 20
+"""A snapshot's file is synced in pieces of this size. Otherwise the system might write hundreds of them at
+once, and the log's own sync would have to wait.
 """
-ROW_WORK = 128
 TRANSACTION_BYTES = 16 << 20
 """The size of a builder's transactions. The pages are in memory until the commit, and synced after it. So the
 disk gets them gradually, and a log on the same disk waits for a fraction of a second at most.
 """
 ROWS_AT_ONCE = 1_000
 """Rows passed to LMDB in one call, which blocks other Python threads for less than a millisecond."""
-
-
-def content_of(tables: ReadTransaction) -> tuple[int, int]:
-    """Return the number of rows in the tables, and their approximate size.
-
-    Raises:
-        StorageError: LMDB can't tell.
-    """
-    return sum(map(tables.count, Table)), sum(map(tables.stored_bytes, Table))
 
 
 def describe(tables: ReadTransaction, meta: Meta) -> SnapshotMeta:
@@ -78,27 +66,33 @@ def describe(tables: ReadTransaction, meta: Meta) -> SnapshotMeta:
     )
 
 
-def write_snapshot(tables: ReadTransaction, meta: SnapshotMeta, path: Path, pause: Callable[[], None]) -> int:
+def write_snapshot(tables: ReadTransaction, meta: SnapshotMeta, path: Path, work: Work) -> int:
     """Write a snapshot of all tables. Call it on a thread that nobody waits for.
 
     Args:
-        tables: a read transaction. It protects its pages for as long as this takes.
+        tables: a read transaction. This may end it early: see `whole_state`.
         meta: read in the same transaction. Its `rows` is the number of rows.
-        path: the file, which is replaced if it exists. It is not synced, because nobody reads it after a
-            crash.
-        pause: called after each millisecond or two of work, so that other threads can run. It may raise to
-            stop.
+        path: the file, which is replaced if it exists. It need not be durable, because nobody reads it after
+            a crash.
+        work: paces or stops the work, and gets its progress.
 
     Returns:
         The size of the file in bytes.
 
     Raises:
         DataLossError: a page is damaged, or the number of rows in a table is wrong.
-        StorageError: the disk is full or failed, or LMDB did.
+        StorageError: the disk is full or failed, or LMDB or the child process did.
     """
     try:
         with open(path, "wb", opener=data_opener) as file:
-            feed_state(tables, meta, file.write, pause)
+
+            def write(piece: bytes) -> None:
+                before = file.tell()
+                file.write(piece)
+                if file.tell() // WRITE_BACK_BYTES > before // WRITE_BACK_BYTES:
+                    sync_content(file.fileno())
+
+            feed_state(tables, meta, write, work)
             return file.tell()
     except BaseException as error:
         with suppress(OSError):  # it adds nothing to the error that is being raised
@@ -106,62 +100,6 @@ def write_snapshot(tables: ReadTransaction, meta: SnapshotMeta, path: Path, paus
         if isinstance(error, OSError):
             raise disk_failure("writing a snapshot", path, error) from error
         raise
-
-
-def feed_state(
-    tables: ReadTransaction,
-    meta: SnapshotMeta,
-    feed: Callable[[bytes], object],
-    pause: Callable[[], None],
-    fed: Callable[[int], None] = lambda _: None,
-) -> None:
-    """Write a snapshot piece by piece, for example directly to a builder.
-
-    Args:
-        tables: see `write_snapshot`.
-        meta: see `write_snapshot`.
-        feed: takes the next bytes.
-        pause: see `write_snapshot`.
-        fed: called repeatedly with the size of the rows read so far.
-
-    Raises the errors of `feed`, and `DataLossError` if a page is damaged, or the number of rows in a table is
-    wrong.
-    """
-    tables.read_ahead(pause)
-    encoder = SnapshotEncoder()
-    feed(encoder.begin(meta))
-    for table in Table:
-        found = 0
-        for rows in _blocks(tables, table, pause):
-            found += len(rows)
-            feed(encoder.block(table, rows))
-            fed(sum(len(key) + len(value) for key, value in rows))
-            pause()
-        if found != tables.count(table):
-            raise DataLossError(
-                f"table {table.name} has {found} rows, its record says {tables.count(table)}: a page of its "
-                "tree is damaged"
-            )
-    feed(encoder.end())
-
-
-def _blocks(tables: ReadTables, table: Table, pause: Callable[[], None]) -> Iterator[list[Row]]:
-    rows: list[Row] = []
-    block_bytes = work = 0
-    for row in tables.scan(table):
-        rows.append(row)
-        row_bytes = len(row[0]) + len(row[1])
-        block_bytes += row_bytes
-        work += row_bytes + ROW_WORK
-        if block_bytes >= BLOCK_BYTES:
-            yield rows
-            rows = []
-            block_bytes = work = 0
-        elif work >= PAUSE_WORK:
-            work = 0
-            pause()
-    if rows:
-        yield rows
 
 
 class PreparedGeneration:
@@ -257,14 +195,15 @@ class SnapshotBuilder:
             block = self._parser.next_block()
         self._is_usable = True
 
-    def finish(self, verify: Callable[[ReadTables], Meta]) -> PreparedGeneration:
+    def finish(self, work: Work) -> PreparedGeneration:
         """Verify the new generation, and make it durable with a checkpoint of its own.
 
         Args:
-            verify: reads all rows and returns the machine's record. Raises if a row is damaged or missing.
+            work: paces or stops the verification, and gets its progress.
 
         Raises:
-            DataLossError: the snapshot is incomplete, its rows don't match its meta, or `verify` raised it.
+            DataLossError: the snapshot is incomplete, its rows don't match its meta, or a row is damaged or
+                missing.
             StorageError: the disk or LMDB failed.
             InvariantError: see `feed`.
         """
@@ -273,7 +212,8 @@ class SnapshotBuilder:
         self._commit()
         with self._opened.read() as tables:
             _check_counts(tables, self._parser.rows)
-            _check_agree(meta, verify(tables))
+            verify_state(tables, work)
+            _check_agree(meta, read_meta(tables))
         raise_format(self._opened.generation.data_directory, meta.machine_version)
         self._opened.checkpoint(meta.index)
         fsync_directory(self._opened.path)

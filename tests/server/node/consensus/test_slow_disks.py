@@ -297,7 +297,7 @@ def test_an_idle_leader_ends_leases_between_the_slices_of_a_cold_sweep(
         cluster.put(leader.id, "k")
     cluster.grant(leader.id, [7], 3_000)
     cluster.run_for(0.1)
-    for pause in ("PAUSE_S", "PAUSE_BUSY_S", "PAUSE_S_MIN"):  # so that no tick falls between two slices
+    for pause in ("PAUSE_S", "PAUSE_BUSY_S"):  # so that no tick falls between two slices
         monkeypatch.setattr(f"raftstate.server.node.files.sweep.{pause}", 0)
     applier = leader.driver.world.applier
     assert isinstance(applier, StateApplier)

@@ -22,9 +22,10 @@ from raftstate.server.machine.verify import check_state
 from raftstate.server.node.files.state_swap import Replay, StateRebuilder
 from raftstate.server.node.startup import reset_to_finish
 from raftstate.server.storage.log.log import LogStore
-from raftstate.server.storage.state.snapshot import PreparedGeneration, content_of, write_snapshot
+from raftstate.server.storage.state.snapshot import PreparedGeneration, write_snapshot
 from raftstate.server.storage.state.snapshot_format import SnapshotMeta
 from raftstate.server.storage.state.state import StateStore
+from raftstate.server.storage.state.whole_state import Work, content_of
 from tests.server.node.files.rig import Rig
 from tests.support.waiting import until_async
 
@@ -68,12 +69,12 @@ class RebuildRig(Rig):
                     raw_bytes,
                 ),
                 path,
-                lambda: None,
+                Work(),
             )
         builder = self.state.build(7)
         builder.feed(path.read_bytes())
         path.unlink()
-        return builder.finish(check_state)
+        return builder.finish(Work())
 
     def value(self, key: str) -> bytes | None:
         with self.state.read() as tables:
@@ -316,10 +317,10 @@ async def test_a_copy_that_is_ahead_of_the_entry_that_met_damage_is_used(
             tables,
             SnapshotMeta(7, 3, 1, meta.conf_state, meta.machine_version, rows, raw_bytes),
             path,
-            lambda: None,
+            Work(),
         )
     moved.feed(path.read_bytes())
-    await rig.rebuilder.rebuild_from(moved.finish(check_state))
+    await rig.rebuilder.rebuild_from(moved.finish(Work()))
     results = [[result.index for result in results] for results in await asyncio.gather(*waiting)]
     assert results == [[], [], [4], [5]]
     assert rig.rebuilt_from == [3]

@@ -13,7 +13,7 @@ from raftstate.pb.v1.pipeline_pb2 import CommandBatch
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.tables import WriteTables
 from raftstate.server.machine.types import BatchResult, CompactTo
-from raftstate.server.node.files.sweep import CHANGES, PAUSE_S, PAUSE_S_MIN, SLICE_NS
+from raftstate.server.node.files.sweep import CHANGES, PAUSE_S, SLICE_NS, STEPS_PER_CHANGE
 from tests.server.node.files.rig import Rig
 from tests.support.waiting import until_async
 
@@ -96,7 +96,7 @@ async def test_slices_grow_while_they_are_quick_and_shrink_when_they_are_not(rig
     assert sweep._changes == 1  # a slice with few changes does not show how long a full one takes
 
 
-async def test_sweeps_pause_for_less_time_while_compactions_come_faster_than_sweeps_end(
+async def test_a_sweep_does_not_pause_while_it_is_behind_the_writes(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock, sweep = rig.applier._clock, rig.applier._sweep
@@ -104,22 +104,27 @@ async def test_sweeps_pause_for_less_time_while_compactions_come_faster_than_swe
     call_later = clock.call_later
 
     def watched(delay_s: float, callback: Callable[[], None]) -> object:
-        if callback == sweep._put_slice:
-            pauses.append(delay_s)
-        return call_later(delay_s, callback)
+        if callback != sweep._put_slice:
+            return call_later(delay_s, callback)
+        pauses.append(delay_s)
+        return None  # the test begins each slice
 
     monkeypatch.setattr(clock, "call_later", watched)
-    rig.events.needs_before = lambda _: len(pauses) < 40  # no sweep ends during the first 40 pauses
-    await rig.overwrite(4)
-    for revision in range(500, 1_500, 100):
-        await rig.apply(rig.entry_of(CompactTo(revision)))
-    await rig.until_swept()
-    assert pauses[0] >= PAUSE_S
-    assert min(pauses) == PAUSE_S_MIN
-    pauses.clear()
+    monkeypatch.setattr(sweep, "_set_pace", lambda *_: None)
+    await rig.overwrite(8)
     await rig.apply(rig.entry_of(CompactTo(rig.machine.revision)))
-    assert pauses[0] >= PAUSE_S
-    pauses += [0.0] * 40  # end the last sweep
+
+    async def slices(count: int) -> list[float]:
+        pauses.clear()
+        for done in range(1, count + 1):
+            sweep._put_slice()
+            await until_async(lambda done=done: len(pauses) == done)
+        return pauses
+
+    assert min(await slices(3)) == PAUSE_S
+    await rig.overwrite(2)
+    owed_slices = 1_000 * STEPS_PER_CHANGE // CHANGES
+    assert await slices(owed_slices) == [0] * (owed_slices - 2) + [PAUSE_S] * 2
 
 
 async def test_no_history_is_swept_while_a_reader_needs_it(rig: Rig) -> None:

@@ -153,7 +153,7 @@ def test_a_log_that_can_t_be_read_is_lost_but_one_that_can_t_be_written_is_not(
     def fail(*_: object) -> int:
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(files, "_copy_bytes", fail)
+    monkeypatch.setattr(files, "copy_range", fail)
     if not is_readable:
         monkeypatch.setattr(os, "pread", fail)
     with pytest.raises(StorageError if is_readable else DataLossError, match="Input/output error"):

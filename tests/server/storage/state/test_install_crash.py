@@ -20,6 +20,7 @@ from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.log.writer import LogWriter
 from raftstate.server.storage.state import generation
 from raftstate.server.storage.state.state import StateStore
+from raftstate.server.storage.state.whole_state import Work
 from tests.server.machine.rig import CLUSTER, batch, entry, put
 from tests.server.machine.test_apply import PROGRAM
 from tests.server.storage.install_images import Image, RecordedDisk
@@ -126,7 +127,7 @@ def test_a_crash_at_any_step_of_an_install_leaves_the_old_or_the_new_state(
     builder.feed(snapshot[:half])
     disk.take("after half of it")
     builder.feed(snapshot[half:])
-    prepared = builder.finish(check_state)
+    prepared = builder.finish(Work())
     disk.take("after it is prepared")
 
     def publish() -> None:
@@ -201,7 +202,7 @@ def test_the_directory_of_a_new_state_is_durable_before_current_names_it(
     monkeypatch.setattr(generation, "durable_write", write)
     builder = node.build(CLUSTER)
     builder.feed(snapshot_of(sender))
-    prepared = builder.finish(check_state)
+    prepared = builder.finish(Work())
     assert "state-2" not in named
     node.make_current(prepared)
     node.adopt(prepared)

@@ -17,15 +17,14 @@ from raftstate.errors import (
     StorageError,
     WrongClusterError,
 )
-from raftstate.server.machine.rows.hot_rows import Meta
 from raftstate.server.machine.rows.tables import ReadTables, Table
-from raftstate.server.machine.verify import check_state
 from raftstate.server.storage.state import checkpoint as checkpoint_module
 from raftstate.server.storage.state import snapshot as snapshot_module
 from raftstate.server.storage.state import snapshot_format
-from raftstate.server.storage.state.snapshot import content_of, write_snapshot
+from raftstate.server.storage.state.snapshot import write_snapshot
 from raftstate.server.storage.state.snapshot_format import SnapshotMeta
 from raftstate.server.storage.state.state import StateStore
+from raftstate.server.storage.state.whole_state import Work, content_of
 from tests.server.machine.rig import CLUSTER, batch, entry, put
 from tests.server.machine.test_apply import PROGRAM
 from tests.server.storage.snapshot_helpers import (
@@ -58,7 +57,7 @@ def test_a_snapshot_has_the_state_of_its_transaction_despite_later_writes(
             apply_all(lagging, [later])
 
     with lagging.read() as tables:
-        write_snapshot(tables, meta, tmp_path / "snapshot", write)
+        write_snapshot(tables, meta, tmp_path / "snapshot", Work(write))
     assert rows_in(lagging) != expected
     prepared = prepare(lagging, (tmp_path / "snapshot").read_bytes())
     with prepared.opened.read() as tables:
@@ -73,9 +72,9 @@ def test_writing_a_snapshot_pauses_after_each_block(tmp_path: Path) -> None:
     pauses: list[int] = []
     meta = meta_of(large)
     with large.read() as tables:
-        write_snapshot(tables, meta, tmp_path / "snapshot", lambda: pauses.append(1))
+        write_snapshot(tables, meta, tmp_path / "snapshot", Work(lambda: pauses.append(1)))
     while_reading_ahead = 4 if sys.platform == "linux" else 0
-    assert len(pauses) == while_reading_ahead + 19 + 2, "one for each row of CHANGES, for INDEX and for HOT"
+    assert len(pauses) == while_reading_ahead + 19 + 4, "the head, each change, INDEX, HOT, and the end"
     large.close(clean=False)
 
 
@@ -85,6 +84,7 @@ def test_a_table_with_fewer_rows_than_its_count_makes_no_snapshot(
     class Damaged:
         def __init__(self, tables: ReadTables) -> None:
             self.get, self.scan, self.read_ahead = tables.get, tables.scan, tables.read_ahead
+            self.stored_bytes = tables.stored_bytes
             self._tables = tables
 
         def count(self, table: Table) -> int:
@@ -92,7 +92,7 @@ def test_a_table_with_fewer_rows_than_its_count_makes_no_snapshot(
 
     meta = meta_of(lagging)
     with lagging.read() as tables, pytest.raises(DataLossError, match="a page of its tree is damaged"):
-        write_snapshot(Damaged(tables), meta, tmp_path / "snapshot", no_pause)
+        write_snapshot(Damaged(tables), meta, tmp_path / "snapshot", Work())
     assert not (tmp_path / "snapshot").exists()
 
 
@@ -197,11 +197,11 @@ def test_a_snapshot_whose_rows_contradict_its_head_is_refused(
     meta = msgspec.structs.replace(meta_of(sender), **wrong)
     path = tmp_path / "snapshot"
     with sender.read() as tables:
-        write_snapshot(tables, meta, path, no_pause)
+        write_snapshot(tables, meta, path, Work())
     builder = lagging.build()
     builder.feed(path.read_bytes())
     with pytest.raises(DataLossError, match=r"should be \(.*\), and its rows say \("):
-        builder.finish(check_state)
+        builder.finish(Work())
     builder.discard()
 
 
@@ -212,14 +212,14 @@ def test_a_builder_can_t_be_used_after_a_failure_or_its_end(sender: StateStore, 
         failed.feed(b"no snapshot" * 10)
     finished.feed(snapshot)
     assert finished.meta is not None
-    prepared = finished.finish(check_state)
+    prepared = finished.finish(Work())
     discarded.feed(snapshot[: len(snapshot) // 2])
     discarded.discard()
     for builder in (failed, finished, discarded):
         with pytest.raises(InvariantError, match="is used after it failed, or was finished or discarded"):
             builder.feed(b"")
         with pytest.raises(InvariantError, match="is used after it failed, or was finished or discarded"):
-            builder.finish(check_state)
+            builder.finish(Work())
         builder.discard()
         builder.discard()
     assert names(lagging) == {"CURRENT", "state-1", prepared.path.name}
@@ -230,13 +230,13 @@ def test_a_builder_can_t_be_used_after_a_failure_or_its_end(sender: StateStore, 
 def test_an_error_of_the_check_is_raised_and_no_checkpoint_is_written(
     sender: StateStore, lagging: StateStore
 ) -> None:
-    def give_up(tables: ReadTables) -> Meta:
+    def give_up() -> None:
         raise ZeroDivisionError
 
     builder = lagging.build()
     builder.feed(snapshot_of(sender))
     with pytest.raises(ZeroDivisionError):
-        builder.finish(give_up)
+        builder.finish(Work(give_up))
     assert not (builder.path / "checkpoint").exists()
     builder.discard()
 
@@ -288,5 +288,5 @@ def test_a_snapshot_that_can_t_be_written_leaves_no_file(lagging: StateStore, tm
     ):
         meta = meta_of(lagging)
         with pytest.raises(error), lagging.read() as tables:
-            write_snapshot(tables, meta, path, pause)
+            write_snapshot(tables, meta, path, Work(pause))
         assert not path.exists()

@@ -401,7 +401,7 @@ def test_a_state_that_can_t_be_read_is_lost_but_one_that_can_t_be_written_is_not
     def fail(*_: object) -> int:
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(files, "_copy_bytes", fail)
+    monkeypatch.setattr(files, "copy_range", fail)
     if not is_readable:
         real = os.pread
         monkeypatch.setattr(os, "pread", lambda fd, size, at: fail() if size > 8192 else real(fd, size, at))

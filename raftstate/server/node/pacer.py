@@ -1,0 +1,72 @@
+"""Paces long background work, such as making a snapshot, by the lag that it causes.
+
+The work runs without sleeps while the lag stays as low as it was before. When the lag rises, the work sleeps
+between its steps, and the longer the lag stays high, the longer it sleeps. It never stops, because a lag may
+have other causes, and a follower may be waiting for the result.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+from statistics import median_low
+
+from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.storage.state.whole_state import Work
+
+HARMLESS_LAG_NS = 10_000_000
+"""A lag up to this one never slows the work."""
+USUAL_TICKS = 50
+"""The usual lag is the median of this many ticks without background work."""
+TOLERANCE = 1.5
+"""The work slows down above this multiple of the usual lag."""
+SLEEP_RATIO_MAX = 5.0
+"""The longest sleep, as a multiple of the step before it."""
+SLEEP_S_MAX = 0.03
+"""A long step has mostly waited for the disk, so it earns no longer sleep."""
+IDLE_S = 0.5
+"""The work counts as finished when it has not paused for this long."""
+
+
+class Pacer(DriverPart):
+    """Paces the background work of one node.
+
+    Args:
+        take_lag_ns: returns the highest lag since its last call. A node that serves nothing has none.
+        keep_free_bytes: see `Work`.
+    """
+
+    def __init__(self, take_lag_ns: Callable[[], int] = lambda: 0, keep_free_bytes: int = 0) -> None:
+        self._take_lag_ns = take_lag_ns
+        self._keep_free_bytes = keep_free_bytes
+        self._usual_ns = deque([0], maxlen=USUAL_TICKS)
+        self._idle_at_s = 0.0
+        self.sleep_ratio = 0.0
+        """How long the work sleeps, as a multiple of the step before."""
+
+    def ticked(self) -> None:
+        """Slow the work down quickly if the lag is too high, and otherwise speed it up slowly."""
+        lag_ns = self._take_lag_ns()
+        if time.monotonic() >= self._idle_at_s:
+            self._usual_ns.append(lag_ns)
+            self.sleep_ratio = 0.0
+        elif lag_ns > max(HARMLESS_LAG_NS, TOLERANCE * median_low(self._usual_ns)):
+            self.sleep_ratio = min(SLEEP_RATIO_MAX, 1.5 * self.sleep_ratio + 0.5)
+        else:
+            self.sleep_ratio = max(0.0, 0.85 * self.sleep_ratio - 0.02)
+
+    def work(self, check: Callable[[], None], report: Callable[[int, int], None]) -> Work:
+        """Return the control for one piece of work, on its thread. `check` may raise to stop it."""
+        resumed_s = time.monotonic()
+
+        def pause() -> None:
+            nonlocal resumed_s
+            check()
+            now_s = time.monotonic()
+            self._idle_at_s = now_s + IDLE_S
+            if self.sleep_ratio:
+                time.sleep(min(SLEEP_S_MAX, (now_s - resumed_s) * self.sleep_ratio))
+            resumed_s = time.monotonic()
+
+        return Work(pause, report, self._keep_free_bytes)
