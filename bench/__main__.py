@@ -24,9 +24,11 @@
     python -m bench failover --times 25 --peers etcd
     python -m bench growth
     python -m bench recovery --megabytes 1024
+    python -m bench large --keys 300000 --runs 3
+    python -m bench large --keys 131072 --value-bytes 64KiB --memory 1GiB --systems raftstate
 
 `write` is `compare --workload put` without other systems. Exit codes: 0: measured; 1: a named system is
-unknown, is not installed or did not start; 2: wrong usage.
+unknown, is not installed, did not start or failed; 2: wrong usage.
 """
 
 from __future__ import annotations
@@ -50,6 +52,7 @@ from bench import (
     jobs,
     keys,
     lag,
+    large,
     memory,
     overload,
     pages,
@@ -84,6 +87,7 @@ ALONE = {
     "failover": failover,
     "growth": growth,
     "recovery": recovery,
+    "large": large,
 }
 """Measurements that return a single set of figures."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from argparse import ArgumentTypeError
 from pathlib import Path
 
@@ -41,6 +42,14 @@ def positive(text: str) -> float:
     if not 0 < number < float("inf"):
         raise ArgumentTypeError(f"got {text!r}; it must be a number above 0")
     return number
+
+
+def size_bytes(text: str) -> int:
+    """Return the bytes of a size such as 256, 64KiB or 1GiB."""
+    found = re.fullmatch(r"([1-9]\d*)(?:([KMG])(?:iB)?)?", text)
+    if found is None:
+        raise ArgumentTypeError(f"got {text!r}; it must be a size such as 256, 64KiB, 512MiB or 1GiB")
+    return int(found[1]) << {None: 0, "K": 10, "M": 20, "G": 30}[found[2]]
 
 
 def output(text: str) -> str:

@@ -12,9 +12,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from bench.output import ROOT
+from bench.output import RESULTS, ROOT
 
-RESULTS = ROOT / "bench" / "results.json"
 PLOT = ROOT / "docs/evidence/performance.png"
 COLOURS = {"raftstate": "#2563eb", "etcd": "#94a3b8", "redis": "#fb923c"}
 

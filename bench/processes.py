@@ -89,13 +89,39 @@ def cpu_of_descendants() -> dict[int, float]:
     children: dict[int, list[tuple[int, float]]] = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
-            parent = int(stat.read_bytes().rpartition(b")")[2].split()[1])
             pid = int(stat.parent.name)
+            parent = int(stat_fields(pid)[1])
             children.setdefault(parent, []).append((pid, cpu_seconds([pid])))
     found = [(os.getpid(), time.process_time())]
     for pid, _ in found:
         found += children.get(pid, [])
     return dict(found)
+
+
+def cpu_with_reaped() -> float:
+    """Return the CPU time of this process and all its descendants, including those that have ended."""
+    while True:
+        living = cpu_of_descendants()
+        with suppress(FileNotFoundError, ProcessLookupError):
+            # A process that is reaped meanwhile would count twice, or not at all.
+            ticks = sum(int(field) for pid in living for field in stat_fields(pid)[13:15])
+            if cpu_of_descendants().keys() == living.keys():
+                return sum(living.values()) + ticks / os.sysconf("SC_CLK_TCK")
+
+
+def stat_fields(pid: int) -> list[bytes]:
+    """Return the fields of /proc/PID/stat that follow the name: the state, the parent's id, and so on."""
+    return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+
+
+def device_bytes_written(folder: Path) -> int | None:
+    """Return the bytes that a folder's block device has got, from anyone. None: it has no such device."""
+    device = folder.stat().st_dev
+    try:
+        stat = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text()
+    except FileNotFoundError:
+        return None
+    return 512 * int(stat.split()[6])
 
 
 def disk_bytes_written() -> int:

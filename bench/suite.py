@@ -1,21 +1,24 @@
-"""Measures everything that docs/evidence/performance.md shows, in one run of some 15 minutes.
+"""Measures everything that docs/evidence/performance.md shows, in one run of some 30 minutes.
 
 Run nothing else on the machine during that time. This only checks that all parts work:
 
-    python -m bench all --seconds 0.2 --runs 1 --times 1 --jobs 100 --memories 200
+    python -m bench all --seconds 0.2 --runs 1 --times 1 --jobs 100 --memories 200 --large-keys 2000
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import time
 from types import ModuleType
 from typing import Any
 
 from rich.console import Console
 
-from bench import agents, compare, durable, failover, idle, jobs, keys, lag, memory, overload, sessions
+from bench import agents, compare, durable, failover, idle, jobs, keys, lag, large, memory, overload, sessions
 from bench.compare import Case
+from bench.large.data import KEYS_DEFAULT
+from bench.large.record import recorded_trials
 from bench.load import OVER_GRPC, Keys
 from bench.options import positive, positive_int
 from bench.output import progress
@@ -48,6 +51,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--times", type=positive_int, default=8, help="how often a leader is stopped")
     parser.add_argument("--jobs", type=positive_int, default=jobs.SIZES["jobs"], help="in each run of `jobs`")
     parser.add_argument("--memories", type=positive_int, default=10_000, help="how many `memory` searches")
+    parser.add_argument("--large-keys", type=positive_int, default=KEYS_DEFAULT, help="the keys of `large`")
 
 
 def _parts(args: argparse.Namespace) -> Parts:
@@ -63,6 +67,9 @@ def _parts(args: argparse.Namespace) -> Parts:
         # It must outlast a lock's TTL and a read's timeout.
         "overload": _part(overload, seconds=3 * seconds, runs=1),
         "keys": _part(keys, seconds=seconds / 6, turns=3 * runs),
+        "large": _part(
+            large, keys=args.large_keys, runs=runs, samples=math.ceil(large.SAMPLES_DEFAULT * seconds / 1.5)
+        ),
         # Last, because LangGraph, Django and the sync client stay in this process, and would slow the rest.
         "agents": _part(agents, seconds=seconds / 2, runs=runs),
         "sessions": _part(sessions, seconds=3 * seconds),
@@ -85,6 +92,7 @@ def _require_peers(parts: Parts) -> None:
     durable.available_peers(parts["durable"][1])
     sessions.require_peers()
     memory.require_peers(parts["memory"][1])
+    large.systems(parts["large"][1].systems)
 
 
 def run(args: argparse.Namespace) -> dict[str, Any]:
@@ -100,7 +108,7 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     for name, (module, options) in parts.items():
         progress(f"after {time.monotonic() - began_s:.0f} s: {name}")
         figures[name] = vars(options) | module.run(options)
-    return figures
+    return figures | recorded_trials()
 
 
 def print_figures(console: Console, args: argparse.Namespace, figures: dict[str, Any]) -> None:

@@ -186,7 +186,7 @@ class EtcdStore:
 
     async def leader_pid(self) -> int:
         """See `SelfHealing.leader_pid`."""
-        return self._pids[await _leader(list(self._pids))]
+        return self._pids[await agreed_leader(list(self._pids))]
 
 
 class _Batches:
@@ -223,32 +223,49 @@ async def writer(address: str, *, batched: bool = False) -> AsyncIterator[Operat
         yield _Batches(channel.unary_unary("/etcdserverpb.KV/Txn")).put if batched else put
 
 
+def identity(name: str, folder: Path, peers: Mapping[str, str]) -> list[str]:
+    """Return the options that tell a member who it is. `peers`: each member's address for the others."""
+    cluster = ",".join(f"{member}=http://{peer}" for member, peer in peers.items())
+    return [
+        f"--name={name}",
+        f"--data-dir={folder}",
+        f"--initial-advertise-peer-urls=http://{peers[name]}",
+        f"--initial-cluster={cluster}",
+    ]
+
+
+def member_command(name: str, folder: Path, address: str, peers: Mapping[str, str]) -> list[str]:
+    """Return the command that runs a member, which serves clients at `address`."""
+    return [
+        "etcd",
+        *identity(name, folder, peers),
+        f"--listen-client-urls=http://{address}",
+        f"--advertise-client-urls=http://{address}",
+        f"--listen-peer-urls=http://{peers[name]}",
+        "--logger=zap",
+    ]
+
+
+def environment() -> dict[str, str]:
+    """Return this process's environment without settings for etcd and etcdctl."""
+    return {name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "ETCDCTL_"))}
+
+
 @contextmanager
 def _members(scratch: Path) -> Iterator[dict[str, int]]:
     """Run the members; yield their process ids by their addresses for clients."""
-    ports = free_ports(2 * NODES)
-    clients, peers = ([f"127.0.0.1:{port}" for port in half] for half in (ports[:NODES], ports[NODES:]))
-    cluster = ",".join(f"n{number}=http://{peer}" for number, peer in enumerate(peers))
-    commands = {}
-    for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
-        options = {
-            "name": f"n{number}",
-            "data-dir": str(scratch / f"etcd-{number}"),
-            "listen-client-urls": f"http://{client}",
-            "advertise-client-urls": f"http://{client}",
-            "listen-peer-urls": f"http://{peer}",
-            "initial-advertise-peer-urls": f"http://{peer}",
-            "initial-cluster": cluster,
-            "logger": "zap",
-            "log-level": "error",
-        }
-        commands[f"etcd-{number}"] = ["etcd", *(f"--{name}={value}" for name, value in options.items())]
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
-    with servers(commands, scratch, environment) as pids:
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(2 * NODES)]
+    clients = addresses[:NODES]
+    peers = {f"etcd-{number}": peer for number, peer in enumerate(addresses[NODES:])}
+    commands = {
+        name: [*member_command(name, scratch / name, client, peers), "--log-level=error"]
+        for name, client in zip(peers, clients, strict=True)
+    }
+    with servers(commands, scratch, environment()) as pids:
         yield dict(zip(clients, pids.values(), strict=True))
 
 
-async def _leader(channels: Sequence[grpc.aio.Channel]) -> grpc.aio.Channel:
+async def agreed_leader(channels: Sequence[grpc.aio.Channel]) -> grpc.aio.Channel:
     """Return the channel to the leader, as soon as all members agree on it.
 
     Raises `TimeoutError`.
@@ -323,7 +340,7 @@ async def start(scratch: Path) -> AsyncIterator[EtcdStore]:
         channels = {grpc.aio.insecure_channel(address): pid for address, pid in pids.items()}
         try:
             try:
-                leader = await _leader(list(channels))
+                leader = await agreed_leader(list(channels))
             except TimeoutError:
                 raise UnavailableError(
                     f"etcd has no leader after {START_TIMEOUT_S:g} s; it printed: {last_words(scratch)}"

@@ -1,0 +1,203 @@
+"""etcd in the trial of a large store, used in the ways that suit it best."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shutil
+import signal
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+import grpc.aio
+
+from bench.large.cluster import NODES, Cluster, channel
+from bench.large.data import Data, Pairs, prefix_end, prefixes
+from bench.processes import servers
+from bench.systems import etcd
+from raftstate.pb.etcd import rpc_pb2
+from raftstate.supervisor import free_ports
+
+RESTORED = "restored"
+SCAN_RANGE_BYTES_MAX = 64 << 20
+SNAPSHOT_EVERY_PUTS = 100_000
+"""etcd's default, if each put is a request."""
+
+
+def missing() -> str | None:
+    """See `System.missing`."""
+    if shutil.which("etcdctl") is None:
+        return "etcdctl is not installed (Debian: apt-get install etcd-server etcd-client)"
+    return etcd.missing()
+
+
+class EtcdCluster(Cluster):
+    """See `Cluster`."""
+
+    state_file = "member/snap/db"
+    errors = grpc.aio.AioRpcError
+    writers = 16
+
+    def __init__(self, root: Path, data: Data) -> None:
+        super().__init__(root, data)
+        self.batch_puts = data.fitting(etcd.BATCH_PUTS_MAX, 1 << 20)  # a request may have 1.5 MiB
+        self._names = [f"n{node}" for node in range(NODES)]
+        addresses = [f"127.0.0.1:{port}" for port in free_ports(2 * NODES + 2)]
+        self.addresses = addresses[:NODES]
+        self._peers = dict(zip(self._names, addresses[NODES:-2], strict=True))
+        self._restored_address, self._restored_peers = addresses[-2], {RESTORED: addresses[-1]}
+        self.folders = [root / name for name in self._names]
+        self._running: dict[int, tuple[int, ExitStack]] = {}
+        self._channels: list[grpc.aio.Channel] = []
+        self._scan_digits = 2  # etcd's own paging takes quadratic time
+        while data.total_bytes > SCAN_RANGE_BYTES_MAX * 16**self._scan_digits:
+            self._scan_digits += 1
+        snapshot_count = max(5, min(SNAPSHOT_EVERY_PUTS // etcd.BATCH_PUTS_MAX, data.keys // 200))
+        self._options = (
+            f"--snapshot-count={snapshot_count}",
+            f"--quota-backend-bytes={max(8 << 30, 4 * data.total_bytes)}",
+            "--strict-reconfig-check=false",
+            "--experimental-warning-apply-duration=60s",
+        )
+        self.settings = (
+            f"3 members; {self.batch_puts} puts in a transaction, a snapshot every {snapshot_count}"
+            f" transactions, and a scan in {16**self._scan_digits:,} ranges"
+        )
+
+    async def start_all(self) -> None:
+        """See `Cluster.start_all`."""
+        for node in range(NODES):
+            await self.start(node)
+
+    def stop(self) -> None:
+        """See `Cluster.stop`."""
+        for node in list(self._running):
+            self.kill(node)
+
+    async def connect(self) -> None:
+        """See `Cluster.connect`."""
+        await self.disconnect()
+        self._channels = [channel(address) for address in self.addresses]
+        self._assign_roles(self._channels.index(await etcd.agreed_leader(self._channels)))
+
+    async def disconnect(self) -> None:
+        """See `Cluster.disconnect`."""
+        while self._channels:
+            await self._channels.pop().close()
+
+    def pid(self, node: int) -> int | None:
+        """See `Cluster.pid`."""
+        return self._running[node][0] if node in self._running else None
+
+    def log(self, node: int) -> str:
+        """See `Cluster.log`. Each start begins a new log."""
+        return (self.root / f"{self._names[node]}.log").read_text("utf-8", errors="replace")
+
+    def kill(self, node: int) -> None:
+        """See `Cluster.kill`."""
+        self._started.discard(node)
+        pid, running = self._running.pop(node)
+        os.kill(pid, signal.SIGKILL)
+        running.close()
+
+    async def start(self, node: int, *, is_wiped: bool = False) -> None:
+        """See `Cluster.start`."""
+        name, running = self._names[node], ExitStack()
+        command = etcd.member_command(name, self.folders[node], self.addresses[node], self._peers)
+        command += [*self._options, f"--initial-cluster-state={'existing' if is_wiped else 'new'}"]
+        pids = running.enter_context(servers({name: command}, self.root, etcd.environment()))
+        self._running[node] = pids[name], running
+        self._started.add(node)
+
+    async def wipe(self, node: int) -> None:
+        """See `Cluster.wipe`. etcd wants the member removed, and added again."""
+        name, member = self._names[node], (await self._status(node)).header.member_id
+        self.kill(node)
+        shutil.rmtree(self.folders[node])
+        (self.root / f"{name}.log").write_text("")
+        await self._control(self.leader, "member", "remove", f"{member:x}")
+        await self._control(self.leader, "member", "add", name, f"--peer-urls=http://{self._peers[name]}")
+
+    def count_snapshots(self, node: int) -> int:
+        """See `Cluster.count_snapshots`."""
+        return self.log(node).count("applied snapshot")
+
+    async def term(self) -> int:
+        """See `Cluster.term`."""
+        return (await self._status(self.leader)).header.raft_term
+
+    async def put(self, pairs: Pairs) -> int:
+        """See `Cluster.put`."""
+        request = rpc_pb2.TxnRequest()
+        for key, value in dict(pairs).items():  # etcd refuses a transaction that has a key twice
+            put = request.success.add().put
+            put.key, put.value = key, value
+        call = self._channels[self.leader].unary_unary("/etcdserverpb.KV/Txn")
+        return rpc_pb2.TxnResponse.FromString(await call(request.SerializeToString())).header.revision
+
+    async def revision_at_follower(self, key: bytes) -> int:
+        """See `Cluster.revision_at_follower`."""
+        found = await _range(self._channels[self.follower], rpc_pb2.RangeRequest(key=key, serializable=True))
+        return found.kvs[0].mod_revision if found.kvs else 0
+
+    async def get_at(self, node: grpc.aio.Channel, key: bytes, timeout_s: float) -> bytes:
+        """See `Cluster.get_at`."""
+        found = await _range(node, rpc_pb2.RangeRequest(key=key), timeout_s)
+        return found.kvs[0].value if found.kvs else b""
+
+    async def count_at(self, node: grpc.aio.Channel, prefix: bytes) -> int:
+        """See `Cluster.count_at`."""
+        request = rpc_pb2.RangeRequest(key=prefix, range_end=prefix_end(prefix), count_only=True)
+        return (await _range(node, request)).count
+
+    async def scan(self) -> int:
+        """See `Cluster.scan`."""
+        found = revision = 0
+        for prefix in prefixes(self._scan_digits):
+            request = rpc_pb2.RangeRequest(key=prefix, range_end=prefix_end(prefix), revision=revision)
+            page = await _range(self._channels[self.leader], request)
+            revision = revision or page.header.revision
+            # The key is read, too, because raftstate's client also makes an object of it.
+            found += sum(bool(pair.key) and len(pair.value) == self.data.value_bytes for pair in page.kvs)
+        return found
+
+    async def compact(self, revision: int) -> None:
+        """See `Cluster.compact`."""
+        await self._control(self.leader, "compact", revision)
+        finished = re.compile(rf'finished scheduled compaction.*"compact-revision":{revision}\b')
+        for node in range(NODES):
+            while not finished.search(self.log(node)):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+
+    async def back_up(self, target: Path) -> None:
+        """See `Cluster.back_up`."""
+        await self._control(self.follower, "snapshot", "save", target)
+
+    async def restore(self, backup: Path, folder: Path) -> tuple[str, Sequence[str]]:
+        """See `Cluster.restore`."""
+        address, peers = self._restored_address, self._restored_peers
+        await self.run_command(
+            "etcdctl", "snapshot", "restore", backup, *etcd.identity(RESTORED, folder, peers)
+        )
+        return address, (*etcd.member_command(RESTORED, folder, address, peers), *self._options)
+
+    def environment(self) -> Mapping[str, str]:
+        """See `Cluster.environment`."""
+        return etcd.environment() | {"ETCDCTL_API": "3"}
+
+    async def _control(self, node: int, *words: object) -> None:
+        endpoint = f"--endpoints=http://{self.addresses[node]}"
+        await self.run_command("etcdctl", endpoint, "--command-timeout=1h", *words)
+
+    async def _status(self, node: int) -> rpc_pb2.StatusResponse:
+        call = self._channels[node].unary_unary("/etcdserverpb.Maintenance/Status")
+        return rpc_pb2.StatusResponse.FromString(await call(b"", wait_for_ready=True))
+
+
+async def _range(
+    node: grpc.aio.Channel, request: rpc_pb2.RangeRequest, timeout_s: float | None = None
+) -> rpc_pb2.RangeResponse:
+    answer = await node.unary_unary("/etcdserverpb.KV/Range")(request.SerializeToString(), timeout=timeout_s)
+    return rpc_pb2.RangeResponse.FromString(answer)

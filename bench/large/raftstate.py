@@ -1,0 +1,167 @@
+"""raftstate in the trial of a large store."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import grpc.aio
+
+from bench.housekeeping import until_swept
+from bench.large.cgroups import entering
+from bench.large.cluster import NODES, Cluster
+from bench.large.data import PREFIX, Data, Pairs, prefix_end
+from raftstate import AsyncClient, RaftstateError, connect_async
+from raftstate.pb.v1 import kv_pb2
+from raftstate.supervisor import SERVE_COMMAND, LocalCluster
+
+TIMEOUT_S = 120
+STATE_MAP_BYTES_DEFAULT = 64 << 30
+_CLI = SERVE_COMMAND[:-1]
+
+
+class RaftstateCluster(Cluster):
+    """See `Cluster`. `groups`: the folders of `cgroups.GROUPS`; empty: no limit of memory."""
+
+    settings = "3 nodes with the default settings; writes by `put_many`, and a scan by `scan`"
+    state_file = "data/state-*/data.mdb"
+    errors = RaftstateError
+    writers = 3
+    _client: AsyncClient
+    _of_follower: AsyncClient
+
+    def __init__(self, root: Path, data: Data, groups: Sequence[str]) -> None:
+        super().__init__(root, data)
+        self.batch_puts = data.fitting(1_000, 4 << 20)
+        self._groups = groups
+        self._clients = AsyncExitStack()
+        self._cluster = LocalCluster(root / "nodes", nodes=NODES, port=0)
+        self._names = [node.name for node in self._cluster.nodes]
+        self.addresses = self._cluster.endpoints
+        self.folders = [node.data for node in self._cluster.nodes]
+        map_bytes = 4 * data.total_bytes  # the quota follows from it, and history counts, too
+        if map_bytes > STATE_MAP_BYTES_DEFAULT:
+            self.settings += f"; except state_map_bytes = {map_bytes}"
+            for file in (folder / "node.toml" for folder in self.folders):
+                file.write_text(f"state_map_bytes = {map_bytes}\n{file.read_text()}")
+
+    async def start_all(self) -> None:
+        """See `Cluster.start_all`."""
+        await asyncio.to_thread(self._cluster.start, timeout_s=TIMEOUT_S)
+        self._started.update(range(NODES))
+        if self._groups:  # only a restart takes a command for each node
+            await asyncio.to_thread(self._cluster.wait_for_leader, timeout_s=TIMEOUT_S)
+            for node in range(NODES):
+                self.kill(node)
+            await asyncio.gather(*map(self.start, range(NODES)))
+
+    def stop(self) -> None:
+        """See `Cluster.stop`."""
+        self._started.clear()
+        self._cluster.stop(timeout_s=0)  # their files are deleted anyway
+
+    async def connect(self) -> None:
+        """See `Cluster.connect`."""
+        await self.disconnect()
+        leader = await asyncio.to_thread(self._cluster.wait_for_leader, timeout_s=TIMEOUT_S)
+        self._assign_roles(self._names.index(leader))
+        self._client, self._of_follower = [
+            await self._clients.enter_async_context(connect_async(self.addresses[node], timeout=TIMEOUT_S))
+            for node in (self.leader, self.follower)
+        ]
+        while any(member.learner for member in (await self._client.members()).members):  # noqa: ASYNC110
+            await asyncio.sleep(0.2)
+
+    async def disconnect(self) -> None:
+        """See `Cluster.disconnect`."""
+        await self._clients.aclose()
+
+    def pid(self, node: int) -> int | None:
+        """See `Cluster.pid`."""
+        return self._cluster.nodes[node].pid
+
+    def log(self, node: int) -> str:
+        """See `Cluster.log`."""
+        return self._cluster.nodes[node].log.read_text("utf-8", errors="replace")
+
+    def kill(self, node: int) -> None:
+        """See `Cluster.kill`."""
+        self._started.discard(node)
+        self._cluster.kill(self._names[node], timeout_s=TIMEOUT_S)
+
+    async def start(self, node: int, *, is_wiped: bool = False) -> None:
+        """See `Cluster.start`."""
+        command = (*self._limited(node), *SERVE_COMMAND, *(["--bootstrap"] if is_wiped else []))
+        await asyncio.to_thread(
+            self._cluster.restart, self._names[node], timeout_s=TIMEOUT_S, command=command
+        )
+        self._started.add(node)
+
+    async def wipe(self, node: int) -> None:
+        """See `Cluster.wipe`."""
+        self.kill(node)
+        shutil.rmtree(self.folders[node] / "data")
+
+    def count_snapshots(self, node: int) -> int:
+        """See `Cluster.count_snapshots`."""
+        return self.log(node).count("snapshot installed")
+
+    async def term(self) -> int:
+        """See `Cluster.term`."""
+        return max(node.term for node in await self._client.status())
+
+    async def put(self, pairs: Pairs) -> int:
+        """See `Cluster.put`."""
+        return max(result.revision for result in await self._client.put_many(pairs))
+
+    async def revision_at_follower(self, key: bytes) -> int:
+        """See `Cluster.revision_at_follower`."""
+        pair = await self._of_follower.get(key, consistency="bounded", if_stale="wait")
+        return 0 if pair is None else pair.mod_revision
+
+    async def get_at(self, node: grpc.aio.Channel, key: bytes, timeout_s: float) -> bytes:
+        """See `Cluster.get_at`."""
+        request = kv_pb2.GetRequest(key=key).SerializeToString()
+        answer = await node.unary_unary("/raftstate.v1.KV/Get")(request, timeout=timeout_s)
+        return kv_pb2.GetResponse.FromString(answer).kv.value
+
+    async def count_at(self, node: grpc.aio.Channel, prefix: bytes) -> int:
+        """See `Cluster.count_at`."""
+        request = kv_pb2.RangeRequest(key=prefix, range_end=prefix_end(prefix), count_only=True)
+        answer = await node.unary_unary("/raftstate.v1.KV/Range")(request.SerializeToString())
+        return kv_pb2.RangeResponse.FromString(answer).count
+
+    async def scan(self) -> int:
+        """See `Cluster.scan`."""
+        found = 0
+        async for pair in self._client.scan(prefix=PREFIX):
+            found += len(pair.value) == self.data.value_bytes
+        return found
+
+    async def compact(self, revision: int) -> None:
+        """See `Cluster.compact`."""
+        await self._client.compact(revision)
+        await until_swept(self._cluster, revision)
+
+    async def back_up(self, target: Path) -> None:
+        """See `Cluster.back_up`."""
+        options = "--url", self._cluster.url, "--timeout", 60
+        await self.run_command(*self._limited(NODES), *_CLI, "backup", target, *options)
+
+    async def restore(self, backup: Path, folder: Path) -> tuple[str, Sequence[str]]:
+        """See `Cluster.restore`."""
+        limited = self._limited(NODES)
+        printed = await self.run_command(*limited, *_CLI, "restore", backup, folder, "--port", 0, "--json")
+        return json.loads(printed)["endpoint"], (*limited, *SERVE_COMMAND, "--data", str(folder))
+
+    def environment(self) -> Mapping[str, str]:
+        """See `Cluster.environment`."""
+        return {name: value for name, value in os.environ.items() if not name.startswith("RAFTSTATE_")}
+
+    def _limited(self, group: int) -> tuple[str, ...]:
+        return entering(self._groups[group]) if self._groups else ()
