@@ -7,6 +7,7 @@ after its present step. The child must only read: then it can be killed at any t
 
 from __future__ import annotations
 
+import gc
 import os
 import socket
 import subprocess
@@ -91,7 +92,7 @@ def _start(fds: Sequence[int]) -> tuple[subprocess.Popen[bytes], socket.socket]:
                 stdout=subprocess.DEVNULL,
                 pass_fds=fds,
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
-                process_group=0,  # Ctrl-C is for the parent
+                start_new_session=True,  # Ctrl-C is for the parent
             )
     except BaseException:
         ours.close()
@@ -132,8 +133,11 @@ def serve() -> None:
     from multiprocessing.connection import Connection
 
     connection = Connection(0)
+    gc.disable()  # its steps make many objects, and no cycles
     with suppress(OSError):  # a sandbox may forbid it
         os.nice(NICENESS)
+        # Outside of cgroups, Linux shares the processors among sessions first.
+        Path("/proc/self/autogroup").write_text(str(NICENESS))
     with suppress(EOFError, ConnectionError):  # the parent has gone
         steps, arguments = connection.recv()
         connection.send((_READY, _INSTALLATION))

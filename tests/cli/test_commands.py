@@ -505,6 +505,15 @@ def test_status_shows_the_progress_of_a_rebuild(run: Run, client: FakeClient) ->
     ]
 
 
+@pytest.mark.parametrize(("total_bytes", "shown"), [(5_000_000, ", 2.0 MB of 5.0 MB"), (0, "")])
+def test_status_shows_the_progress_of_a_snapshot(
+    run: Run, client: FakeClient, total_bytes: int, shown: str
+) -> None:
+    stage = {"snapshot": "making", "snapshot_done_bytes": 2_000_000, "snapshot_total_bytes": total_bytes}
+    client.nodes = [msgspec.structs.replace(BEHIND, **stage)]
+    assert run("status").out.decode().splitlines()[-1] == f"n2: making a snapshot{shown}"
+
+
 def test_status_watch_continues_after_errors(
     run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,13 +15,13 @@ from statistics import median_low
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.storage.state.whole_state import Work
 
-HARMLESS_LAG_NS = 10_000_000
-"""A lag up to this one never slows the work."""
+HARMLESS_LAG_NS = 25_000_000
+"""A lag up to this one never slows the work. It is half of what followers should stay under."""
 USUAL_TICKS = 50
 """The usual lag is the median of this many ticks without background work."""
-TOLERANCE = 1.5
+TOLERANCE = 2
 """The work slows down above this multiple of the usual lag."""
-SLEEP_RATIO_MAX = 5.0
+SLEEP_RATIO_MAX = 3.0
 """The longest sleep, as a multiple of the step before it."""
 SLEEP_S_MAX = 0.03
 """A long step has mostly waited for the disk, so it earns no longer sleep."""
@@ -54,7 +54,7 @@ class Pacer(DriverPart):
         elif lag_ns > max(HARMLESS_LAG_NS, TOLERANCE * median_low(self._usual_ns)):
             self.sleep_ratio = min(SLEEP_RATIO_MAX, 1.5 * self.sleep_ratio + 0.5)
         else:
-            self.sleep_ratio = max(0.0, 0.85 * self.sleep_ratio - 0.02)
+            self.sleep_ratio = max(0.0, 0.75 * self.sleep_ratio - 0.02)
 
     def work(self, check: Callable[[], None], report: Callable[[int, int], None]) -> Work:
         """Return the control for one piece of work, on its thread. `check` may raise to stop it."""

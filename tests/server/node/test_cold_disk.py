@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import resource
 import sys
 import threading
 from collections import Counter
@@ -252,9 +253,12 @@ def test_the_loop_reads_a_large_value_only_if_it_is_in_memory(tmp_path: Path, *,
         except ColdError:
             refused += 1
     assert major_faults() - at_start < FEW
+    blocks = resource.getrusage(resource.RUSAGE_SELF).ru_inblock
     with state.read() as tables:
         tables.get(Table.CHANGES, b"large")
-    assert refused == (2 if major_faults() - at_start > FEW else 0)  # a tmpfs drops nothing
+    blocks = resource.getrusage(resource.RUSAGE_SELF).ru_inblock - blocks
+    assert refused == (2 if blocks * 512 > len(value) // 2 else 0)  # a tmpfs drops nothing
+    assert major_faults() - at_start < len(value) // 4096 // 4, "its pages are fetched together"
     with state.read(WaitBudget()) as tables:
         assert tables.get(Table.CHANGES, b"large") == value
     state.close(clean=True)

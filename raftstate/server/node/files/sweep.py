@@ -34,9 +34,9 @@ CHANGES = 200
 """Changes in the first slice. It takes about 3 ms if each change also deletes rows of other keys."""
 CHANGES_MAX = 4_000
 """The most changes in a slice, even if slices are quick, because the next rows may take longer."""
-PAUSE_S = 0.015
+PAUSE_S = 0.005
 """Pause between two slices. It leaves most of the event loop's time to other work."""
-PAUSE_BUSY_S = 0.030
+PAUSE_BUSY_S = 0.015
 """Pause between two slices if entries were applied meanwhile."""
 STEPS_PER_CHANGE = 3
 """What the sweep owes for each new change. Two would keep up: it walks the change once, and deletes it once.

@@ -25,3 +25,6 @@ BRANCH, LEAF, OVERFLOW = 0x01, 0x02, 0x04
 """Flags of a page. Overflow pages hold one large value."""
 NODE_BIG_DATA, NODE_TREE = 0x01, 0x02
 """Flags of a leaf's node: its data is the number of an overflow page, or the record of a named tree."""
+
+PREFETCH_BYTES = 128 << 10
+"""The most pages to ask the system for in one hint. On some disks, Linux reads no more for one call."""

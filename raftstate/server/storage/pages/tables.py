@@ -2,7 +2,7 @@
 
 This is for readers that must neither change a file nor be killed by it. LMDB opens its newest meta page,
 which after a crash is not the checkpoint, and it trusts the pages. Here the file is mapped for reading, any
-meta page can be used, and every inconsistency raises a `DataLossError`. This is slower than
+meta page can be used, and every inconsistency raises a `DataLossError`. This is about ten times slower than
 LMDB. Only counting the rows between two keys is faster, because the page headers contain the numbers, while
 LMDB would have to visit every row. So the running node counts here, too.
 
@@ -31,15 +31,11 @@ from raftstate.server.storage.pages.layout import (
     NODE,
     NODE_BIG_DATA,
     NUMBER,
+    PREFETCH_BYTES,
     TREE,
 )
 from raftstate.server.storage.pages.meta_page import MetaPage, TreeRecord
 from raftstate.server.storage.state.transactions import table_name
-
-BRANCHES_KEPT_MAX = 4_096
-"""The most decoded branches of a tree. They lead to about 20 million rows, and take some 50 MB."""
-PREFETCH_BYTES = 128 << 10
-"""On some disks, Linux reads no more for one call."""
 
 
 class PageTree:
@@ -51,9 +47,6 @@ class PageTree:
         self._tree = tree
         self.load_leaves: Callable[[Iterable[int]], None] = lambda _: None
         """Called with the numbers of the leaves that a count is about to read."""
-        self.prefetches = False
-        """Whether to tell the system which pages will be read, because the map has no readahead."""
-        self._branches: dict[int, tuple[list[bytes], list[int]]] = {}
 
     @property
     def count(self) -> int:
@@ -62,30 +55,27 @@ class PageTree:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value under `key`, or None. Raises `DataLossError`."""
-        page = self._tree.root
-        if page == NO_PAGE:
-            return None
-        try:
-            for depth in range(1, self._tree.depth):
-                keys, children = self._branches.get(page) or self._branch(page, depth)
-                page = children[bisect_right(keys, key)]
-            nodes = self._nodes(page, self._tree.depth)
-            first, _ = self._bounds(page, self._tree.depth, nodes, key, None)
-            if first == len(nodes):
-                return None
-            found, value = self._row(page * self._page_bytes + nodes[first])
-        except (struct.error, IndexError) as error:
-            raise DataLossError(f"the pages do not hold together: {error}") from error
-        return value if found == key else None
+        for found, value in self.scan(key):
+            return value if found == key else None
+        return None
 
     def scan(self, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         """Yield (key, value) from `start` on. Raises `DataLossError`."""
         if self._tree.root == NO_PAGE:
             return
         try:
-            for leaf in self._leaves(self._tree.root, 1, start):
-                yield from self._leaf_rows(leaf, start)
-                start = b""
+            yield from self._scan_page(self._tree.root, 1, start)
+        except (struct.error, IndexError) as error:
+            raise DataLossError(f"the pages do not hold together: {error}") from error
+
+    def batches(self) -> Iterator[list[tuple[bytes, bytes]]]:
+        """Yield all rows, a page at a time. This is faster than `scan`, and tells the system which pages come
+        next, so it needs no readahead. Raises `DataLossError`."""
+        if self._tree.root == NO_PAGE:
+            return
+        try:
+            for leaf in self._leaves(self._tree.root, 1):
+                yield from self._leaf_batches(leaf)
         except (struct.error, IndexError) as error:
             raise DataLossError(f"the pages do not hold together: {error}") from error
 
@@ -151,53 +141,50 @@ class PageTree:
             count += (lower - header_bytes) // 2
         return count
 
-    def _leaves(self, page: int, depth: int, start: bytes) -> Iterator[int]:
-        """Yield the leaves below a page, from the one that covers `start` on."""
+    def _scan_page(self, page: int, depth: int, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+        nodes = self._nodes(page, depth)
+        first, _ = self._bounds(page, depth, nodes, start, None)
+        for position in range(first, len(nodes)):
+            if depth == self._tree.depth:
+                yield self._row(page * self._page_bytes + nodes[position])
+            else:
+                child = self._child(page, nodes[position])
+                yield from self._scan_page(child, depth + 1, start if position == first else b"")
+
+    def _leaves(self, page: int, depth: int) -> Iterator[int]:
         if depth == self._tree.depth:
             yield page
             return
-        keys, children = self._branch(page, depth)
-        children = children[bisect_right(keys, start) :]
-        if depth + 1 == self._tree.depth:
-            self._prefetch_pages(children)
+        children = [self._child(page, node) for node in self._nodes(page, depth)]
+        for _, run in groupby(enumerate(children), lambda numbered: numbered[1] - numbered[0]):
+            adjacent = [child for _, child in run]
+            self._prefetch(adjacent[0] * self._page_bytes, len(adjacent) * self._page_bytes)
         for child in children:
-            yield from self._leaves(child, depth + 1, start)
-            start = b""
+            yield from self._leaves(child, depth + 1)
 
-    def _leaf_rows(self, page: int, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        nodes = self._nodes(page, self._tree.depth)
-        first, _ = self._bounds(page, self._tree.depth, nodes, start, None)
-        offset, page_bytes, read_node = page * self._page_bytes, self._page_bytes, NODE.unpack_from
-        leaf, node_bytes = self._content[offset : offset + page_bytes], NODE.size
-        for node in nodes[first:]:
-            size, high, flags, key_bytes = read_node(leaf, node)
-            data_at = node + node_bytes + key_bytes
-            if flags or high or data_at + size > page_bytes:
-                yield self._row(offset + node)  # the value is not on this page
+    def _leaf_batches(self, page: int) -> Iterator[list[tuple[bytes, bytes]]]:
+        nodes, read_node, node_bytes = self._nodes(page, self._tree.depth), NODE.unpack_from, NODE.size
+        offset = page * self._page_bytes
+        leaf, rows = self._content[offset : offset + self._page_bytes], []
+        for node in nodes:
+            low, high, flags, key_bytes = read_node(leaf, node)
+            key_at = node + node_bytes
+            data_at = key_at + key_bytes
+            if flags == NODE_BIG_DATA:
+                (first,) = NUMBER.unpack_from(leaf, data_at)
+                self._prefetch(first * self._page_bytes, HEADER.size + (low | high << 16))
+                rows.append(self._row(offset + node))
+                yield rows  # at once, because a leaf may have a hundred large values
+                rows = []
             else:
-                yield leaf[node + node_bytes : data_at], leaf[data_at : data_at + size]
+                rows.append((leaf[key_at:data_at], leaf[data_at : data_at + low]))
+        yield rows
 
-    def _branch(self, page: int, depth: int) -> tuple[list[bytes], list[int]]:
-        """Return the keys that separate a branch's children, and the children. Keep them for `get`."""
-        if len(self._branches) >= BRANCHES_KEPT_MAX:
-            self._branches.clear()
-        nodes, offset = self._nodes(page, depth), page * self._page_bytes
-        # The first child has no key. It covers everything before the second.
-        keys = [self._key(offset + node) for node in nodes[1:]]
-        branch = self._branches[page] = keys, [self._child(page, node) for node in nodes]
-        return branch
-
-    def _prefetch_pages(self, pages: list[int]) -> None:
-        if self.prefetches:
-            for _, run in groupby(enumerate(pages), lambda numbered: numbered[1] - numbered[0]):
-                adjacent = [page for _, page in run]
-                self._prefetch(adjacent[0] * self._page_bytes, (adjacent[-1] + 1) * self._page_bytes)
-
-    def _prefetch(self, start: int, end: int) -> None:
-        if self.prefetches:
-            for at in range(start - start % mmap.PAGESIZE, min(end, len(self._content)), PREFETCH_BYTES):
-                with suppress(OSError):  # it is only a hint
-                    self._content.madvise(mmap.MADV_WILLNEED, at, min(PREFETCH_BYTES, end - at))
+    def _prefetch(self, start: int, size_bytes: int) -> None:
+        end = min(start + size_bytes, len(self._content))
+        for at in range(start - start % mmap.PAGESIZE, end, PREFETCH_BYTES):
+            with suppress(OSError):  # it is only a hint
+                self._content.madvise(mmap.MADV_WILLNEED, at, min(PREFETCH_BYTES, end - at))
 
     # -- pages
 
@@ -255,7 +242,6 @@ class PageTree:
         if flags == NODE_BIG_DATA:
             (page,) = NUMBER.unpack_from(self._content, data_at)
             data_at = page * self._page_bytes + HEADER.size
-            self._prefetch(page * self._page_bytes, data_at + size)
         value = self._content[data_at : data_at + size]
         if len(value) != size:
             raise DataLossError(f"the value at byte {data_at} is cut off")  # its key must not get into logs
@@ -282,13 +268,6 @@ class PageTables:
         self._trees: dict[Table, PageTree] = {}
         for table in Table:
             self._trees[table] = table_tree(content, meta.page_bytes, table, records.get(table_name(table)))
-
-    @classmethod
-    def of_trees(cls, trees: dict[Table, PageTree]) -> PageTables:
-        """Return the tables that have these trees."""
-        tables = cls.__new__(cls)
-        tables._trees = trees
-        return tables
 
     def get(self, table: Table, key: bytes) -> bytes | None:
         """See `ReadTables.get`."""

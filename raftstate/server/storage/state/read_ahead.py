@@ -12,8 +12,8 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 
-_PIECE_BYTES = 128 << 10
-"""On some disks, Linux reads no more for one call."""
+from raftstate.server.storage.pages.layout import PREFETCH_BYTES
+
 _PAUSE_BYTES = 4 << 20
 _USED_MIN = 1 / 8
 """If the rows take less of the file, it is quicker to read only their pages."""
@@ -22,8 +22,8 @@ _USED_MIN = 1 / 8
 def read_ahead(fd: int, size_bytes: int, used_bytes: int, pause: Callable[[], None]) -> None:
     """Ask the system to read a file in order. `pause` is called every few MiB, and may raise to stop."""
     if sys.platform == "linux" and used_bytes >= size_bytes * _USED_MIN:
-        for start in range(0, size_bytes, _PIECE_BYTES):
+        for start in range(0, size_bytes, PREFETCH_BYTES):
             if start and start % _PAUSE_BYTES == 0:
                 pause()
             with suppress(OSError):  # it is only a hint, which a sandbox may refuse
-                os.posix_fadvise(fd, start, _PIECE_BYTES, os.POSIX_FADV_WILLNEED)
+                os.posix_fadvise(fd, start, PREFETCH_BYTES, os.POSIX_FADV_WILLNEED)

@@ -29,7 +29,7 @@ from raftstate.server.machine.rows.hot_rows import META_KEY
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.storage.files import disk_failure
 from raftstate.server.storage.space import pages_bytes
-from raftstate.server.storage.state.large_values import LARGE_BYTES, FoundValue
+from raftstate.server.storage.state.large_values import LARGE_BYTES, SEVERAL_PAGES_BYTES, FoundValue
 from raftstate.server.storage.waits import STEP_S, WaitBudget
 
 Handles = dict[Table, "lmdb._Database"]
@@ -139,7 +139,7 @@ class Rows:
         self._budget = budget
         self._due_s = monotonic() + STEP_S
         self._looks = self._skip = 0
-        self._value_offset = 0 if budget is None else value_offset
+        self._value_offset = value_offset
         self._changes: tuple[lmdb.Cursor[bytes], FoundValue] | None = None
 
     def _look(self) -> int:
@@ -155,9 +155,11 @@ class Rows:
         cursor = self._transaction.cursor(self._handles[_CHANGES])
         return cursor, FoundValue.from_address(id(cursor) + self._value_offset)
 
-    def _require_warm(self, value: FoundValue) -> None:
-        if self._budget is not None and value.is_cold():
-            self._budget.exhaust()
+    def _fetch(self, value: FoundValue) -> None:
+        if value.is_cold():
+            if self._budget is not None and value.size_bytes > LARGE_BYTES:
+                self._budget.exhaust()
+            value.prefetch()
 
     def get(self, table: Table, key: bytes) -> bytes | None:
         """Return the value under `key`, or None.
@@ -171,8 +173,8 @@ class Rows:
                 cursor, value = self._changes = self._changes or self._open_changes()
                 row = None
                 if cursor.set_key(key):
-                    if value.size_bytes > LARGE_BYTES:
-                        self._require_warm(value)
+                    if value.size_bytes > SEVERAL_PAGES_BYTES:
+                        self._fetch(value)
                     row = cursor.value()
             else:
                 row = self._get(key, None, self._handles[table])
@@ -205,8 +207,8 @@ class Rows:
                 for key in cursor.iternext(keys=True, values=False):
                     if end is not None and key >= end:
                         return
-                    if value.size_bytes > LARGE_BYTES:
-                        self._require_warm(value)
+                    if value.size_bytes > SEVERAL_PAGES_BYTES:
+                        self._fetch(value)
                     skip = skip - 1 if skip else self._look()
                     yield key, read_value()
             else:

@@ -1,10 +1,10 @@
 """Reads all rows of a state, to encode a snapshot or to verify them. Call these functions on a thread.
 
-A large state is read by a child process, so that the node keeps its interpreter. A small one isn't worth a
-process, and the calling thread reads it. It does that, too, if no child can be started.
+A child process reads a large state, so that the node keeps its interpreter. A small one isn't worth a
+process, and the calling thread reads it. That thread also takes over if no child can be started.
 
 While a read transaction is open, LMDB reuses no page, so each put grows the file by some KiB. Copying the
-file is over ten times as fast as encoding small rows. So if the disk has room, the file is copied first, the
+file is about ten times as fast as encoding small rows. So if the disk has room, the file is copied first, the
 transaction ends, and the child reads the copy. The copy has no name, so no crash can leave it behind. Its
 free pages may hold erased data, but only rows go into a snapshot.
 """
@@ -14,29 +14,36 @@ from __future__ import annotations
 import dataclasses
 import os
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from pathlib import Path
+from typing import TypeVar
+
+import lmdb
 
 from raftstate._util.child_steps import NoChildError, in_child
 from raftstate._util.fsync import sync_content
 from raftstate._util.logs import get_logger
 from raftstate.errors import DataLossError
-from raftstate.server.machine.rows.tables import ReadTables, Table
+from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.verify import check_in_slices
 from raftstate.server.storage.files import copy_range
+from raftstate.server.storage.pages.meta_page import LMDB_VERSION
 from raftstate.server.storage.space import file_system
 from raftstate.server.storage.state.commit import Commit
 from raftstate.server.storage.state.generation import SNAPSHOT_PREFIX
+from raftstate.server.storage.state.large_values import value_offset
 from raftstate.server.storage.state.open_generation import ReadTransaction
 from raftstate.server.storage.state.snapshot_format import BLOCK_BYTES, Row, SnapshotEncoder, SnapshotMeta
+from raftstate.server.storage.state.start import open_tables
+from raftstate.server.storage.state.transactions import Rows, lmdb_errors
 
 log = get_logger("raftstate.storage.state.whole_state")
 
 T = TypeVar("T")
 
-CHILD_ROWS_MIN, CHILD_BYTES_MIN = 20_000, 64 << 20
+CHILD_ROWS_MIN, CHILD_BYTES_MIN = 50_000, 64 << 20
 """From either size on, the work takes longer than starting a process."""
 COPY_BYTES_PER_ROW_MAX = 2 << 10
 """With larger rows, or many free pages, copying the file takes nearly as long as encoding it."""
@@ -46,7 +53,6 @@ UNSYNCED_COPY_BYTES_MAX = 512 << 20
 the log's syncs would otherwise wait behind all of it."""
 
 RowCounts = Mapping[Table, int]
-"""How many rows of each table were read so far."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,21 +85,57 @@ def feed_state(
         DataLossError: a page is damaged, or the number of rows in a table is wrong.
         StorageError: the disk, LMDB or the child process failed.
     """
-    report = _reporter(tables, work)
+    report, counts = _reporter(tables, work), {table: tables.count(table) for table in Table}
     with ExitStack() as stack:
-        for piece, counts in _steps(stack, tables, work, _encode, meta, may_copy=True):
+        pieces = copy = None
+        if _is_large(tables):
+            commit = tables.commit()
+            copy = _copy(stack, commit, *content_of(tables), work)
+            if copy is not None:
+                commit = copy
+                tables.end()
+            pieces = _try_child(stack, work, [commit.fd], _encode, commit.scan, counts, meta)
+        if pieces is None:
+            if copy is None:
+                tables.read_ahead(work.pause)
+            pieces = _encode((copy or tables).scan, counts, meta)
+        for piece, done in pieces:
             feed(piece)
-            report(counts)
+            report(done)
             work.pause()
 
 
 def verify_state(tables: ReadTransaction, work: Work) -> None:
-    """Do the checks of `verify.check_state`. Raises as `feed_state`."""
+    """Do the checks of `verify.check_state`, on a generation that nobody writes and that has no buffered
+    rows. Raises as `feed_state`."""
     report = _reporter(tables, work)
     with ExitStack() as stack:
-        for counts in _steps(stack, tables, work, check_in_slices, may_copy=False):
-            report(counts)
+        slices = (
+            _try_child(stack, work, [], _check_files, tables.commit().path) if _is_large(tables) else None
+        )
+        for done in slices or check_in_slices(tables):
+            report(done)
             work.pause()
+
+
+def _check_files(path: Path) -> Iterator[RowCounts]:
+    """Check a generation, in the child. It takes no lock, because nobody writes."""
+    with (
+        lmdb_errors("verifying the state", path),
+        lmdb.open(
+            str(path),
+            max_dbs=len(Table),
+            readonly=True,
+            lock=False,
+            readahead=False,
+            lib_version=LMDB_VERSION,
+        ) as environment,
+        environment.begin() as transaction,
+    ):
+        handles = open_tables(environment, transaction)
+        has_large_values = transaction.stat(handles[Table.CHANGES])["overflow_pages"]
+        offset = value_offset(transaction) if has_large_values else 0
+        yield from check_in_slices(Rows(transaction, handles, path, value_offset=offset))
 
 
 def _reporter(tables: ReadTransaction, work: Work) -> Callable[[RowCounts], None]:
@@ -109,45 +151,25 @@ def _reporter(tables: ReadTransaction, work: Work) -> Callable[[RowCounts], None
 # -- where the work runs
 
 
-def _steps(
-    stack: ExitStack,
-    tables: ReadTransaction,
-    work: Work,
-    steps: Callable[..., Iterator[T]],
-    *arguments: object,
-    may_copy: bool,
-) -> Iterator[T]:
-    """Return the items of `steps(tables, *arguments)`. The stack ends the child, and removes the copy."""
+def _is_large(tables: ReadTransaction) -> bool:
     rows, used_bytes = content_of(tables)
-    if rows >= CHILD_ROWS_MIN or used_bytes >= CHILD_BYTES_MIN:
-        commit = tables.commit()
-        try:
-            with ExitStack() as attempt:
-                copy_fd = _copy(attempt, commit, rows, used_bytes, work) if may_copy else None
-                if copy_fd is not None:
-                    commit = dataclasses.replace(commit, fd=copy_fd)
-                child = in_child(_on_commit, commit, steps, *arguments, fds=[commit.fd], waiting=work.pause)
-                items: Iterator[T] = attempt.enter_context(child)
-                stack.enter_context(attempt.pop_all())
-        except NoChildError as error:
-            log.warning(
-                "no child process; a thread reads the whole state, which is slower", reason=str(error)
-            )
-        else:
-            if copy_fd is not None:
-                tables.end()
-            return items
-    tables.read_ahead(work.pause)
-    return steps(tables, *arguments)
+    return rows >= CHILD_ROWS_MIN or used_bytes >= CHILD_BYTES_MIN
 
 
-def _on_commit(commit: Commit, steps: Callable[..., Iterator[Any]], *arguments: object) -> Iterator[Any]:
-    with commit.tables() as tables:
-        yield from steps(tables, *arguments)
+def _try_child(
+    stack: ExitStack, work: Work, fds: list[int], steps: Callable[..., Iterator[T]], *arguments: object
+) -> Iterator[T] | None:
+    """Return the items of `steps(*arguments)` from a child, which the stack ends. None: there is no child."""
+    try:
+        return stack.enter_context(in_child(steps, *arguments, fds=fds, waiting=work.pause))
+    except NoChildError as error:
+        log.warning("no child process; a thread reads the state, which is slower", reason=str(error))
+        return None
 
 
-def _copy(stack: ExitStack, commit: Commit, rows: int, used_bytes: int, work: Work) -> int | None:
-    """Copy the data file, if that saves time and there is room. Return the copy's descriptor."""
+def _copy(stack: ExitStack, commit: Commit, rows: int, used_bytes: int, work: Work) -> Commit | None:
+    """Copy the data file, if that saves time and there is room. Return the commit in the copy, which the
+    stack removes."""
     folder = commit.path.parent
     try:
         size_bytes = os.fstat(commit.fd).st_size
@@ -163,7 +185,7 @@ def _copy(stack: ExitStack, commit: Commit, rows: int, used_bytes: int, work: Wo
                     sync_content(copy.fileno())
                 work.pause()
             stack.enter_context(attempt.pop_all())
-            return copy.fileno()
+            return dataclasses.replace(commit, fd=copy.fileno())
     except OSError as error:  # the disk has filled up, or has a bad sector in a free page
         log.warning("state not copied; its file grows while the snapshot is made", reason=str(error))
         return None
@@ -172,25 +194,28 @@ def _copy(stack: ExitStack, commit: Commit, rows: int, used_bytes: int, work: Wo
 # -- encoding
 
 
-def _encode(tables: ReadTables, meta: SnapshotMeta) -> Iterator[tuple[bytes, RowCounts]]:
-    encoder, counts = SnapshotEncoder(), dict.fromkeys(Table, 0)
-    yield encoder.begin(meta), counts
+def _encode(
+    scan: Callable[[Table], Iterable[Row]], counts: RowCounts, meta: SnapshotMeta
+) -> Iterator[tuple[bytes, RowCounts]]:
+    """Yield the pieces of a snapshot, each with the numbers of the rows so far."""
+    encoder, done = SnapshotEncoder(), dict.fromkeys(Table, 0)
+    yield encoder.begin(meta), done
     for table in Table:
-        for rows in _blocks(tables, table):
-            counts[table] += len(rows)
-            yield encoder.block(table, rows), counts
-        if counts[table] != tables.count(table):
+        for rows in _blocks(scan(table)):
+            done[table] += len(rows)
+            yield encoder.block(table, rows), done
+        if done[table] != counts[table]:
             raise DataLossError(
-                f"table {table.name} has {counts[table]} rows, its record says {tables.count(table)}: a page "
-                "of its tree is damaged"
+                f"table {table.name} has {done[table]} rows, its record says {counts[table]}: a page of its "
+                "tree is damaged"
             )
-    yield encoder.end(), counts
+    yield encoder.end(), done
 
 
-def _blocks(tables: ReadTables, table: Table) -> Iterator[list[Row]]:
+def _blocks(table_rows: Iterable[Row]) -> Iterator[list[Row]]:
     rows: list[Row] = []
     block_bytes = 0
-    for row in tables.scan(table):
+    for row in table_rows:
         rows.append(row)
         block_bytes += len(row[0]) + len(row[1])
         if block_bytes >= BLOCK_BYTES:

@@ -1,0 +1,75 @@
+"""Background work sleeps only while it raises the lag."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftstate.server.node import pacer as pacer_module
+from raftstate.server.node.pacer import SLEEP_RATIO_MAX, SLEEP_S_MAX, USUAL_TICKS, Pacer
+
+STEP_S = 0.004
+
+
+class Rig:
+    """A pacer on a clock of the test's."""
+
+    def __init__(self) -> None:
+        self.now_s, self.slept_s, self.lag_ms = 100.0, 0.0, 0
+        self.pacer = Pacer(lambda: self.lag_ms * 1_000_000)
+
+    def monotonic(self) -> float:
+        return self.now_s
+
+    def sleep(self, seconds: float) -> None:
+        self.now_s += seconds
+        self.slept_s = seconds
+
+    def idle(self, lag_ms: int) -> None:
+        self.lag_ms, self.now_s = lag_ms, self.now_s + 60
+        for _ in range(USUAL_TICKS):
+            self.pacer.ticked()
+
+    def sleeps(self, lags_ms: list[int], step_s: float = STEP_S) -> list[float]:
+        """Do a step of work at each lag, and return the sleep after each."""
+        work, sleeps = self.pacer.work(lambda: None, lambda *_: None), []
+        work.pause()
+        for self.lag_ms in lags_ms:
+            self.pacer.ticked()
+            self.now_s, self.slept_s = self.now_s + step_s, 0.0
+            work.pause()
+            sleeps.append(round(self.slept_s, 6))
+        return sleeps
+
+
+@pytest.fixture
+def rig(monkeypatch: pytest.MonkeyPatch) -> Rig:
+    rig = Rig()
+    monkeypatch.setattr(pacer_module, "time", rig)
+    return rig
+
+
+@pytest.mark.parametrize(("usual_ms", "lag_ms"), [(0, 20), (5, 20), (80, 150)])
+def test_work_never_sleeps_while_the_lag_is_small_or_as_usual(rig: Rig, usual_ms: int, lag_ms: int) -> None:
+    rig.idle(usual_ms)
+    assert rig.sleeps([lag_ms] * 100) == [0] * 100
+
+
+def test_work_slows_down_while_the_lag_is_high_but_goes_on_and_then_speeds_up(rig: Rig) -> None:
+    rig.idle(5)
+    sleeps = rig.sleeps([60] * 200 + [5] * 30)
+    assert 0 < sleeps[0] < sleeps[1]
+    assert max(sleeps) == sleeps[199] == SLEEP_RATIO_MAX * STEP_S
+    assert sleeps[200:] == sorted(sleeps[200:], reverse=True)
+    assert sleeps[-1] == 0
+
+
+def test_a_step_that_has_waited_for_the_disk_earns_no_long_sleep(rig: Rig) -> None:
+    rig.idle(5)
+    assert max(rig.sleeps([60] * 10, step_s=0.4)) == SLEEP_S_MAX
+
+
+def test_the_next_work_begins_at_full_speed(rig: Rig) -> None:
+    rig.idle(5)
+    rig.sleeps([60] * 10)
+    rig.idle(5)
+    assert rig.sleeps([5]) == [0]

@@ -1,0 +1,261 @@
+"""A child process encodes and verifies a large state, from a copy of the file if there is room."""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from raftstate._util import child_steps
+from raftstate.errors import ClosedError, DataLossError, StorageError
+from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.rows.hot_rows import read_meta
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.storage.state import whole_state
+from raftstate.server.storage.state.snapshot import describe, write_snapshot
+from raftstate.server.storage.state.state import StateStore
+from raftstate.server.storage.state.whole_state import Work, feed_state
+from tests.server.machine.rig import batch, entry, put
+from tests.server.storage.snapshot_helpers import names, new_state, prepare, snapshot_of
+from tests.server.storage.state_model import rows_in
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.gate, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
+
+KEYS = 6_000
+NO_ROOM = 1 << 60
+
+
+def write(store: StateStore, pairs: list[tuple[bytes, bytes]]) -> None:
+    with store.write() as tables:
+        machine = Machine(tables)
+        commands = [put(serial, key, value) for serial, (key, value) in enumerate(pairs, 1)]
+        machine.apply(tables, [entry(machine.applied_index + 1, batch(*commands))])
+
+
+def overwrite(store: StateStore, number: int) -> None:
+    """Change each leaf of the index, and let LMDB reuse all pages that nobody reads."""
+    write(store, [(b"key-%05d" % n, b"%d" % number) for n in range(0, KEYS, 20)])
+    store.checkpoint(0)
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[StateStore]:
+    """Has trees of several levels, values on pages of their own, and buffered rows."""
+    store = new_state(tmp_path / "node", [])
+    for start in range(0, KEYS, 500):
+        write(store, [(b"key-%05d" % n, os.urandom(200)) for n in range(start, start + 500)])
+    write(store, [(b"large-%d" % size, os.urandom(size)) for size in (2_000, 4_080, 70_000, 900_000)])
+    store.checkpoint(0)
+    write(store, [(b"key-00007", b"buffered"), (b"last", b"buffered")])
+    yield store
+    store.close(clean=False)
+
+
+@pytest.fixture(autouse=True)
+def all_are_large(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(whole_state, "CHILD_ROWS_MIN", 0)
+    before = children()
+    yield
+    assert children() <= before
+
+
+def children() -> set[int]:
+    return {
+        int(pid) for file in Path("/proc/self/task").glob("*/children") for pid in file.read_text().split()
+    }
+
+
+def unnamed_files(folder: Path) -> list[str]:
+    targets = (os.path.realpath(link) for link in Path("/proc/self/fd").iterdir())
+    return [target for target in targets if target.startswith(str(folder)) and target.endswith("(deleted)")]
+
+
+def by_thread(store: StateStore) -> bytes:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(whole_state, "CHILD_ROWS_MIN", 1 << 60)
+        return snapshot_of(store)
+
+
+def encoded(store: StateStore, after_piece: Callable[[], None] = lambda: None, keep_free: int = 0) -> bytes:
+    pieces = []
+
+    def feed(piece: bytes) -> None:
+        pieces.append(piece)
+        after_piece()
+
+    with store.read() as tables:
+        feed_state(tables, describe(tables, read_meta(tables)), feed, Work(keep_free_bytes=keep_free))
+    assert unnamed_files(store.path.parent) == []
+    return b"".join(pieces)
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_a_child_writes_the_same_bytes_as_a_thread_despite_later_writes(
+    store: StateStore, has_room: bool
+) -> None:
+    expected, before = by_thread(store), children()
+    seen = set()
+
+    def look_and_write() -> None:
+        readers, _ = store.readers()  # one is the checkpoint's
+        holds_pages = sum(reader.transaction_id is not None for reader in readers) > 1
+        seen.add((len(children() - before), len(unnamed_files(store.path.parent)), holds_pages))
+        for number in range(4):
+            overwrite(store, number)
+
+    assert encoded(store, look_and_write, 0 if has_room else NO_ROOM) == expected
+    assert seen == {(1, 1, False) if has_room else (1, 0, True)}
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EIO])
+def test_a_snapshot_is_made_although_the_copy_fails(
+    store: StateStore, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
+    def fail(_source: int, target: int, *_: int) -> None:
+        os.write(target, bytes(4096))
+        raise OSError(number, os.strerror(number))
+
+    def has_no_copy() -> None:
+        assert unnamed_files(store.path.parent) == []
+
+    monkeypatch.setattr(whole_state, "copy_range", fail)
+    assert encoded(store, has_no_copy) == by_thread(store)
+
+
+@pytest.mark.parametrize("keep_free", [0, NO_ROOM])
+@pytest.mark.parametrize(
+    ("module", "name", "value"),
+    [
+        (sys, "executable", "/bin/uwsgi"),
+        (sys, "executable", "/absent/python"),
+        (child_steps, "_PROGRAM", "raise SystemExit(1)"),
+        (child_steps, "_INSTALLATION", (1, 1)),
+    ],
+    ids=["application server", "no interpreter", "no package", "upgraded package"],
+)
+def test_a_thread_does_the_work_if_no_child_can(
+    store: StateStore,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    module: object,
+    name: str,
+    value: object,
+    keep_free: int,
+) -> None:
+    expected = by_thread(store)
+    monkeypatch.setattr(module, name, value)
+    assert encoded(store, lambda: overwrite(store, 1), keep_free) == expected
+    prepare(store, expected).discard()
+    assert caplog.text.count("no child process") == 2
+
+
+def test_a_child_verifies_a_new_state_and_reports_its_progress(store: StateStore) -> None:
+    builder, before = store.build(), children()
+    builder.feed(by_thread(store))
+    reports = []
+    prepared = builder.finish(Work(report=lambda *sizes: reports.append((*sizes, len(children() - before)))))
+    with prepared.opened.read() as tables:
+        assert {table: dict(tables.scan(table)) for table in Table} == rows_in(store)
+    prepared.discard()
+    done, totals, running = zip(*reports, strict=True)
+    assert (list(done), done[-1], set(running)) == (sorted(done), totals[0], {1})
+    assert len(set(done)) > 10
+
+
+@pytest.mark.parametrize(
+    ("table", "change", "message"),
+    [
+        (Table.CHANGES, lambda row: row[:-1] + bytes((row[-1] ^ 1,)), "of table CHANGES is damaged"),
+        (Table.CHANGES, None, "no change was found"),
+        (Table.INDEX, None, "keys have vanished"),
+    ],
+)
+def test_a_child_refuses_a_damaged_state(store: StateStore, table: Table, change, message: str) -> None:
+    key, row = list(rows_in(store)[table].items())[500]
+    with store.write() as tables:
+        tables.put(table, key, change(row)) if change else tables.delete(table, key)
+    with pytest.raises(DataLossError, match=message):
+        prepare(store, snapshot_of(store))
+    assert names(store) == {"CURRENT", "state-1"}
+
+
+def test_a_damaged_page_makes_no_snapshot(store: StateStore) -> None:
+    file = store.path / "data.mdb"
+    page = file.read_bytes().index(next(iter(rows_in(store)[Table.CHANGES].values()))) // 4096
+    with file.open("r+b") as opened:
+        os.pwrite(opened.fileno(), bytes(4096), page * 4096)
+    with pytest.raises(DataLossError, match=f"page {page} is not what its tree says"):
+        encoded(store)
+
+
+def test_bytes_in_free_pages_do_not_travel(store: StateStore) -> None:
+    secret = os.urandom(300)
+    with store.write() as tables:
+        tables.put(Table.CHANGES, b"\0", secret)
+    with store.write() as tables:
+        tables.delete(Table.CHANGES, b"\0")
+    assert secret in (store.path / "data.mdb").read_bytes()
+    snapshot = encoded(store)
+    assert secret not in snapshot
+    assert snapshot == by_thread(store)
+
+
+@pytest.mark.parametrize(
+    ("signal_number", "error", "message"),
+    [(signal.SIGKILL, StorageError, "killed by signal 9"), (signal.SIGSTOP, ClosedError, "given up")],
+)
+def test_a_child_that_dies_or_hangs_fails_only_the_snapshot(
+    store: StateStore, signal_number: int, error: type[Exception], message: str
+) -> None:
+    before, pauses = children(), []
+
+    def report(*_: int) -> None:
+        (child,) = children() - before
+        os.kill(child, signal_number)
+        pauses.append(0)
+
+    def pause() -> None:
+        if pauses and signal_number == signal.SIGSTOP:
+            pauses.append(0)
+            if len(pauses) > 3:
+                raise ClosedError("given up")
+
+    with store.read() as tables, pytest.raises(error, match=message):
+        write_snapshot(tables, describe(tables, read_meta(tables)), store.path / "file", Work(pause, report))
+    assert not (store.path / "file").exists()
+    assert unnamed_files(store.path.parent) == []
+
+
+def test_a_child_ends_when_its_parent_is_killed_also_if_that_has_forked() -> None:
+    program = """
+import itertools, os, sys
+from raftstate._util.child_steps import in_child
+with in_child(itertools.count, fds=[], waiting=lambda: None) as items:
+    next(items)
+    child = open(f"/proc/self/task/{os.getpid()}/children").read()
+    if os.fork():
+        print(child, flush=True)
+    sys.stdin.read()
+    os._exit(0)
+"""
+    with subprocess.Popen(
+        [sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as parent:
+        status = Path(f"/proc/{int(parent.stdout.readline())}/status")
+        assert "zombie" not in status.read_text()
+        parent.kill()
+
+        def has_ended() -> bool:
+            try:
+                return "zombie" in status.read_text()
+            except (FileNotFoundError, ProcessLookupError):
+                return True
+
+        until(has_ended)
