@@ -176,7 +176,7 @@ def print_figures(console: Console, args: argparse.Namespace, figures: dict[str,
         paired = {figure: title for figure, title in _PAIRED.items() if figure in figures["pairs"]}
         title = f"{OURS}/{args.against}, and their ratio"
         against.print_pairs(console, title, figures["pairs"], paired or {"fill_s": "fill s"})
-    for caveat in tables.caveats(figures):
+    for caveat in tables.caveats(vars(args) | figures):
         console.print(caveat, highlight=False)
 
 

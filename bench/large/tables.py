@@ -102,7 +102,7 @@ def trials(recorded: Sequence[Mapping[str, Any]]) -> Rows:
 
 def caveats(figures: Mapping[str, Any]) -> list[str]:
     """Return a sentence for each figure that doesn't mean what its row says."""
-    found = []
+    found = ["etcd had no limit of memory."] if figures["memory"] and "etcd" in figures["systems"] else []
     for name, its in figures["systems"].items():
         spread = its["spread"]
         if "join_snapshots" in spread and not spread["join_snapshots"][0]:
