@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from large_sections import describe_runs, further_trials, large_store
 from text_blocks import prose, table
 
 NOT_MEASURED = "not measured"
@@ -159,6 +160,10 @@ def measurements(results: dict[str, Any]) -> str:
         blocks += (
             blocks_of(results[part]) if part in results else [f"This was {NOT_MEASURED} at that commit."]
         )
+    if "large" in results:
+        blocks += ["## A large store", *_own_run(results["large"]), *large_store(results["large"])]
+    if "large_trials" in results:
+        blocks += ["## Sizes that were tried", *further_trials(results["large_trials"])]
     return "\n\n".join(blocks)
 
 
@@ -291,7 +296,8 @@ def _jobs(figures: dict[str, Any]) -> Iterator[str]:
 def _own_run(figures: dict[str, Any]) -> Iterator[str]:
     """Name the commit and the machine of a part that was measured apart from the others."""
     if "commit" in figures:
-        yield f"This part had {figures['runs']} runs at commit `{figures['commit']}`: {figures['machine']}."
+        runs = describe_runs(figures["runs"])
+        yield f"This part had {runs} at commit `{figures['commit']}`: {figures['machine']}."
 
 
 def _durable(figures: dict[str, Any]) -> Iterator[str]:
