@@ -86,7 +86,7 @@ def lags(figures: Mapping[str, Any]) -> Rows:
 def trials(recorded: Sequence[Mapping[str, Any]]) -> Rows:
     """Return raftstate's figures in several trials, with a column for each."""
     ours = [trial["systems"][OURS] for trial in recorded]
-    titles = COSTS | {figure: f"peak of {title}, MB" for figure, title in PEAKS.items()}
+    titles = COSTS | {figure: f"peak memory of {title}, MB" for figure, title in PEAKS.items()}
     titles["steady_lag_p99_ms"] = "p99 of the lag, steady, ms"
     for load, title in list(LOADS.items())[1:]:
         titles[f"{load}_lag_p99_ms"] = f"p99 of the lag during the {title}, ms"
