@@ -86,7 +86,7 @@ def lags(figures: Mapping[str, Any]) -> Rows:
 def trials(recorded: Sequence[Mapping[str, Any]]) -> Rows:
     """Return raftstate's figures in several trials, with a column for each."""
     ours = [trial["systems"][OURS] for trial in recorded]
-    titles = COSTS | {figure: f"peak of {title}, MB" for figure, title in PEAKS.items()}
+    titles = COSTS | {figure: f"peak memory of {title}, MB" for figure, title in PEAKS.items()}
     titles["steady_lag_p99_ms"] = "p99 of the lag, steady, ms"
     for load, title in list(LOADS.items())[1:]:
         titles[f"{load}_lag_p99_ms"] = f"p99 of the lag during the {title}, ms"
@@ -102,7 +102,7 @@ def trials(recorded: Sequence[Mapping[str, Any]]) -> Rows:
 
 def caveats(figures: Mapping[str, Any]) -> list[str]:
     """Return a sentence for each figure that doesn't mean what its row says."""
-    found = []
+    found = ["etcd had no limit of memory."] if figures["memory"] and "etcd" in figures["systems"] else []
     for name, its in figures["systems"].items():
         spread = its["spread"]
         if "join_snapshots" in spread and not spread["join_snapshots"][0]:
