@@ -6,6 +6,7 @@ import pytest
 
 from raftstate.server.node import pacer as pacer_module
 from raftstate.server.node.pacer import SLEEP_RATIO_MAX, SLEEP_S_MAX, USUAL_TICKS, Pacer
+from tests.server.node.snapshots.rig import cluster_with_one_behind, healthy, tamper_with_snapshots
 
 STEP_S = 0.004
 
@@ -73,3 +74,29 @@ def test_the_next_work_begins_at_full_speed(rig: Rig) -> None:
     rig.sleeps([60] * 10)
     rig.idle(5)
     assert rig.sleeps([5]) == [0]
+
+
+def test_a_late_follower_raises_the_lag_unless_it_waits_for_a_snapshot() -> None:
+    cluster, behind = cluster_with_one_behind(1)
+    leader = cluster.elect()
+    other = next(node for node in cluster.nodes.values() if node not in (leader, behind))
+
+    def peak_ms() -> int:
+        peaks = []
+        for _ in range(20):
+            cluster.put(leader.id, "k", "v")
+            cluster.run_for(leader.driver.timing.heartbeat_ms / 1e3)
+            peaks.append(leader.driver.lag.take_peak_ns())
+        return max(peaks) // 1_000_000
+
+    tamper_with_snapshots(cluster, lambda *_: [])  # no snapshot arrives
+    behind.start()
+    peak_ms()
+    assert peak_ms() < 25
+    assert leader.driver.lag.highest_ns(behind.id) > 500_000_000
+    tamper_with_snapshots(cluster, lambda *_: None)
+    healthy(cluster)
+    peak_ms()
+    assert peak_ms() < 25
+    cluster.tamper = lambda _sender, to, _body: [0.06 if to == other.id else 0.001]
+    assert peak_ms() > 25

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
+import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -11,7 +13,9 @@ from pathlib import Path
 import pytest
 
 from raftstate import AsyncClient, NodeStatus, connect_async
+from raftstate.server.storage.state.whole_state import CHILD_ROWS_MIN
 from raftstate.supervisor import LocalCluster
+from tests.support.children import children_of, is_running
 from tests.support.waiting import until_async
 from tests.system.processes.load import Load, check
 
@@ -127,3 +131,35 @@ async def test_a_follower_killed_during_an_install_catches_up_after_its_restart(
         await check(client, load.ledger, "load")
         await until_equal(client)
     assert cluster.deaths() == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+async def test_a_large_snapshot_shows_its_progress_and_survives_the_death_of_its_maker(
+    cluster: LocalCluster,
+) -> None:
+    async with connect_async(cluster.url, timeout=30) as client:
+        for start in range(0, CHILD_ROWS_MIN, 1_000):
+            await client.put_many((f"large/{n}", os.urandom(200)) for n in range(start, start + 1_000))
+        async with load_on(client) as load:
+            name = await follower_behind(cluster, client, load)
+            leader = cluster.node(await asyncio.to_thread(cluster.wait_for_leader))
+            await asyncio.to_thread(cluster.restart, name)
+            await until_async(lambda: children_of(leader.pid))
+            (child,) = children_of(leader.pid)
+            await asyncio.to_thread(cluster.kill, leader.name)
+            await until_async(lambda: not is_running(child))
+            await asyncio.to_thread(cluster.restart, leader.name)
+            stages = set()
+            async with asyncio.timeout(120):
+                while "snapshot installed" not in logged(cluster, name):
+                    nodes = await statuses(client)
+                    assert all(node.snapshot_done_bytes <= node.snapshot_total_bytes for node in nodes)
+                    stages |= {(node.name == name, node.snapshot) for node in nodes if node.snapshot}
+            await until_caught_up(client, name)
+        assert stages == {(False, "making"), (False, "sending"), (True, "receiving"), (True, "verifying")}
+        await check(client, load.ledger, "load")
+        await until_equal(client)
+        assert [node.snapshot for node in await statuses(client)] == [""] * 3
+    assert [children_of(node.pid) for node in cluster.nodes] == [set()] * 3
+    assert "no child process" not in "".join(logged(cluster, node.name) for node in cluster.nodes)

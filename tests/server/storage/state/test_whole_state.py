@@ -24,6 +24,7 @@ from raftstate.server.storage.state.whole_state import Work, feed_state
 from tests.server.machine.rig import batch, entry, put
 from tests.server.storage.snapshot_helpers import names, new_state, prepare, snapshot_of
 from tests.server.storage.state_model import rows_in
+from tests.support.children import children_of, is_running
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.gate, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
@@ -67,9 +68,7 @@ def all_are_large(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def children() -> set[int]:
-    return {
-        int(pid) for file in Path("/proc/self/task").glob("*/children") for pid in file.read_text().split()
-    }
+    return children_of(os.getpid())
 
 
 def unnamed_files(folder: Path) -> list[str]:
@@ -248,14 +247,7 @@ with in_child(itertools.count, fds=[], waiting=lambda: None) as items:
     with subprocess.Popen(
         [sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as parent:
-        status = Path(f"/proc/{int(parent.stdout.readline())}/status")
-        assert "zombie" not in status.read_text()
+        child = int(parent.stdout.readline())
+        assert is_running(child)
         parent.kill()
-
-        def has_ended() -> bool:
-            try:
-                return "zombie" in status.read_text()
-            except (FileNotFoundError, ProcessLookupError):
-                return True
-
-        until(has_ended)
+        until(lambda: not is_running(child))
