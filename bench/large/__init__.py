@@ -6,6 +6,8 @@
     restart   from a follower's start after kill -9 until it answers a linearizable read
     scan      of all keys
     join      a wiped member, under load, until it answers a linearizable read. Then its data are verified
+    replace   the same, after an operator has told the cluster that the member is lost. etcd always needs
+              that. raftstate doesn't, but then waits 5 s before it lets an empty node in
     compact   after a tenth of the keys was overwritten, until all nodes have deleted the history
     backup    the command
     restore   the command, until the new node answers a read. Then its data are verified. It needs a backup

@@ -95,6 +95,10 @@ class Cluster(ABC):
     async def wipe(self, node: int) -> None:
         """Kill a node and delete its data, so that it can join again."""
 
+    async def replace(self, node: int) -> None:
+        """Do the same as `wipe`, and tell the cluster that the node is lost, as an operator would."""
+        await self.wipe(node)
+
     @abstractmethod
     def count_snapshots(self, node: int) -> int:
         """Return how many installed snapshots a node's log shows."""

@@ -39,16 +39,19 @@ class RaftstateCluster(Cluster):
         super().__init__(root, data)
         self.batch_puts = data.fitting(1_000, 4 << 20)
         self._groups = groups
+        self._replaced: set[int] = set()
         self._clients = AsyncExitStack()
         self._cluster = LocalCluster(root / "nodes", nodes=NODES, port=0)
         self._names = [node.name for node in self._cluster.nodes]
         self.addresses = self._cluster.endpoints
         self.folders = [node.data for node in self._cluster.nodes]
         map_bytes = 4 * data.total_bytes  # the quota follows from it, and history counts, too
+        self._more_settings = ""
         if map_bytes > STATE_MAP_BYTES_DEFAULT:
             self.settings += f"; except state_map_bytes = {map_bytes}"
-            for file in (folder / "node.toml" for folder in self.folders):
-                file.write_text(f"state_map_bytes = {map_bytes}\n{file.read_text()}")
+            self._more_settings = f"state_map_bytes = {map_bytes}\n"
+        for node in range(NODES):
+            self._extend_settings(node)
 
     async def start_all(self) -> None:
         """See `Cluster.start_all`."""
@@ -96,7 +99,8 @@ class RaftstateCluster(Cluster):
 
     async def start(self, node: int, *, is_wiped: bool = False) -> None:
         """See `Cluster.start`."""
-        command = (*self._limited(node), *SERVE_COMMAND, *(["--bootstrap"] if is_wiped else []))
+        is_founder = is_wiped and node not in self._replaced
+        command = (*self._limited(node), *SERVE_COMMAND, *(["--bootstrap"] if is_founder else []))
         await asyncio.to_thread(
             self._cluster.restart, self._names[node], timeout_s=TIMEOUT_S, command=command
         )
@@ -106,6 +110,22 @@ class RaftstateCluster(Cluster):
         """See `Cluster.wipe`."""
         self.kill(node)
         shutil.rmtree(self.folders[node] / "data")
+
+    async def replace(self, node: int) -> None:
+        """See `Cluster.replace`."""
+        await self.wipe(node)
+        out = self.root / "replacement"
+        await self.run_command(
+            *_CLI, "member", "replace", self._names[node], "--out", out, "--url", self._cluster.url
+        )
+        shutil.copytree(out, self.folders[node], dirs_exist_ok=True)
+        shutil.rmtree(out)
+        self._replaced.add(node)
+        self._extend_settings(node)
+
+    def _extend_settings(self, node: int) -> None:
+        file = self.folders[node] / "node.toml"
+        file.write_text(self._more_settings + file.read_text())
 
     def count_snapshots(self, node: int) -> int:
         """See `Cluster.count_snapshots`."""

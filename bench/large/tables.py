@@ -16,6 +16,7 @@ COSTS = {
     "scan_s": "full scan, s",
     "join_s": "a wiped member catches up under load, s",
     "join_growth_mb": "growth of the leader's file meanwhile, MB",
+    "replace_s": "a replaced member catches up under load, s",
     "compact_s": "compaction, s",
     "compact_cpu_s": "compaction, CPU s",
     "backup_s": "backup, s",
@@ -42,6 +43,7 @@ LOADS = {
     "steady": "steady",
     "restart": "restart",
     "join": "join",
+    "replace": "replacement",
     "compact": "compaction",
     "backup": "backup",
 }

@@ -13,6 +13,7 @@ import shutil
 import statistics
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from time import perf_counter
 from typing import Any, NamedTuple
@@ -32,7 +33,7 @@ from bench.processes import cpu_with_reaped, device_bytes_written
 from bench.systems import UnavailableError
 from raftstate import RaftstateError
 
-PARTS = ("restart", "scan", "join", "compact", "backup", "restore", "lag")
+PARTS = ("restart", "scan", "join", "replace", "compact", "backup", "restore", "lag")
 SAMPLE_MEMORY_EVERY_S = 0.1
 PROGRESS_EVERY_S = 30.0
 STEP_TIMEOUT_S = 1_800
@@ -117,7 +118,8 @@ class Trial:
             ("restart", self._restart, "restart" in parts),
             ("scan", self._scan, "scan" in parts),
             ("steady load", self._steady, "lag" in parts),
-            ("join", self._join, "join" in parts),
+            ("join", partial(self._join, "join", self._cluster.wipe), "join" in parts),
+            ("replace", partial(self._join, "replace", self._cluster.replace), "replace" in parts),
             ("compact", self._compact, "compact" in parts),
             ("backup", self._back_up, "backup" in parts or "restore" in parts),
             ("restart under load", self._restart_under_load, has_second_pass and "restart" in parts),
@@ -177,21 +179,21 @@ class Trial:
                 await asyncio.sleep(0.05)
         self._note_load("steady", load)
 
-    async def _join(self) -> None:
+    async def _join(self, name: str, lose: Callable[[int], Awaitable[None]]) -> None:
         cluster, load = self._cluster, self._new_load()
-        await cluster.wipe(cluster.victim)
+        await lose(cluster.victim)
         snapshots = cluster.count_snapshots(cluster.victim)
         before_mb = disk_mb(cluster.folders[cluster.leader], cluster.state_file)
         async with load.running():
-            with self._measured("join") as figures:
+            with self._measured(name) as figures:
                 await self._start_victim(is_wiped=True)
         growth_mb = disk_mb(cluster.folders[cluster.leader], cluster.state_file) - before_mb
-        self._note(figures, join_growth_mb=growth_mb)
-        self._note_load("join", load)
+        self._note(figures | {f"{name}_growth_mb": growth_mb})
+        self._note_load(name, load)
         sample = await take_sample(cluster)
         await verify(cluster, cluster.addresses[cluster.victim], sample)
         snapshots = cluster.count_snapshots(cluster.victim) - snapshots
-        self._note({}, join_snapshots=snapshots, join_verified_values=len(sample))
+        self._note({f"{name}_snapshots": snapshots, f"{name}_verified_values": len(sample)})
 
     async def _compact(self) -> None:
         revision = await self._make_history()
