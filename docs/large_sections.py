@@ -23,9 +23,9 @@ STEPS = {
     "restart": "from a follower's start until it answers a linearizable read.",
     "wiped member": """the same, while a client overwrites {load_per_s:,} random keys a second. Afterwards,
         and after the restore, the node's number of keys and a sample of its values are verified.""",
-    "replaced member": """the same, after an operator has told the cluster that the member is lost. etcd always
-        needs that, so its two rows measure the same. raftstate doesn't, but then it waits 5 s before it lets
-        an empty node in.""",
+    "replaced member": """the same, after an operator has told the cluster that the member is lost. etcd
+        always needs that, so its two rows measure the same. raftstate doesn't, but then it waits 5 s before
+        it lets an empty node in.""",
     "compaction": "after a tenth of the keys was overwritten, until all nodes have deleted the history.",
     "backup and restore": """the commands; a restore lasts until the new node answers a read. etcd's backup
         copies a file, and etcd verifies no single row.""",

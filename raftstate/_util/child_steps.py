@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 POLL_S = 0.1
-NICENESS = 10
+NICENESS = 5
+"""On a busy processor, the child gets a third of another process's time. At 10 it hardly made progress."""
 
 _PROGRAM = f"import {__name__} as steps; steps.serve()"
 _READY, _ITEM, _END, _ERROR = range(4)

@@ -37,6 +37,8 @@ from raftstate.server.storage.pages.layout import (
 from raftstate.server.storage.pages.meta_page import MetaPage, TreeRecord
 from raftstate.server.storage.state.transactions import table_name
 
+VALUES_AHEAD_BYTES = 8 << 20
+
 
 class PageTree:
     """The rows of one tree, in key order."""
@@ -166,19 +168,35 @@ class PageTree:
         nodes, read_node, node_bytes = self._nodes(page, self._tree.depth), NODE.unpack_from, NODE.size
         offset = page * self._page_bytes
         leaf, rows = self._content[offset : offset + self._page_bytes], []
-        for node in nodes:
-            low, high, flags, key_bytes = read_node(leaf, node)
-            key_at = node + node_bytes
-            data_at = key_at + key_bytes
+        prefetched = 0
+        for position, node in enumerate(nodes):
+            low, _, flags, key_bytes = read_node(leaf, node)
             if flags == NODE_BIG_DATA:
-                (first,) = NUMBER.unpack_from(leaf, data_at)
-                self._prefetch(first * self._page_bytes, HEADER.size + (low | high << 16))
+                if position >= prefetched:
+                    prefetched = position + self._prefetch_values(leaf, nodes[position:])
                 rows.append(self._row(offset + node))
                 yield rows  # at once, because a leaf may have a hundred large values
                 rows = []
             else:
+                key_at = node + node_bytes
+                data_at = key_at + key_bytes
                 rows.append((leaf[key_at:data_at], leaf[data_at : data_at + low]))
         yield rows
+
+    def _prefetch_values(self, leaf: bytes, nodes: tuple[int, ...]) -> int:
+        """Prefetch the large values of the first nodes, so that the disk reads several at once. Return the
+        number of these nodes."""
+        total_bytes = 0
+        for count, node in enumerate(nodes, 1):
+            low, high, flags, key_bytes = NODE.unpack_from(leaf, node)
+            if flags == NODE_BIG_DATA:
+                (page,) = NUMBER.unpack_from(leaf, node + NODE.size + key_bytes)
+                size_bytes = HEADER.size + (low | high << 16)
+                self._prefetch(page * self._page_bytes, size_bytes)
+                total_bytes += size_bytes
+                if total_bytes >= VALUES_AHEAD_BYTES:
+                    return count
+        return len(nodes)
 
     def _prefetch(self, start: int, size_bytes: int) -> None:
         end = min(start + size_bytes, len(self._content))
