@@ -48,7 +48,7 @@ _PUT = ChangeKind.PUT
 FIRST_REVISION = 2
 """The first revision of a change. A store begins at revision 1, which has none."""
 
-_NO_MILESTONE = (None, (0, 0))
+_NO_MILESTONE = (None, None)
 
 _ROWS_BEFORE_SEEK = 8
 """Milestones to skip one by one before seeking, because a seek costs about as much."""
@@ -133,17 +133,17 @@ def rows_at(
     # Merge the index with the milestones, which also lead to the keys that were deleted since.
     milestone_of, milestone = next(milestones, _NO_MILESTONE)
     for key, row in rows:
-        while milestone_of is not None and milestone_of < key:
-            yield from _row_at(tables, milestone_of, milestone, revision)
+        begin = None
+        while begin is None and milestone_of is not None and milestone_of <= key:
+            if milestone_of == key:
+                begin = milestone
+            elif milestone is not None:
+                yield from _row_at(tables, milestone_of, milestone, revision)
             milestone_of, milestone = next(milestones, _NO_MILESTONE)
         live = read_index(key, row)
-        begin = live[REVISION], live[SUB]
-        if milestone_of == key:
-            begin = milestone
-            milestone_of, milestone = next(milestones, _NO_MILESTONE)
         if live[REVISION] > revision:
-            yield from _row_at(tables, key, begin, revision)
-        elif begin[REVISION] > live[REVISION]:
+            yield from _row_at(tables, key, begin or (live[REVISION], live[SUB]), revision)
+        elif begin is not None:
             raise DataLossError(
                 f"the index says that {name_key(key)} is at revision {live[REVISION]}, but it has a "
                 f"milestone at revision {begin[REVISION]}"
@@ -151,7 +151,8 @@ def rows_at(
         else:
             yield key, live, None
     while milestone_of is not None:
-        yield from _row_at(tables, milestone_of, milestone, revision)
+        if milestone is not None:
+            yield from _row_at(tables, milestone_of, milestone, revision)
         milestone_of, milestone = next(milestones, _NO_MILESTONE)
 
 
@@ -297,8 +298,11 @@ def _first_milestone(tables: ReadTables, key: bytes, revision: int) -> Position 
 
 def _first_milestones(
     tables: ReadTables, start: bytes, end: bytes | None, revision: int, compacted_revision: int
-) -> Iterator[tuple[bytes, Position]]:
+) -> Iterator[tuple[bytes, Position | None]]:
     """Yield each key that has a milestone after `revision`, in order, with the position of the first one.
+
+    Every few rows, it also yields the key that it has reached, with None. So the caller can stop there.
+    Otherwise each page of a scan would search all milestones up to the end of the range.
 
     Other milestones are skipped unverified, because they don't matter. Those of one key take at most three
     seeks: to the first after `compacted_revision`, to the first after `revision`, and beyond the last.
@@ -334,3 +338,6 @@ def _first_milestones(
                         seek = milestones_after(row_key, compacted_revision)
                     break
                 sampled = key_part
+                if key_part != yielded:
+                    read_milestone(row_key, row)  # a damaged key could make the caller miss milestones
+                    yield read_milestone_key(row_key), None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Iterator
 
 import pytest
@@ -253,3 +254,41 @@ def test_a_page_does_not_read_the_rows_after_it() -> None:
         tables.put(Table.INDEX, b"k4", b"damaged")
     assert Reader(rig.tables).range(b"k", b"l", limit=2, skip_count=True).more
     assert Reader(rig.tables).range(b"k", b"l", limit=2).count == 5
+
+
+def scan_pages(reader: Reader, revision: int, limit: int, *, keys_only: bool = False) -> list[KeyValue]:
+    found: list[KeyValue] = []
+    while True:
+        start = found[-1].key + b"\0" if found else b""
+        page = reader.range(start, None, limit=limit, revision=revision, keys_only=keys_only, skip_count=True)
+        found += page.kvs
+        if not page.more:
+            return found
+
+
+@pytest.mark.parametrize("keys_only", [False, True])
+@pytest.mark.parametrize("deleted", [b"b%04d", b"b" * 400 + b"%04d"], ids=["short", "long"])
+def test_a_page_of_the_past_does_not_read_the_deletions_after_it(deleted: bytes, keys_only: bool) -> None:
+    rig = Rig()
+    rig.run(batch(*(put(number, b"a%04d" % number) for number in range(200))))
+    rig.run(batch(*(put(number, deleted % number) for number in range(500))))
+    rig.run(batch(delete(1, b"b", b"c")))
+    past = rig.machine.revision
+    rig.run(batch(put(1, b"a0000")))
+    tables = Scanned(rig.tables)
+    assert len(scan_pages(Reader(tables), past, 10, keys_only=keys_only)) == 200
+    assert tables.rows < 2 * (200 + 500)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_pages_of_the_past_have_the_right_pairs_among_many_milestones(seed: int) -> None:
+    draw, chronicle = random.Random(seed), Chronicle()
+    names = [*AWKWARD_KEYS, *(b"%02d" % number * draw.choice((1, 16, 17)) for number in range(40))]
+    for _ in range(150):
+        key = draw.choice(names)
+        chronicle.put(key, b"v", draw.choice((1, 1, 1, 1, 17)))
+        if draw.random() < 0.7:
+            chronicle.delete(key)
+    for revision in draw.sample(range(2, chronicle.revision), 15):
+        pairs = scan_pages(chronicle.rig.reader, revision, draw.choice((1, 3, 100)))
+        assert pairs == list(chronicle.as_of(revision).values())
