@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import struct
 from bisect import bisect_right
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing
 from itertools import islice, starmap
 from operator import attrgetter
@@ -40,6 +40,12 @@ _PRESENT = [
 _LOGGED_COLUMNS = "key, id, prev, created, version, lease, time_ms, sum"
 _LOGGED = [f"select {_LOGGED_COLUMNS}{value} from log where " for value in _VALUE]
 _FIND = [f"{query} keys.key = ?" for query in _PRESENT]
+_NTH_KEY = "select (select key from {} where key >= ? and key < ? order by key limit 1 offset ?) as key"
+_WINDOW_LAST = (
+    f"select min(key) from ({_NTH_KEY.format('keys')} union all {_NTH_KEY.format('replaced')})"
+    " where typeof(key) = 'blob'"
+)
+_WINDOW_ROWS = 256
 _SORT_TARGETS = ("key", "version", "create_revision", "mod_revision", "value")
 _pack = struct.Struct("<6q").pack
 
@@ -177,8 +183,8 @@ class Snapshot:
 
     def between(self, key: bytes, range_end: bytes, with_values: bool, revision: int = 0) -> Rows:
         """Return a range in the order of its keys. `revision`: 0 for the present. Raises `RefusedError`."""
-        query, values = self._range_query(key, range_end, with_values, revision)
-        return closing(self._ascending_rows(f"{query} order by 1", values))
+        self._check_revision(revision)
+        return closing(self._ascending_rows(key, end_of(key, range_end), with_values, revision))
 
     def select(
         self,
@@ -227,25 +233,43 @@ class Snapshot:
         with closing(self.db.execute(query, values)) as cursor:
             yield from starmap(Row, cursor)
 
-    def _ascending_rows(self, query: str, values: Sequence[object]) -> Generator[Row, None, None]:
+    def _ascending_rows(
+        self, start: bytes, end: bytes, with_values: bool, revision: int
+    ) -> Generator[Row, None, None]:
         """Yield rows, and check their order. A damaged page can show a valid row twice, or out of place."""
         last = b""
-        with closing(self.db.execute(query, values)) as cursor:
-            for row in starmap(Row, cursor):
-                if row.key <= last:
-                    raise DataLossError(f"the keys after {last!r:.120} are out of order; {RESTORE}")
-                last = row.key
-                yield row
+        for span in self._windows(start, end) if revision else [(start, end)]:
+            query, values = self._range_query(span, with_values, revision)
+            with closing(self.db.execute(f"{query} order by 1", values)) as cursor:
+                for row in starmap(Row, cursor):
+                    if row.key <= last:
+                        raise DataLossError(f"the keys after {last!r:.120} are out of order; {RESTORE}")
+                    last = row.key
+                    yield row
+
+    def _windows(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Split an interval into windows that have ever more rows of `keys` and `replaced`.
+
+        SQLite merges the past from both tables, and looks for the next match in each, however far away. With
+        the whole interval, each page of a scan could search all the rest of it.
+        """
+        rows = _WINDOW_ROWS
+        while start < end:
+            last = self.one(_WINDOW_LAST, start, end, rows, start, end, rows)
+            stop = end if last is None else min(end, max(start, last) + b"\0")  # damage must not lead back
+            yield start, stop
+            start, rows = stop, 2 * rows
+
+    def _check_revision(self, revision: int) -> None:
+        if revision and not self.compacted <= revision <= self.revision:
+            raise RefusedError("no revision", revision, self.compacted, self.revision)
 
     def _range_query(
-        self, key: bytes, range_end: bytes, with_values: bool, revision: int
+        self, span: tuple[bytes, bytes], with_values: bool, revision: int
     ) -> tuple[str, Sequence[object]]:
         query = _PRESENT[with_values] + "keys.key >= ? and keys.key < ?"
-        span = key, end_of(key, range_end)
         if not revision:
             return query, span
-        if not self.compacted <= revision <= self.revision:
-            raise RefusedError("no revision", revision, self.compacted, self.revision)
         # The past has the keys that are unchanged since, and the puts that later changes have replaced.
         bound, unindexed = (revision + 1) << POSITION_BITS, self.one("select unindexed from meta")
         query, values = f"{query} and keys.id < ?", [*span, bound]
@@ -262,7 +286,9 @@ class Snapshot:
         return query, values
 
     def _count(self, request: kv_pb2.RangeRequest | txn_pb2.RangeOp) -> int:
-        query, values = self._range_query(request.key, request.range_end, False, request.revision)
+        self._check_revision(request.revision)
+        span = request.key, end_of(request.key, request.range_end)
+        query, values = self._range_query(span, False, request.revision)
         if not request.revision:
             query = "select 1 from keys where key >= ? and key < ?"
         return int(self.one(f"select count(*) from ({query})", *values))
