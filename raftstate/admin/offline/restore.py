@@ -8,7 +8,7 @@ start empty, fetch the data from the first one, and then get a vote.
     DIR/data, DIR/node.toml     moved here in this order, because no node starts without node.toml
 
 DIR is the folder of the first node. If there are others, each has a folder within the one that the user
-named. An interrupted restore leaves `restoring` behind. The next one starts over.
+named. A restore that is killed leaves `restoring` behind. The next one starts over.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ from __future__ import annotations
 import os
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -25,6 +27,7 @@ from raftstate._util.permissions import make_folder, require_access
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.reader import Selection, read_parts
 from raftstate.admin.offline.recover import LOG_MAP_BYTES, make_log
+from raftstate.admin.offline.row_sorter import RowSorter
 from raftstate.config.folder import (
     HOST,
     LOG_FOLDER,
@@ -40,6 +43,7 @@ from raftstate.server.app.parameters import initial_members
 from raftstate.server.machine.bulk_load import BulkLoad
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.new_cluster import REVISION_STEP
+from raftstate.server.machine.rows.tables import Table, WriteTables
 from raftstate.server.storage.directory import FORMAT_VERSION, DataDirectory, Identity
 from raftstate.server.storage.files import disk_errors, fsync_directory
 from raftstate.server.storage.state.state import StateStore
@@ -148,8 +152,12 @@ def restore(
                 if leftover.exists():
                     shutil.rmtree(leftover)
             make_folder(staging)
-            DataDirectory.create(staging / "data", identity, populate).close()
-            write_node_file(staging, first.name, config, listen_metrics=any_port, listen_streams=any_port)
+            try:
+                DataDirectory.create(staging / "data", identity, populate).close()
+                write_node_file(staging, first.name, config, listen_metrics=any_port, listen_streams=any_port)
+            except BaseException:
+                shutil.rmtree(staging, ignore_errors=True)  # it may have filled the disk
+                raise
             os.rename(staging / "data", home / "data")
             fsync_directory(home)
             os.rename(staging / "node.toml", home / "node.toml")
@@ -192,11 +200,19 @@ def _make_state(
             Machine.bootstrap(tables, config.cluster_id, [first])
         with state.read() as tables:
             load = BulkLoad(tables)
-        for part in read_parts(catalog, selection, done):
-            with state.write() as tables:
+        parts = read_parts(catalog, selection, done)
+        # The base comes by key, and CHANGES is ordered by revision. Inserts would leave its pages half empty.
+        with closing(RowSorter(data)) as changes:
+            for part in islice(parts, len(selection.chain.base)):
+                with _write(state) as tables:
+                    changes.add(load.append(tables, part.records, part.leases))
+            with closing(changes.drain()) as batches:
+                for rows in batches:
+                    with _write(state) as tables:
+                        tables.put_many(Table.CHANGES, rows, append=True)
+        for part in parts:
+            with _write(state) as tables:
                 load.add(tables, part.records, part.leases)
-            if state.dirtied_bytes > _DIRTIED_BYTES_MAX:
-                state.checkpoint(0)
         last = selection.chain.last
         with state.write() as tables:
             if selection.keys is not None:
@@ -207,3 +223,12 @@ def _make_state(
         clean = True
     finally:
         state.close(clean=clean)
+
+
+@contextmanager
+def _write(state: StateStore) -> Iterator[WriteTables]:
+    """Run a transaction, and then take a checkpoint if one is due."""
+    with state.write() as tables:
+        yield tables
+    if state.dirtied_bytes > _DIRTIED_BYTES_MAX:
+        state.checkpoint(0)

@@ -3,7 +3,7 @@
 Each pair keeps its revisions, version and lease. The earlier history is missing, so the state looks as if it
 had been compacted at its last revision. Three details of a change are not in a pair, and are invented:
 
-- its number within its revision: the key's checksum, or the next free number;
+- its number within its revision: any that is free;
 - the previous change, which a compaction would have swept: it is given as the one that created the key;
 - the last renewal of its lease: now, so that the lease's owner has the full time to live to come back.
 """
@@ -66,7 +66,8 @@ class Pair(Protocol):
 
 
 class BulkLoad:
-    """Fills a bootstrapped state that has no keys yet. Call `add` any number of times, then `finish`.
+    """Fills a bootstrapped state that has no keys yet. Call `append`, then `add`, each any number of times,
+    and then `finish`.
 
     `tables`: the state. Each call may use a transaction of its own, which must be committed.
     """
@@ -74,6 +75,19 @@ class BulkLoad:
     def __init__(self, tables: ReadTables) -> None:
         self._sums = [0] * BUCKETS
         self._leases = Leases(tables)
+        self._appended = 0
+
+    def append(
+        self, tables: WriteTables, pairs: Sequence[Pair], ttls_ms: Mapping[int, int]
+    ) -> list[tuple[bytes, bytes]]:
+        """Add pairs, but no deletions, whose keys ascend and follow all earlier ones. That fills the pages.
+
+        Returns their rows of CHANGES. That table is ordered by revision, so the caller must collect the rows
+        of all calls, sort them, and append them before it calls `add` or `finish`.
+        """
+        subs = range(self._appended, self._appended + len(pairs))  # a running number is free in any revision
+        self._appended = subs.stop
+        return self._put_keys(tables, pairs, subs, ttls_ms, append=True)
 
     def add(self, tables: WriteTables, pairs: Iterable[Pair], ttls_ms: Mapping[int, int]) -> None:
         """Add pairs, or apply changes to existing ones.
@@ -88,31 +102,42 @@ class BulkLoad:
         # If a lease ended before the backup could ask for its time to live, an earlier part may have it.
         kept = {pair.lease for pair in latest.values()} - ttls_ms.keys()
         self._remove(tables, keys, kept)
-        index, changes, milestones = [], [], []
+        live = [latest[key] for key in keys if latest[key].version]
         taken: set[bytes] = set()
-        for key in keys:
-            pair = latest[key]
-            if not pair.version:
-                continue
-            revision, version = pair.mod_revision, pair.version
-            row_key, sub = _free_change_key(tables, taken, key, revision)
+        subs = [_free_sub(tables, taken, pair) for pair in live]
+        tables.put_many(Table.CHANGES, sorted(self._put_keys(tables, live, subs, ttls_ms, append=False)))
+
+    def _put_keys(
+        self,
+        tables: WriteTables,
+        pairs: Sequence[Pair],
+        subs: Iterable[int],
+        ttls_ms: Mapping[int, int],
+        *,
+        append: bool,
+    ) -> list[tuple[bytes, bytes]]:
+        """Write the rows of new keys, which come in order, except those of CHANGES. Return these."""
+        index, changes, milestones, put = [], [], [], ChangeKind.PUT
+        for pair, sub in zip(pairs, subs, strict=True):
+            key, revision, version = pair.key, pair.mod_revision, pair.version
+            row_key = change_key(revision, sub)
             previous = (pair.create_revision, 0) if version > 1 else (0, 0)
             live = (pair.create_revision, version, pair.lease)
-            row, change_checksum = change_row(row_key, ChangeKind.PUT, key, pair.value, live, previous)
+            row, change_checksum = change_row(row_key, put, key, pair.value, live, previous)
             changes.append((row_key, row))
             index.append((key, index_row(key, (revision, sub, *live, change_checksum))))
             if not version % MILESTONE_VERSIONS:
                 row_key = milestone_key(key, revision)
-                milestones.append((row_key, milestone_row(row_key, sub, ChangeKind.PUT, version)))
+                milestones.append((row_key, milestone_row(row_key, sub, put, version)))
             self._add_to_sum(key, change_checksum)
             if pair.lease:
                 self._grant(pair.lease, ttls_ms.get(pair.lease, LEASE_TTL_MS_UNKNOWN))
                 self._leases.move(key, 0, pair.lease)
-        tables.put_many(Table.CHANGES, sorted(changes))
-        tables.put_many(Table.INDEX, index)
-        tables.put_many(Table.MILESTONES, sorted(milestones))
+        tables.put_many(Table.INDEX, index, append=append)
+        tables.put_many(Table.MILESTONES, milestones, append=append)
         self._leases.take_facts()
         self._leases.flush(tables)
+        return changes
 
     def _remove(self, tables: WriteTables, keys: Iterable[bytes], kept: Set[int]) -> None:
         """Remove the rows of these keys, and leases without keys that are not in `kept`."""
@@ -166,12 +191,12 @@ class BulkLoad:
         begin_new_cluster(tables, meta.cluster_id, members)
 
 
-def _free_change_key(tables: ReadTables, taken: set[bytes], key: bytes, revision: int) -> tuple[bytes, int]:
-    """Return an unused row key of CHANGES, and its number within the revision."""
-    sub = checksum(key) & _SUB_MASK
+def _free_sub(tables: ReadTables, taken: set[bytes], pair: Pair) -> int:
+    """Return an unused number within a pair's revision. `taken`: the row keys that are not written yet."""
+    sub = checksum(pair.key) & _SUB_MASK
     while True:
-        row_key = change_key(revision, sub)
+        row_key = change_key(pair.mod_revision, sub)
         if row_key not in taken and tables.get(Table.CHANGES, row_key) is None:
             taken.add(row_key)
-            return row_key, sub
+            return sub
         sub = (sub + 1) & _SUB_MASK

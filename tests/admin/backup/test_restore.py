@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import errno
+import io
 import os
+import random
 import shutil
+import tempfile
 import time
 from functools import partial
 from itertools import pairwise
@@ -13,15 +17,18 @@ import msgspec
 import pytest
 
 from raftstate._connect import connect, connect_async
+from raftstate.admin.backup import writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import Files, open_place
 from raftstate.admin.backup.reader import select, verify
 from raftstate.admin.backup.restore_into import RestoredKeys, restore_into
+from raftstate.admin.offline import row_sorter
 from raftstate.admin.offline.restore import check_target, restore
 from raftstate.client import AsyncClient
 from raftstate.errors import (
     DataLossError,
     FailedPreconditionError,
+    StorageError,
 )
 from raftstate.server.machine.new_cluster import REVISION_STEP
 from tests.admin.backup.conftest import CONFIG, everywhere, pairs, restored, take
@@ -190,3 +197,48 @@ async def test_keys_are_copied_into_a_running_cluster(client: AsyncClient, files
     await restore_into(client, catalog, select(catalog), b"jobs/", overwrite=True)
     assert [pair.value async for pair in client.scan(prefix="jobs/")] == [b"old", b"old", b"old"]
     assert await client.get("other") is None
+
+
+@pytest.mark.gate
+async def test_a_restore_fills_the_pages_of_the_state(
+    client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writer, "PART_BYTES", 100_000)
+    monkeypatch.setattr(row_sorter, "BATCH_BYTES", 100_000)
+    draw = random.Random(1)
+    await client.put_many((draw.randbytes(8).hex(), bytes(256)) for _ in range(5_000))
+    chain = await take(client, files)
+    assert restored(files, tmp_path / "restored") == await pairs(client, chain.last)
+    state = tmp_path / "restored/data/state-1/data.mdb"
+    assert state.stat().st_size < 5_000 * 700  # the rows of a pair have 420 bytes
+
+
+@pytest.mark.gate
+@pytest.mark.usefixtures("small_parts")
+async def test_a_restore_that_fills_the_disk_leaves_nothing_behind(
+    client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await client.put_many((f"k{number}", b"x" * 100) for number in range(8))
+    chain = await take(client, files)
+    folder, writes_left = tmp_path / "restored", 1_000
+
+    class Filling(io.FileIO):
+        def write(self, content) -> int:
+            nonlocal writes_left
+            writes_left -= 1
+            if writes_left < 0:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            return super().write(content)
+
+    def open_scratch(dir: Path) -> io.BufferedRandom:
+        with tempfile.TemporaryFile(dir=dir) as file:
+            return io.BufferedRandom(Filling(os.dup(file.fileno()), "r+"))
+
+    monkeypatch.setattr(row_sorter, "BATCH_BYTES", 1_000)
+    monkeypatch.setattr(row_sorter, "TemporaryFile", open_scratch)
+    assert restored(files, tmp_path / "with room") == await pairs(client, chain.last)
+    for room in range(1_000 - writes_left):
+        writes_left = room
+        with pytest.raises(StorageError, match="No space left"):
+            restored(files, folder)
+        assert list(folder.iterdir()) == []
