@@ -20,6 +20,10 @@ class PartWriter:
     _lock: AsyncLock
     _ttls: dict[int, int] = field(default_factory=dict)
     """The times to live of leases, in ms, by their ids."""
+    _listed_revision: int = 0
+    """The leases were listed after this revision. Those of its records that were not found have ended, so
+    listing all leases again for each part would be in vain.
+    """
 
     async def store(
         self, chain: Chain, name: str, part: Part, first: int, last: int, time_ms: int
@@ -45,12 +49,15 @@ class PartWriter:
 
         return await run_to_end(write)
 
-    async def ttls_of(self, records: Iterable[BackupRecord]) -> dict[int, int]:
+    async def ttls_of(self, records: Iterable[BackupRecord], revision: int) -> dict[int, int]:
         """Return the times to live, in ms, of the leases that records name. Leases that ended before this
         could read them are left out.
+
+        `revision`: one that the store has reached, and that no record is newer than.
         """
         lease_ids = {record.lease for record in records} - {0}
-        if lease_ids - self._ttls.keys():
+        if lease_ids - self._ttls.keys() and revision > self._listed_revision:
             present = {lease.id: round(lease.ttl_s * 1_000) for lease in await self._client.leases()}
             self._ttls = {id: ttl for id, ttl in self._ttls.items() if id in lease_ids} | present
+            self._listed_revision = revision
         return {id: self._ttls[id] for id in sorted(lease_ids) if id in self._ttls}

@@ -24,10 +24,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from raftstate._util.threads import to_thread
+from raftstate.admin.backup.base_reader import BaseReader
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.key_file_writer import KeyFileWriter
 from raftstate.admin.backup.layout import (
-    BackupRecord,
     Chain,
     Mark,
     Moment,
@@ -38,7 +38,7 @@ from raftstate.admin.backup.layout import (
 )
 from raftstate.admin.backup.locations import Files, NoRoomError, run_to_end
 from raftstate.admin.backup.part_writer import PartWriter
-from raftstate.admin.backup.pending import PendingChanges, memory_bytes, to_record
+from raftstate.admin.backup.pending import PendingChanges, memory_bytes
 from raftstate.admin.backup.proof import (
     LOCKS_PREFIX,
     Marks,
@@ -58,15 +58,11 @@ from raftstate.errors import (
     OutOfRangeError,
     RaftstateError,
 )
-from raftstate.protocol import wrapped_keys
 
 PART_BYTES = 16 << 20
 """A part is complete when its records take this much memory. So several parts fit into memory, and little is
 repeated after a lost connection.
 """
-PAGE_BYTES = 256 << 10
-"""The size of the pages that are read from a node. Each takes a millisecond or two of the node's time."""
-_PAGE_PAIRS_FIRST, _PAGE_PAIRS_MAX = 100, 10_000
 CHAIN_BYTES_MIN = 64 << 20
 """A new base is copied when the changes are larger than the old base and larger than this."""
 STORE_S = 300.0
@@ -378,24 +374,22 @@ class Backup:
 
     async def _continue_base(self, chain: Chain) -> Chain:
         """Copy the pairs that are not in the chain's base yet."""
-        chain, page_size = self._keys.stamp(chain), _PAGE_PAIRS_FIRST
-        while True:
-            start = bytes.fromhex(chain.base[-1].last_key) + b"\0" if chain.base else b""
-            records = await self._read_pairs(start, chain.base_revision, page_size)
-            if chain.base and not records:
-                break
-            part = Part(records, await self._parts.ttls_of(records))
-            name = base_name(len(chain.base), chain.writer)
-            note = await self._parts.store(
-                chain, name, part, chain.base_revision, chain.base_revision, chain.base_time_ms
-            )
-            chain = replace(chain, base=(*chain.base, note))
-            if not records:
-                break
-            await self._save_begun(chain)
-            page_size = max(1, min(_PAGE_PAIRS_MAX, PAGE_BYTES * note.records // (note.content_bytes + 1)))
-            pair_count = sum(part.records for part in chain.base)
-            self._progress(Progress(pair_count, sum(part.content_bytes for part in chain.base)))
+        chain, revision = self._keys.stamp(chain), chain.base_revision
+        after = bytes.fromhex(chain.base[-1].last_key) if chain.base else b""
+        async with BaseReader(self._client, revision, after, PART_BYTES) as reader:
+            while True:
+                records = await reader.next_part()
+                if chain.base and not records:
+                    break
+                part = Part(records, await self._parts.ttls_of(records, revision))
+                name = base_name(len(chain.base), chain.writer)
+                note = await self._parts.store(chain, name, part, revision, revision, chain.base_time_ms)
+                chain = replace(chain, base=(*chain.base, note))
+                if not records:
+                    break
+                await self._save_begun(chain)
+                pair_count = sum(part.records for part in chain.base)
+                self._progress(Progress(pair_count, sum(part.content_bytes for part in chain.base)))
         copied = sum(part.records for part in chain.base)
         # Count again, because an erase removes a key from the past, too.
         if copied != chain.base_keys and copied != await count_keys(self._client, chain.base_revision):
@@ -407,20 +401,6 @@ class Backup:
         chain = replace(chain, base_keys=copied)
         await self._save(chain)
         return chain
-
-    async def _read_pairs(self, start: bytes, revision: int, page: int) -> list[BackupRecord]:
-        """Read pairs from a key on, until they fill a part."""
-        records: list[BackupRecord] = []
-        size = 0
-        scan = self._client.scan(start or None, revision=revision, page_size=page, consistency="session")
-        async for pair in scan:
-            if pair.key.startswith(wrapped_keys.PREFIX):
-                continue
-            records.append(to_record(pair))
-            size += memory_bytes(len(pair.key) + len(pair.value), 1)
-            if size >= PART_BYTES:
-                break
-        return records
 
     # ---- changes
 
@@ -464,7 +444,7 @@ class Backup:
             raise DataLossError(f"the store's history has lost changes up to revision {last:,}")
         versions = [each.version for each in records]  # 1: a new key; 0: a deletion
         added_keys = chain.added_keys + versions.count(1) - versions.count(0)
-        ttls = await self._parts.ttls_of(records)
+        ttls = await self._parts.ttls_of(records, mark.revision)
         moments, time_ms = await times.take(last)
         kept = chain.changes
         # One more record, so that the size is not 0 if the revisions changed nothing.

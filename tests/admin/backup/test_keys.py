@@ -13,7 +13,7 @@ import pytest
 from chaos.live.released import released_command
 from raftstate._connect import connect_async
 from raftstate._util.compression import zstd
-from raftstate.admin.backup import key_file, pending, writer
+from raftstate.admin.backup import key_file, pending
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.key_file_writer import KeyFileWriter
 from raftstate.admin.backup.locations import Files, open_place
@@ -210,7 +210,7 @@ async def test_keys_that_an_earlier_release_copied_are_named_and_not_restored(
 ) -> None:
     await client.put_many([(ANN, ANNS), (BOB, BOBS)])
     with monkeypatch.context() as earlier:
-        earlier.setattr(writer.wrapped_keys, "PREFIX", b"none")
+        earlier.setattr("raftstate.protocol.wrapped_keys.PREFIX", b"none")
         earlier.setattr(pending, "PREFIX", b"none")
         earlier.setattr(KeyFileWriter, "store", lambda self: asyncio.sleep(0))
         old = await take(client, files)

@@ -14,11 +14,12 @@ import pytest
 from msgspec.structs import replace
 
 from raftstate._connect import connect_async
+from raftstate.admin.backup.base_reader import BaseReader
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import Files, open_place
 from raftstate.admin.backup.proof import Marks
 from raftstate.admin.backup.reader import read_parts, select, verify
-from raftstate.admin.backup.writer import Backup, begin_backup
+from raftstate.admin.backup.writer import begin_backup
 from raftstate.client import AsyncClient, AsyncWatch
 from raftstate.errors import DataLossError, OutOfRangeError, RaftstateError
 from raftstate.protocol import wrapped_keys
@@ -232,15 +233,15 @@ async def test_a_chain_of_an_earlier_release_is_replaced_and_stays_readable(
 async def test_a_full_copy_that_lacks_a_key_does_not_replace_the_older_one(
     store: Store, files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    read_pairs = Backup._read_pairs
+    next_part = BaseReader.next_part
 
     async def read_too_few(*arguments):
-        return [record for record in await read_pairs(*arguments) if record.key != b"b"]
+        return [record for record in await next_part(*arguments) if record.key != b"b"]
 
     async with connect_async(store[0], keys=False) as client:
         await client.put_many([("a", b""), ("b", b"")])
         old = await take(client, files)
-        monkeypatch.setattr(Backup, "_read_pairs", read_too_few)
+        monkeypatch.setattr(BaseReader, "next_part", read_too_few)
         async with begin_backup(client, files) as backup:
             with pytest.raises(DataLossError, match="the full copy had 3 keys, and the store counts 4"):
                 await backup.take(full=True)

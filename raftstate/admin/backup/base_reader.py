@@ -1,0 +1,111 @@
+"""Reads the pairs of a full copy from a store.
+
+The node and this program work at the same time: the node reads the next page while the last one is converted,
+and the next part while the last one is stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Self
+
+from raftstate.admin.backup.layout import BackupRecord
+from raftstate.admin.backup.pending import memory_bytes
+from raftstate.client import AsyncClient
+from raftstate.client.connection.methods import RANGE
+from raftstate.pb.v1 import common_pb2, kv_pb2
+from raftstate.protocol import wrapped_keys
+from raftstate.protocol.limits import ALL_KEYS, PAGE_PAIRS_MAX
+
+PAGE_BYTES = 1 << 20
+"""The memory that the records of a page should take. A node reads a page on a thread, and then needs a
+millisecond or two of its event loop.
+"""
+_PAGE_PAIRS_FIRST = 100
+_SEND_S = 0.001
+"""A request leaves after a few turns of the event loop. Converting a page before that would delay it."""
+
+
+class BaseReader:
+    """Reads all pairs but the wrapped keys, in order, part by part. Use it in `async with`.
+
+    Args:
+        client: a client that has seen the revision.
+        revision: the revision to read.
+        after: begin after this key; empty: at the first one.
+        part_bytes: a part is complete when its records take this much memory.
+    """
+
+    def __init__(self, client: AsyncClient, revision: int, after: bytes, part_bytes: int) -> None:
+        self._client = client
+        self._revision = revision
+        self._part_bytes = part_bytes
+        self._parts: asyncio.Queue[list[BackupRecord] | Exception] = asyncio.Queue()
+        self._page = self._ask(after, _PAGE_PAIRS_FIRST)
+        self._reading = asyncio.create_task(self._read_parts())
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        self._reading.cancel()
+        self._page.cancel()
+        await asyncio.gather(self._reading, self._page, return_exceptions=True)
+
+    async def next_part(self) -> list[BackupRecord]:
+        """Return the records of the next part; empty: there are no more. Raises as `AsyncClient.range`."""
+        part = await self._parts.get()
+        self._parts.task_done()
+        if isinstance(part, Exception):
+            raise part
+        return part
+
+    def _ask(self, after: bytes, limit: int) -> asyncio.Future[kv_pb2.RangeResponse]:
+        request = kv_pb2.RangeRequest(
+            key=after + b"\0",
+            range_end=ALL_KEYS,
+            limit=limit,
+            revision=self._revision,
+            skip_count=True,
+            consistency=common_pb2.CONSISTENCY_LOCAL,
+        )
+        client = self._client
+        return asyncio.ensure_future(client._read(RANGE, client._in_session(request, "session"), None))
+
+    async def _read_parts(self) -> None:
+        records: list[BackupRecord] = []
+        size, limit, has_more = 0, _PAGE_PAIRS_FIRST, True
+        try:
+            while has_more:
+                reply = await self._page
+                pairs, has_more = reply.kvs[:], reply.more
+                if has_more:
+                    self._page = self._ask(pairs[-1].key, limit)
+                    await asyncio.wait([self._page], timeout=_SEND_S)
+                page_bytes = 1
+                for pair in pairs:
+                    key, value = pair.key, pair.value
+                    pair_bytes = memory_bytes(len(key) + len(value), 1)
+                    page_bytes += pair_bytes
+                    if key.startswith(wrapped_keys.PREFIX):
+                        continue
+                    records.append(
+                        BackupRecord(
+                            key, value, pair.create_revision, pair.mod_revision, pair.version, pair.lease
+                        )
+                    )
+                    size += pair_bytes
+                    if size >= self._part_bytes:
+                        await self._hand_over(records)
+                        records, size = [], 0
+                limit = max(1, min(PAGE_PAIRS_MAX, PAGE_BYTES * len(pairs) // page_bytes))
+            if records:
+                await self._hand_over(records)
+            await self._hand_over([])
+        except Exception as error:  # noqa: BLE001 - `next_part` raises it
+            await self._hand_over(error)
+
+    async def _hand_over(self, part: list[BackupRecord] | Exception) -> None:
+        """Wait until `next_part` has taken a part. So a slow place doesn't fill the memory."""
+        self._parts.put_nowait(part)
+        await self._parts.join()
