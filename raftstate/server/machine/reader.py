@@ -46,6 +46,8 @@ SORT_VALUES_BYTES_MAX = 64 << 20
 _INDEX = Table.INDEX  # looking up a member of an enum is slow
 _KEYS_PER_CHANGE = 16
 """Reading a change with its value may take as long as skipping this many keys."""
+_ROW_BYTES = 4 << 10
+"""Copying and verifying this many bytes takes about as long as reading a small row."""
 
 Found = KeyValue | RaftstateError | None
 """The result or the error of one get."""
@@ -86,6 +88,37 @@ class LeaseStatus(msgspec.Struct, frozen=True):
     remaining_ms: int
     key_count: int
     owner: str = ""
+
+
+class LongReadError(Exception):
+    """A read needs more rows than its caller has allowed."""
+
+
+class _LimitedTables:
+    """`ReadTables` that raise `LongReadError` after a number of rows. A large row counts as several."""
+
+    def __init__(self, tables: ReadTables, rows_max: int) -> None:
+        self._tables = tables
+        self._rows_left = rows_max
+
+    def get(self, table: Table, key: bytes) -> bytes | None:
+        if self._rows_left < 0:
+            raise LongReadError
+        row = self._tables.get(table, key)
+        self._rows_left -= 1 + len(row or b"") // _ROW_BYTES
+        return row
+
+    def scan(
+        self, table: Table, start: bytes = b"", end: bytes | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        for row in self._tables.scan(table, start, end):
+            self._rows_left -= 1
+            if self._rows_left < 0:
+                raise LongReadError
+            yield row
+
+    def count(self, table: Table) -> int:
+        return self._tables.count(table)
 
 
 class Reader:
@@ -147,6 +180,7 @@ class Reader:
         revision: int = 0,
         sort: Sort | None = None,
         skip_count: bool = False,
+        rows_max: int | None = None,
     ) -> RangePage:
         """Return the pairs of start <= key < end at a revision.
 
@@ -160,8 +194,10 @@ class Reader:
             revision: the revision to read; 0: the latest.
             sort: the order of the pairs; None: ascending by key.
             skip_count: leave `count` at 0, and don't look beyond the page.
+            rows_max: how many rows it may look at to find the keys of the past; None: any number.
 
         Raises:
+            LongReadError: `rows_max` is not enough.
             OutOfRangeError: the revision is compacted or lies in the future. The detail has the
                 `compacted_revision` and the latest `revision`.
             ResourceExhaustedError: `sort` is not by ascending keys, and the range has over 100,000 keys, or
@@ -171,9 +207,10 @@ class Reader:
         count = None if skip_count and not count_only else self._count(start, end, past)
         if count is not None and count_only:
             return RangePage([], more=False, count=count)
+        searched = _LimitedTables(self._tables, rows_max) if past and rows_max else self._tables
         page = page_of(
             self._tables,
-            rows_at(self._tables, start, end, past),
+            rows_at(searched, start, end, past),
             limit=limit,
             keys_only=keys_only,
             count_only=count_only,

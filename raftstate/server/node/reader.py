@@ -1,4 +1,6 @@
-"""Reads from one state. Short reads run on the event loop. Long ones and cold ones run on threads."""
+"""Reads from one state. Short reads run on the event loop, and so do the pages of scans, in slices. Other
+long reads, and cold ones, run on threads.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,8 @@ from functools import partial
 from typing import TypeVar
 
 from raftstate.errors import DataLossError
-from raftstate.server.machine.reader import Found, LeaseStatus, RangePage, Reader, Sort
+from raftstate.server.machine.limits import PAIR_OVERHEAD_BYTES_MAX
+from raftstate.server.machine.reader import Found, LeaseStatus, LongReadError, RangePage, Reader, Sort
 from raftstate.server.machine.times import TimeFound
 from raftstate.server.machine.types import KeyValue
 from raftstate.server.node.environment import Clock
@@ -25,6 +28,8 @@ interpreter while the loop is busy.
 """
 _RANGE_KEYS_MIN = 128
 """A shorter range counts as this many keys, because each read has a fixed cost."""
+_SLICE_ROWS_MAX = 4 * SHORT_RANGE_KEYS
+"""To find a few keys of the past, a read may have to pass over any number of rows. The thread does that."""
 
 
 class ShortRanges:
@@ -137,25 +142,49 @@ class LocalReader:
 
         Raises the errors of `get`, and `ResourceExhaustedError` if a sorted range has too many keys.
         """
-        read = partial(
-            self.reader.range,
-            start,
-            end,
-            limit=limit,
-            keys_only=keys_only,
-            bytes_max=bytes_max,
-            revision=revision,
-            sort=sort,
-        )
-        is_plain = not revision and sort is None and not count_only
-        if is_plain and self.short_ranges.take(limit if skip_count else 0):
-            if skip_count and 0 < limit <= SHORT_RANGE_KEYS:
-                return await self._short(lambda: read(skip_count=True))
+        read = partial(self.reader.range, end=end, keys_only=keys_only, revision=revision, sort=sort)
+        is_plain = sort is None and not count_only
+        if is_plain and skip_count:
+            return await self._page_in_slices(partial(read, skip_count=True), start, limit, bytes_max)
+        read = partial(read, start, limit=limit, bytes_max=bytes_max)
+        if is_plain and not revision and self.short_ranges.take(0):
             count = await self._short(lambda: self.reader.count_up_to(start, end, SHORT_RANGE_KEYS + 1))
             if count <= SHORT_RANGE_KEYS:
                 page = await self._short(lambda: read(skip_count=True))
-                return page if skip_count else RangePage(page.kvs, page.more, count)
+                return RangePage(page.kvs, page.more, count)
         return await self._on_thread(lambda: read(count_only=count_only, skip_count=skip_count))
+
+    async def _page_in_slices(
+        self, read: Callable[..., RangePage], start: bytes, limit: int, bytes_max: int
+    ) -> RangePage:
+        """Read a page as short ranges, one in each turn of the loop.
+
+        A thread would trade the interpreter with the loop at each row. Under writes, that slows both down.
+        """
+        kvs: list[KeyValue] = []
+        while True:
+            left = limit and limit - len(kvs)
+            page, is_rest = await self._slice(partial(read, start, bytes_max=bytes_max), left)
+            if is_rest and not kvs:
+                return page
+            bytes_max -= sum([len(kv.key) + len(kv.value) for kv in page.kvs])
+            bytes_max -= len(page.kvs) * PAIR_OVERHEAD_BYTES_MAX
+            if bytes_max < 0:  # a range has at least one pair, even if that doesn't fit
+                return RangePage(kvs, more=True, count=0)
+            kvs += page.kvs
+            if is_rest:
+                return RangePage(kvs, page.more, count=0)
+            start = kvs[-1].key + b"\0"
+            await asyncio.sleep(0)
+
+    async def _slice(self, read: Callable[..., RangePage], left: int) -> tuple[RangePage, bool]:
+        """Return the next pairs of a page, and whether they are all the rest. `left`: 0 means no limit."""
+        limit = min(left or SHORT_RANGE_KEYS, SHORT_RANGE_KEYS)
+        if self.short_ranges.take(limit):
+            with suppress(LongReadError):
+                page = await self._short(lambda: read(limit=limit, rows_max=_SLICE_ROWS_MAX))
+                return page, limit == left or not page.more or len(page.kvs) < limit
+        return await self._on_thread(lambda: read(limit=left)), True
 
     async def lease(self, lease_id: int, *, keys_bytes_max: int) -> tuple[LeaseStatus, list[bytes]] | None:
         """Return a lease and its keys in order, up to `keys_bytes_max` bytes of them (0: none). None: no such

@@ -315,7 +315,7 @@ async def test_short_ranges_need_no_thread_and_give_the_same_pages(
         async with reader(rig, ReadConsistency.LOCAL) as state:
             page = await state.range(start, None, keys_only=False, count_only=False, **asked)
             assert page == state.reader.range(start, None, **asked)
-        assert submit.called == (start == b"000" and not (limit and skip_count))
+        assert submit.called == (start == b"000" and not skip_count)
 
 
 async def test_many_short_ranges_do_not_hold_the_event_loop(rig: Rig) -> None:

@@ -1,0 +1,93 @@
+"""The pages of scans are read on the event loop, in slices, unless that would take long."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import product
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from raftstate.server.machine.limits import PAIR_OVERHEAD_BYTES_MAX
+from raftstate.server.machine.reader import RangePage, Reader
+from raftstate.server.node import reader as reader_module
+from raftstate.server.node.clock import LoopClock
+from raftstate.server.node.reader import LocalReader, ShortRanges
+from raftstate.server.storage.waits import WaitBudget
+from tests.server.machine.rig import Rig, batch, delete, put
+from tests.server.machine.test_reader_past import Scanned
+
+PAGE: Any = {"keys_only": False, "count_only": False, "skip_count": True}
+
+
+@pytest.fixture
+def thread() -> Iterator[Mock]:
+    with ThreadPoolExecutor(1) as executor:
+        yield Mock(wraps=executor)
+
+
+def local(reader: Reader, thread: Mock) -> LocalReader:
+    ranges = ShortRanges(LoopClock(asyncio.get_running_loop()))
+    return LocalReader(reader, Mock(), Mock(), thread, thread, WaitBudget(), ranges, Mock(), Mock())
+
+
+def fill(rig: Rig, prefix: bytes, count: int, value: bytes = b"v") -> int:
+    for start in range(0, count, 500):
+        numbers = range(start, min(count, start + 500))
+        rig.run(batch(*(put(number, prefix + b"%04d" % number, value) for number in numbers)))
+    return rig.machine.revision
+
+
+async def test_slices_give_the_same_page_as_one_read(thread: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader_module, "SHORT_RANGE_KEYS", 3)
+    monkeypatch.setattr(reader_module, "_SLICE_ROWS_MAX", 8)
+    rig = Rig()
+    fill(rig, b"a", 6)
+    past = fill(rig, b"c", 6)
+    fill(rig, b"b", 9)
+    rig.run(batch(delete(1, b"a0003"), put(2, b"c0003", bytes(500))))
+    state, pair_bytes = local(rig.reader, thread), len(b"a0000v") + PAIR_OVERHEAD_BYTES_MAX
+    sizes = [1, 1 << 20, *(pairs * pair_bytes + more for pairs in (3, 4, 6) for more in (-1, 0, 1))]
+    for revision, limit, bytes_max, end in product((0, past), (0, 1, 3, 4, 6, 12, 99), sizes, (b"b", None)):
+        asked = {"limit": limit, "bytes_max": bytes_max, "revision": revision, **PAGE}
+        assert await state.range(b"", end, **asked) == rig.reader.range(b"", end, **asked)
+        await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize("is_past", [False, True])
+async def test_a_long_page_needs_no_thread_and_reads_few_rows_in_a_turn(is_past: bool, thread: Mock) -> None:
+    rig = Rig()
+    past = fill(rig, b"a", 2_000)
+    fill(rig, b"a", 500)
+    tables, rows_at_turns = Scanned(rig.tables), [0]
+    state = local(Reader(tables), thread)
+    reading = asyncio.create_task(
+        state.range(b"", None, limit=2_000, bytes_max=1 << 20, revision=past if is_past else 0, **PAGE)
+    )
+    while not reading.done():
+        await asyncio.sleep(0)
+        rows_at_turns.append(tables.rows - sum(rows_at_turns))
+    assert len(reading.result().kvs) == 2_000
+    assert not thread.submit.called
+    assert max(rows_at_turns) < 300
+
+
+@pytest.mark.parametrize("obstacle", ["deleted keys", "newer keys", "large newer values"])
+async def test_a_long_search_in_the_past_goes_to_the_thread(obstacle: str, thread: Mock) -> None:
+    rig = Rig()
+    past = fill(rig, b"z", 1)
+    if obstacle == "large newer values":
+        for _ in range(8):
+            fill(rig, b"z", 1, bytes(1 << 20))
+    else:
+        fill(rig, b"b", 1_500)
+    if obstacle == "deleted keys":
+        rig.run(batch(delete(1, b"b", b"c")))
+        past = rig.machine.revision
+        fill(rig, b"z", 1)
+    page = await local(rig.reader, thread).range(b"", None, limit=1, bytes_max=99, revision=past, **PAGE)
+    assert page == RangePage([rig.reader.get(b"z0000", revision=past)], more=False, count=0)
+    assert thread.submit.call_count == 1
