@@ -8,6 +8,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator
+from mmap import PAGESIZE
 from pathlib import Path
 from typing import Any
 
@@ -258,3 +259,26 @@ def test_the_loop_reads_a_large_value_only_if_it_is_in_memory(tmp_path: Path, *,
     with state.read(WaitBudget()) as tables:
         assert tables.get(Table.CHANGES, b"large") == value
     state.close(clean=True)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux drops a file from the page cache")
+@pytest.mark.parametrize("value_bytes", [60 << 10, 1 << 20])
+async def test_a_thread_asks_for_all_pages_of_a_cold_value_at_once(tmp_path: Path, value_bytes: int) -> None:
+    state, budget = StateStore.create(tmp_path, 64 << 20), WaitBudget()
+    rows = [(b"%02d" % number, bytes(value_bytes)) for number in range(8)]
+    with state.write() as tables:
+        tables.put_many(Table.CHANGES, rows, append=True)
+    state.checkpoint(1)
+    with (state.path / "data.mdb").open("rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+    def count_faults() -> int:
+        budget.exhaust()
+        with state.read(budget) as tables:
+            at_start = major_faults()
+            assert [(key, tables.get(Table.CHANGES, key)) for key, _ in rows] == rows
+            return major_faults() - at_start
+
+    faults = await asyncio.to_thread(count_faults)
+    state.close(clean=True)
+    assert faults < len(rows) * value_bytes // PAGESIZE // 2

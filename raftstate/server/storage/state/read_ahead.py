@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 
-_PIECE_BYTES = 128 << 10
+PIECE_BYTES = 128 << 10
 """On some disks, Linux reads no more for one call."""
 _PAUSE_BYTES = 4 << 20
 _USED_MIN = 1 / 8
@@ -22,8 +22,8 @@ _USED_MIN = 1 / 8
 def read_ahead(fd: int, size_bytes: int, used_bytes: int, pause: Callable[[], None]) -> None:
     """Ask the system to read a file in order. `pause` is called every few MiB, and may raise to stop."""
     if sys.platform == "linux" and used_bytes >= size_bytes * _USED_MIN:
-        for start in range(0, size_bytes, _PIECE_BYTES):
+        for start in range(0, size_bytes, PIECE_BYTES):
             if start and start % _PAUSE_BYTES == 0:
                 pause()
             with suppress(OSError):  # it is only a hint, which a sandbox may refuse
-                os.posix_fadvise(fd, start, _PIECE_BYTES, os.POSIX_FADV_WILLNEED)
+                os.posix_fadvise(fd, start, PIECE_BYTES, os.POSIX_FADV_WILLNEED)

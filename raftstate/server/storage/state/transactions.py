@@ -13,6 +13,7 @@ import errno
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain
+from mmap import PAGESIZE
 from pathlib import Path
 from time import monotonic
 
@@ -155,9 +156,12 @@ class Rows:
         cursor = self._transaction.cursor(self._handles[_CHANGES])
         return cursor, FoundValue.from_address(id(cursor) + self._value_offset)
 
-    def _require_warm(self, value: FoundValue) -> None:
-        if self._budget is not None and value.is_cold():
-            self._budget.exhaust()
+    def _prepare(self, value: FoundValue) -> None:
+        """Keep a cold value of several pages off the event loop, and fetch its pages together."""
+        budget = self._budget
+        if budget is not None and (value.size_bytes > LARGE_BYTES or budget.is_cold()) and value.is_cold():
+            budget.exhaust()
+            value.read_ahead()
 
     def get(self, table: Table, key: bytes) -> bytes | None:
         """Return the value under `key`, or None.
@@ -171,8 +175,8 @@ class Rows:
                 cursor, value = self._changes = self._changes or self._open_changes()
                 row = None
                 if cursor.set_key(key):
-                    if value.size_bytes > LARGE_BYTES:
-                        self._require_warm(value)
+                    if value.size_bytes > PAGESIZE:
+                        self._prepare(value)
                     row = cursor.value()
             else:
                 row = self._get(key, None, self._handles[table])
@@ -205,8 +209,8 @@ class Rows:
                 for key in cursor.iternext(keys=True, values=False):
                     if end is not None and key >= end:
                         return
-                    if value.size_bytes > LARGE_BYTES:
-                        self._require_warm(value)
+                    if value.size_bytes > PAGESIZE:
+                        self._prepare(value)
                     skip = skip - 1 if skip else self._look()
                     yield key, read_value()
             else:
