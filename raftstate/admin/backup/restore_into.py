@@ -33,7 +33,6 @@ from raftstate.models.base.store import Row, Store, load_keys
 from raftstate.models.base.tuples import pack
 from raftstate.models.things.things import PLACES, Things
 from raftstate.protocol import wrapped_keys
-from raftstate.protocol.backup_note import PREFIX
 
 log = logging.getLogger("raftstate.backup")
 
@@ -82,28 +81,14 @@ async def restore_into(
         FailedPreconditionError: the things can't be identified without the master keys.
         RaftstateError: as `AsyncClient.put`. Some keys may have been written; call again to copy the rest.
     """
-    # First find the last change of each key that was changed after the base. The other keys are not
-    # remembered, because there may be too many for the memory.
-    latest: dict[bytes, int] = {}
-    prefixes = _prefixes_to_read(prefix)
-    for part in read_parts(catalog, selection):
-        latest |= {
-            record.key: record.mod_revision
-            for record in part.records
-            if record.mod_revision > selection.chain.base_revision and record.key.startswith(prefixes)
-        }
+    for _ in read_parts(catalog, selection):  # find damage before anything is written
+        pass
     done = RestoredKeys()
     if selection.keys is not None:
         key_file = selection.keys.place_id, selection.keys.revision
         await _restore_encryption_keys(client, selection.keys.records, prefix, choice, done, key_file)
-    wanted = (
-        record
-        for part in read_parts(catalog, selection)
-        for record in part.records
-        if record.version
-        and record.key.startswith(prefixes)
-        and latest.get(record.key, record.mod_revision) == record.mod_revision
-    )
+    prefixes, parts = _prefixes_to_read(prefix), read_parts(catalog, selection)
+    wanted = (record for part in parts for record in part.records if record.key.startswith(prefixes))
     await _write_all(await _open_writer(client, done, overwrite), wanted, prefix, choice, with_keys)
     return done
 
@@ -162,11 +147,9 @@ async def _write_all(
     try:
         with closing(SavedRows(Things(client), prefix)) as saved:
             for record in records:
-                if record.lease:
-                    if choice == EVERYTHING and record.key.startswith(prefix):
-                        writer.done.leased += 1
-                elif not record.key.startswith(PREFIX):
-                    saved.add(record)
+                saved.apply(record)
+            if choice == EVERYTHING:
+                writer.done.leased = saved.count_leased()
             if not await _check_encryption_keys(writer, saved):
                 return
             if choice == EVERYTHING and not saved.things():

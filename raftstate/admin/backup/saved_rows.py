@@ -17,6 +17,7 @@ from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import pack, unpack
 from raftstate.models.things.model import Thing
 from raftstate.models.things.things import Things
+from raftstate.protocol import backup_note
 from raftstate.protocol.types import RangeResult
 
 # `thing`: NULL if the row is no part of a thing, and empty if its key does not name its thing.
@@ -24,6 +25,7 @@ _SCHEMA = """
     CREATE TABLE rows (key BLOB PRIMARY KEY, thing, key_id, is_wanted, created, changed, value);
     CREATE INDEX by_thing ON rows (thing, key);
     CREATE TABLE counted (key BLOB PRIMARY KEY) WITHOUT ROWID;
+    CREATE TABLE leased (key BLOB PRIMARY KEY) WITHOUT ROWID;
 """
 _ROW = "SELECT key, value, created, changed, 1 FROM rows"
 
@@ -41,7 +43,23 @@ class SavedRows:
         """Delete the file."""
         self._db.close()
 
-    def add(self, record: BackupRecord) -> None:
+    def apply(self, record: BackupRecord) -> None:
+        """Take a pair, or a change to it. Keys with a lease are only counted."""
+        key = record.key
+        if record.lease and key.startswith(self._prefix):
+            self._db.execute("REPLACE INTO leased VALUES (?)", (key,))
+        else:
+            self._db.execute("DELETE FROM leased WHERE key = ?", (key,))
+        if record.lease or not record.version:
+            self._db.execute("DELETE FROM rows WHERE key = ?", (key,))
+        elif not key.startswith(backup_note.PREFIX):
+            self._add(record)
+
+    def count_leased(self) -> int:
+        """Return the number of keys that have the prefix and a lease."""
+        return int(self._db.execute("SELECT count(*) FROM leased").fetchone()[0])
+
+    def _add(self, record: BackupRecord) -> None:
         """Keep a row, if it may be needed."""
         key, value = record.key, record.value
         thing = self._things.thing_of(key)

@@ -9,6 +9,7 @@ import random
 import shutil
 import tempfile
 import time
+import tracemalloc
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -22,6 +23,7 @@ from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import Files, open_place
 from raftstate.admin.backup.reader import select, verify
 from raftstate.admin.backup.restore_into import RestoredKeys, restore_into
+from raftstate.admin.backup.row_writer import RowWriter
 from raftstate.admin.offline import row_sorter
 from raftstate.admin.offline.restore import check_target, restore
 from raftstate.client import AsyncClient
@@ -197,6 +199,51 @@ async def test_keys_are_copied_into_a_running_cluster(client: AsyncClient, files
     await restore_into(client, catalog, select(catalog), b"jobs/", overwrite=True)
     assert [pair.value async for pair in client.scan(prefix="jobs/")] == [b"old", b"old", b"old"]
     assert await client.get("other") is None
+
+
+@pytest.mark.gate
+async def test_a_restore_into_a_cluster_does_not_keep_the_changed_keys_in_memory(
+    client: AsyncClient, files: Files, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await take(client, files)
+    keys = [b"k%0400d" % number for number in range(3_000)]
+    monkeypatch.setattr(writer, "PART_BYTES", 50_000)
+    for at in range(0, len(keys), 100):
+        await client.put_many((key, b"") for key in keys[at : at + 100])
+        await take(client, files)
+    catalog, held = Catalog(files), []
+
+    async def note_memory(*_: object) -> None:
+        held.append(tracemalloc.get_traced_memory()[0])
+
+    monkeypatch.setattr(RowWriter, "write_each", note_memory)
+    tracemalloc.start()
+    try:
+        await restore_into(client, catalog, select(catalog), b"k", overwrite=False)
+    finally:
+        tracemalloc.stop()
+    assert held[0] < sum(map(len, keys)) / 2
+
+
+async def test_only_the_last_change_of_a_key_is_copied_into_a_cluster(
+    client: AsyncClient, files: Files
+) -> None:
+    lease = await client.lease(600).grant()
+    for key in ("k/freed", "k/ended"):
+        await client.put(key, b"old", lease=lease)
+    await client.put_many([("k/leased", b"old"), ("k/deleted", b"old"), ("k/again", b"old")])
+    await take(client, files)
+    await client.put("k/leased", b"new", lease=lease)
+    for key in ("k/ended", "k/deleted", "k/again"):
+        await client.delete(key)
+    await client.put_many([("k/freed", b"new"), ("k/again", b"new")])
+    await take(client, files)
+    await client.delete("k/", prefix=True)
+    catalog = Catalog(files)
+    done = await restore_into(client, catalog, select(catalog), b"k/", overwrite=False)
+    assert done == RestoredKeys(written=2, leased=1)
+    found = {pair.key: pair.value async for pair in client.scan(prefix="k/")}
+    assert found == {b"k/again": b"new", b"k/freed": b"new"}
 
 
 @pytest.mark.gate
