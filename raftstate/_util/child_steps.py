@@ -84,12 +84,12 @@ def _start(fds: Sequence[int]) -> tuple[subprocess.Popen[bytes], socket.socket]:
     ours, theirs = socket.socketpair()
     try:
         with theirs:
-            ours.setblocking(True)  # a program may have set a default timeout
-            theirs.setblocking(True)
+            for end in (ours, theirs):  # a default timeout, or gevent, makes sockets non-blocking
+                os.set_blocking(end.fileno(), True)
             leave_to_parent(ours)
             process = subprocess.Popen(
                 [sys.executable, "-P", "-c", _PROGRAM],
-                stdin=theirs,
+                stdin=theirs.fileno(),
                 stdout=subprocess.DEVNULL,
                 pass_fds=fds,
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
