@@ -18,8 +18,8 @@ from raftstate.protocol import wrapped_keys
 from raftstate.protocol.limits import ALL_KEYS, PAGE_PAIRS_MAX
 
 PAGE_BYTES = 1 << 20
-"""The memory that the records of a page should take. A node reads a page on a thread, and then needs a
-millisecond or two of its event loop.
+"""The memory that the records of a page should take. Sending a page takes a millisecond or two of a node's
+event loop.
 """
 _PAGE_PAIRS_FIRST = 100
 _SEND_S = 0.001
