@@ -99,6 +99,7 @@ class Serving:
             scrubber=idle,
             defragmenter=idle,
             eraser=idle,
+            snapshot_disk=idle,
             name=f"n{node.id}",
             version="simulated",
         )

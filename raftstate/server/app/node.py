@@ -178,6 +178,7 @@ class Node(DriverPart):
                 needs_before=lambda revision: self.service.watch_hub.groups.needs_before(revision),
                 log_needed_from=self._log_needed_from,
                 may_cut=lambda: self._scrubber.may_cut_log(),
+                sleep_s=self._pacer.sleep_s,
             ),
         )
 
@@ -321,6 +322,7 @@ class Node(DriverPart):
             defragmenter=self._defragmenter,
             eraser=self._eraser,
             snapshot_disk=self._snapshot_disk,
+            sleep_s=self._pacer.sleep_s,
             name=self._settings.name,
             version=VERSION,
         )

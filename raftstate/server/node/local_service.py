@@ -95,6 +95,8 @@ class LocalService(DriverPart):
     name: str
     version: str
     before_read: Callable[[], None] = lambda: None
+    sleep_s: Callable[[float], float] = lambda _: 0.0
+    """See `Pacer.sleep_s`."""
 
     def __post_init__(self) -> None:
         self._clock = clock = self.driver.world.clock
@@ -338,6 +340,7 @@ class LocalService(DriverPart):
                     self._short_ranges,
                     self._require_may_read,
                     self.on_damage,
+                    self.sleep_s,
                 )
         finally:
             self.open_reads -= 1

@@ -1,4 +1,4 @@
-"""Paces long background work, such as making a snapshot, by the lag that it causes.
+"""Paces long background work, such as making a snapshot or a long scan, by the lag that it causes.
 
 The work runs without sleeps while the lag stays as low as it was before. When the lag rises, the work sleeps
 between its steps, and the longer the lag stays high, the longer it sleeps. It never stops, because a lag may
@@ -15,8 +15,8 @@ from statistics import median_low
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.storage.state.whole_state import Work
 
-HARMLESS_LAG_NS = 25_000_000
-"""A lag up to this one never slows the work. It is half of what followers should stay under."""
+HARMLESS_LAG_NS = 20_000_000
+"""A lag up to this one never slows the work. Followers should stay under 50 ms, and ticks miss some peaks."""
 USUAL_TICKS = 50
 """The usual lag is the median of this many ticks without background work."""
 TOLERANCE = 2
@@ -56,6 +56,11 @@ class Pacer(DriverPart):
         else:
             self.sleep_ratio = max(0.0, 0.75 * self.sleep_ratio - 0.02)
 
+    def sleep_s(self, step_s: float) -> float:
+        """Return how long to sleep after a step of background work that took so long."""
+        self._idle_at_s = time.monotonic() + IDLE_S
+        return min(SLEEP_S_MAX, step_s * self.sleep_ratio)
+
     def work(self, check: Callable[[], None], report: Callable[[int, int], None]) -> Work:
         """Return the control for one piece of work, on its thread. `check` may raise to stop it."""
         resumed_s = time.monotonic()
@@ -63,10 +68,9 @@ class Pacer(DriverPart):
         def pause() -> None:
             nonlocal resumed_s
             check()
-            now_s = time.monotonic()
-            self._idle_at_s = now_s + IDLE_S
-            if self.sleep_ratio:
-                time.sleep(min(SLEEP_S_MAX, (now_s - resumed_s) * self.sleep_ratio))
+            sleep_s = self.sleep_s(time.monotonic() - resumed_s)
+            if sleep_s:
+                time.sleep(sleep_s)
             resumed_s = time.monotonic()
 
         return Work(pause, report, self._keep_free_bytes)

@@ -5,6 +5,7 @@ long reads, and cold ones, run on threads.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import suppress
@@ -68,6 +69,7 @@ class LocalReader:
         short_ranges: shared by all readers of the node.
         require_may_read: raises if the node may not serve its data (any more).
         on_damage: called with damage found by a read.
+        sleep_s: see `Pacer.sleep_s`. It paces the slices of a page.
     """
 
     reader: Reader
@@ -79,6 +81,7 @@ class LocalReader:
     short_ranges: ShortRanges
     require_may_read: Callable[[], None]
     on_damage: Callable[[DataLossError], object]
+    sleep_s: Callable[[float], float] = lambda _: 0.0
 
     @property
     def revision(self) -> int:
@@ -164,6 +167,7 @@ class LocalReader:
         kvs: list[KeyValue] = []
         while True:
             left = limit and limit - len(kvs)
+            began_s = time.thread_time()
             page, is_rest = await self._slice(partial(read, start, bytes_max=bytes_max), left)
             if is_rest and not kvs:
                 return page
@@ -175,7 +179,7 @@ class LocalReader:
             if is_rest:
                 return RangePage(kvs, page.more, count=0)
             start = kvs[-1].key + b"\0"
-            await asyncio.sleep(0)
+            await asyncio.sleep(self.sleep_s(time.thread_time() - began_s))
 
     async def _slice(self, read: Callable[..., RangePage], left: int) -> tuple[RangePage, bool]:
         """Return the next pairs of a page, and whether they are all the rest. `left`: 0 means no limit."""

@@ -103,8 +103,9 @@ class LagMeter(DriverPart):
             self._peak_ns = max(self._peak_ns, self._applying_ns)
 
     def take_peak_ns(self) -> int:
-        """Return the highest lag since the last tick: of the followers that keep up with the log, or of this
-        node. A late tick counts, too, because a lone node has no other lag. Call this once at each tick."""
+        """Return the highest lag since the last tick: of the followers that keep up with the log, without
+        their distance, or of this node. A late tick counts, too, because a lone node has no other lag. Call
+        this once at each tick."""
         before_ns, self._ticked_ns = self._ticked_ns, self._now_ns()
         late_ns = self._ticked_ns - before_ns - self._driver.timing.heartbeat_ms * 1_000_000
         peak_ns, self._peak_ns = self._peak_ns, 0
@@ -161,7 +162,8 @@ class LagMeter(DriverPart):
             lag_ns = self._lag_ns(report.from_, now_ns, report.reject_hint * 1_000)
             follower.note_lag(now_ns, lag_ns)
             if self._raft.tracker.progress[report.from_].state is ProgressState.REPLICATE:
-                self._peak_ns = max(self._peak_ns, lag_ns)
+                distance_ns = self._driver.round_trips.to_ns(report.from_) // 2
+                self._peak_ns = max(self._peak_ns, lag_ns - distance_ns)
         follower.applied_index = report.commit
         follower.reported_ns = now_ns if report.commit >= self._elected_index else None
         if report.commit >= follower.delivery_index or follower.reported_ns is None:

@@ -77,6 +77,8 @@ class ApplierEvents:
     """Returns the index up to which the log may be cut at most. None: there is no such limit."""
     may_cut: Callable[[], bool] = lambda: True
     """Returns whether the log may be cut now. Not asked while disk space is short."""
+    sleep_s: Callable[[float], float] = lambda _: 0.0
+    """See `Pacer.sleep_s`."""
 
 
 class StateApplier:
@@ -144,6 +146,7 @@ class StateApplier:
             may_write=self._may_write,
             is_disk_slow=self.checkpoints.is_slow,
             needs_before=lambda revision: self._events.needs_before(revision),
+            sleep_s=lambda step_s: self._events.sleep_s(step_s),
             on_slice=self.checkpoints.take_if_due,
             failed=self._sweep_failed,
         )

@@ -36,7 +36,7 @@ CHANGES_MAX = 4_000
 """The most changes in a slice, even if slices are quick, because the next rows may take longer."""
 PAUSE_S = 0.005
 """Pause between two slices. It leaves most of the event loop's time to other work."""
-PAUSE_BUSY_S = 0.015
+PAUSE_BUSY_S = 0.025
 """Pause between two slices if entries were applied meanwhile."""
 STEPS_PER_CHANGE = 3
 """What the sweep owes for each new change. Two would keep up: it walks the change once, and deletes it once.
@@ -54,6 +54,7 @@ class Sweep:
         may_write: returns whether a transaction may begin now. If not, `resume` must be called once it may.
         is_disk_slow: returns whether a commit may wait for the disk.
         needs_before: see `ApplierEvents.needs_before`.
+        sleep_s: see `Pacer.sleep_s`. It lengthens the pauses.
         on_slice: called after each slice.
         failed: called with the error if a slice fails. The sweep then pauses until `resume`.
     """
@@ -66,6 +67,7 @@ class Sweep:
     may_write: Callable[[], bool]
     is_disk_slow: Callable[[], bool]
     needs_before: Callable[[int], bool]
+    sleep_s: Callable[[float], float]
     on_slice: Callable[[], None]
     failed: Callable[[BaseException], None]
 
@@ -91,8 +93,7 @@ class Sweep:
             self._owed, self._rows = 0, None
         elif not self._is_scheduled:
             pause_s = PAUSE_BUSY_S if self._is_busy else PAUSE_S
-            if self._owed > self._changes:
-                pause_s = 0.0
+            pause_s = 0.0 if self._owed > self._changes else pause_s + self.sleep_s(pause_s)
             self._is_busy = False
             self._is_scheduled = True
             self.clock.call_later(pause_s, self._put_slice)
