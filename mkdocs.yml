@@ -80,6 +80,7 @@ nav:
       - integrations/pytest.md
   - Operations:
       - operations/cluster.md
+      - operations/sizing.md
       - operations/disks.md
       - operations/distance.md
       - operations/docker.md

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 from chaos.sim.world.state import ROOM_BYTES
 from raftstate.server.node.local_service import LocalService
@@ -45,6 +45,7 @@ class _Idle:
 
     erased_index = done_bytes = total_bytes = 0
     why = ""
+    progress: ClassVar[dict[str, tuple[int, int]]] = {}
 
     def times_ms(self) -> tuple[int, int]:
         return 0, 0

@@ -91,3 +91,16 @@ async def test_a_long_search_in_the_past_goes_to_the_thread(obstacle: str, threa
     page = await local(rig.reader, thread).range(b"", None, limit=1, bytes_max=99, revision=past, **PAGE)
     assert page == RangePage([rig.reader.get(b"z0000", revision=past)], more=False, count=0)
     assert thread.submit.call_count == 1
+
+
+async def test_a_long_page_asks_the_pacer_between_its_slices_and_a_short_one_does_not(thread: Mock) -> None:
+    rig = Rig()
+    fill(rig, b"a", 1_000)
+    state = local(rig.reader, thread)
+    state.sleep_s = Mock(return_value=0.0)
+    for limit, sleeps in ((reader_module.SHORT_RANGE_KEYS, 0), (1_000, 3)):
+        assert (
+            len((await state.range(b"", None, limit=limit, bytes_max=1 << 20, revision=0, **PAGE)).kvs)
+            == limit
+        )
+        assert state.sleep_s.call_count == sleeps

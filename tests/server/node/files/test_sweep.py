@@ -122,9 +122,11 @@ async def test_a_sweep_does_not_pause_while_it_is_behind_the_writes(
         return pauses
 
     assert min(await slices(3)) == PAUSE_S
+    rig.events.sleep_s = lambda step_s: 2 * step_s  # the lag is high
+    assert await slices(1) == [3 * PAUSE_S]
     await rig.overwrite(2)
     owed_slices = 1_000 * STEPS_PER_CHANGE // CHANGES
-    assert await slices(owed_slices) == [0] * (owed_slices - 2) + [PAUSE_S] * 2
+    assert await slices(owed_slices) == [0] * (owed_slices - 2) + [3 * PAUSE_S] * 2
 
 
 async def test_no_history_is_swept_while_a_reader_needs_it(rig: Rig) -> None:
