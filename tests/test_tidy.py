@@ -51,7 +51,7 @@ LAYERS = {
         consensus
         snapshots
         startup reader service applied
-        clock health
+        clock health pacer
         environment
         peers""",
     "models": """

@@ -158,7 +158,7 @@ class Node(DriverPart):
             release=stores.reserve.release,
         )
         floors = (SOFT_FLOOR_BYTES_MAX, settings.disk_soft_floor_bytes, settings.disk_hard_floor_bytes)
-        self._pacer = Pacer(lambda: self.driver.lag.take_peak_ns(), max(floor or 0 for floor in floors))
+        self._pacer = Pacer(max(floor or 0 for floor in floors))
         self._snapshot_disk = StateSnapshots(
             stores.state, stores.directory.path, stores.machine.cluster_id, self._pacer
         )
@@ -201,7 +201,7 @@ class Node(DriverPart):
         self.driver = Driver(raw, machine, world, timing, history_retention_ns=retention_ns)
         self._directory_watch = DirectoryWatch(self.driver, self._stores.directory)
         LeaderLogging(self.driver)
-        self.driver.add(self._pacer)
+        self.driver.lag.on_peak = self._pacer.note_lag
         self._stores.log.budget = WaitBudget()
         self._log_reads = Workers("raftstate-log-read")
         old = OldEntries(self._stores.log, self._log_reads, raw.raft.max_message_bytes, self._send_entries)

@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Callable
 from statistics import median_low
 
-from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.storage.state.whole_state import Work
 
 HARMLESS_LAG_NS = 20_000_000
@@ -29,25 +28,18 @@ IDLE_S = 0.5
 """The work counts as finished when it has not paused for this long."""
 
 
-class Pacer(DriverPart):
-    """Paces the background work of one node.
+class Pacer:
+    """Paces the background work of one node. `keep_free_bytes`: see `Work`."""
 
-    Args:
-        take_lag_ns: returns the highest lag since its last call. A node that serves nothing has none.
-        keep_free_bytes: see `Work`.
-    """
-
-    def __init__(self, take_lag_ns: Callable[[], int] = lambda: 0, keep_free_bytes: int = 0) -> None:
-        self._take_lag_ns = take_lag_ns
+    def __init__(self, keep_free_bytes: int = 0) -> None:
         self._keep_free_bytes = keep_free_bytes
         self._usual_ns = deque([0], maxlen=USUAL_TICKS)
         self._idle_at_s = 0.0
         self.sleep_ratio = 0.0
         """How long the work sleeps, as a multiple of the step before."""
 
-    def ticked(self) -> None:
-        """Slow the work down quickly if the lag is too high, and otherwise speed it up slowly."""
-        lag_ns = self._take_lag_ns()
+    def note_lag(self, lag_ns: int) -> None:
+        """Take a tick's highest lag. Slow the work down if it is too high, and otherwise speed it up."""
         if time.monotonic() >= self._idle_at_s:
             self._usual_ns.append(lag_ns)
             self.sleep_ratio = 0.0

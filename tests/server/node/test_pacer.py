@@ -15,8 +15,8 @@ class Rig:
     """A pacer on a clock of the test's."""
 
     def __init__(self) -> None:
-        self.now_s, self.slept_s, self.lag_ms = 100.0, 0.0, 0
-        self.pacer = Pacer(lambda: self.lag_ms * 1_000_000)
+        self.now_s, self.slept_s = 100.0, 0.0
+        self.pacer = Pacer()
 
     def monotonic(self) -> float:
         return self.now_s
@@ -26,16 +26,16 @@ class Rig:
         self.slept_s = seconds
 
     def idle(self, lag_ms: int) -> None:
-        self.lag_ms, self.now_s = lag_ms, self.now_s + 60
+        self.now_s += 60
         for _ in range(USUAL_TICKS):
-            self.pacer.ticked()
+            self.pacer.note_lag(lag_ms * 1_000_000)
 
     def sleeps(self, lags_ms: list[int], step_s: float = STEP_S) -> list[float]:
         """Do a step of work at each lag, and return the sleep after each."""
         work, sleeps = self.pacer.work(lambda: None, lambda *_: None), []
         work.pause()
-        for self.lag_ms in lags_ms:
-            self.pacer.ticked()
+        for lag_ms in lags_ms:
+            self.pacer.note_lag(lag_ms * 1_000_000)
             self.now_s, self.slept_s = self.now_s + step_s, 0.0
             work.pause()
             sleeps.append(round(self.slept_s, 6))
@@ -83,10 +83,10 @@ def test_a_late_follower_raises_the_lag_unless_it_waits_for_a_snapshot() -> None
 
     def peak_ms() -> int:
         peaks = []
+        leader.driver.lag.on_peak = peaks.append
         for _ in range(20):
             cluster.put(leader.id, "k", "v")
             cluster.run_for(leader.driver.timing.heartbeat_ms / 1e3)
-            peaks.append(leader.driver.lag.take_peak_ns())
         return max(peaks) // 1_000_000
 
     tamper_with_snapshots(cluster, lambda *_: [])  # no snapshot arrives

@@ -22,7 +22,7 @@ The lag shows in status and metrics, and paces background work (`pacer`). No gua
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -82,6 +82,8 @@ class LagMeter(DriverPart):
         self._applying_ns = 0
         self._acknowledged = LogAges()
         self._followers: dict[int, _Follower] = defaultdict(_Follower)
+        self.on_peak: Callable[[int], None] = lambda _: None
+        """Gets the highest lag of each tick, in ns."""
         self._peak_ns = self._ticked_ns = 0
         self._elected_index = 0
         """A leader doesn't know when the entries before this one were acknowledged."""
@@ -102,14 +104,13 @@ class LagMeter(DriverPart):
             self._applying_ns = max(self._applying_ns, now_ns - self._due.popleft()[1])
             self._peak_ns = max(self._peak_ns, self._applying_ns)
 
-    def take_peak_ns(self) -> int:
-        """Return the highest lag since the last tick: of the followers that keep up with the log, without
-        their distance, or of this node. A late tick counts, too, because a lone node has no other lag. Call
-        this once at each tick."""
+    def ticked(self) -> None:
+        """Report the highest lag since the last tick: that of this node, or of the followers that keep up
+        with the log, less their distance. A late tick counts, too, because a lone node has no other lag."""
         before_ns, self._ticked_ns = self._ticked_ns, self._now_ns()
         late_ns = self._ticked_ns - before_ns - self._driver.timing.heartbeat_ms * 1_000_000
         peak_ns, self._peak_ns = self._peak_ns, 0
-        return max(peak_ns, late_ns if before_ns else 0)
+        self.on_peak(max(peak_ns, late_ns if before_ns else 0))
 
     # -- on a follower
 
