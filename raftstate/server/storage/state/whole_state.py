@@ -22,12 +22,12 @@ from typing import TypeVar
 
 import lmdb
 
-from raftstate._util.child_steps import NoChildError, in_child
 from raftstate._util.fsync import sync_content
 from raftstate._util.logs import get_logger
 from raftstate.errors import DataLossError
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.verify import check_in_slices
+from raftstate.server.storage.child_steps import NoChildError, in_child
 from raftstate.server.storage.files import copy_range
 from raftstate.server.storage.pages.meta_page import LMDB_VERSION
 from raftstate.server.storage.space import file_system

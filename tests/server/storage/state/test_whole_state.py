@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from raftstate._util import child_steps
 from raftstate.errors import ClosedError, DataLossError, StorageError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.rows.hot_rows import read_meta
 from raftstate.server.machine.rows.tables import Table
+from raftstate.server.storage import child_steps
 from raftstate.server.storage.state import whole_state
 from raftstate.server.storage.state.snapshot import describe, write_snapshot
 from raftstate.server.storage.state.state import StateStore
@@ -235,7 +235,7 @@ def test_a_child_that_dies_or_hangs_fails_only_the_snapshot(
 def test_a_child_ends_when_its_parent_is_killed_also_if_that_has_forked() -> None:
     program = """
 import itertools, os, sys
-from raftstate._util.child_steps import in_child
+from raftstate.server.storage.child_steps import in_child
 with in_child(itertools.count, fds=[], waiting=lambda: None) as items:
     next(items)
     child = open(f"/proc/self/task/{os.getpid()}/children").read()
