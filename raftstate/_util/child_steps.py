@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -60,11 +61,11 @@ def in_child(
     Raises `NoChildError` when the block is entered. The items raise each `RaftstateError` of `steps`, and
     `StorageError` if the child dies.
     """
-    from multiprocessing.connection import Connection
-
     try:
+        from multiprocessing.connection import Connection  # this needs descriptors, too
+
         process, ours = _start(fds)
-    except OSError as error:
+    except (OSError, ImportError) as error:
         raise NoChildError(str(error)) from error
     connection = Connection(ours.detach())
     try:
@@ -81,6 +82,8 @@ def _start(fds: Sequence[int]) -> tuple[subprocess.Popen[bytes], socket.socket]:
     # Under uWSGI, or in a bundled application, `sys.executable` would start that application again.
     if _INSTALLATION is None or not Path(sys.executable or "").name.lower().startswith("python"):
         raise NoChildError(f"this program doesn't run in a plain Python, but in {sys.executable}")
+    if {0, 1} & set(fds):
+        raise NoChildError("this program has closed its standard input or output")
     ours, theirs = socket.socketpair()
     try:
         with theirs:
@@ -92,7 +95,7 @@ def _start(fds: Sequence[int]) -> tuple[subprocess.Popen[bytes], socket.socket]:
                 stdin=theirs.fileno(),
                 stdout=subprocess.DEVNULL,
                 pass_fds=fds,
-                env={**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
+                env={**os.environ, "PYTHONPATH": os.pathsep.join(_module_folders())},
                 start_new_session=True,  # Ctrl-C is for the parent
             )
     except BaseException:
@@ -101,10 +104,29 @@ def _start(fds: Sequence[int]) -> tuple[subprocess.Popen[bytes], socket.socket]:
     return process, ours
 
 
+def _module_folders() -> list[str]:
+    """Return where the child finds its modules. A relative entry of `sys.path` is left out: after a `chdir`,
+    the child would run a stranger's files in place of modules that this process has imported long ago."""
+    folders = [folder for folder in sys.path if isinstance(folder, str) and os.path.isabs(folder)]
+    own = str(Path(__file__).parents[2])
+    return folders if own in folders else [own, *folders]
+
+
+def _send(connection: Connection, request: object) -> None:
+    """Send a request. If the child has died, the next read notices it."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE])  # some programs let it end them
+    try:
+        connection.send(request)
+    except ConnectionError:
+        if signal.SIGPIPE in signal.sigpending():
+            signal.sigwait([signal.SIGPIPE])
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
 def _ask(connection: Connection, request: object, waiting: Callable[[], None]) -> tuple[int, Any] | None:
     """Send a request, and return the answer. None: the child has died."""
-    with suppress(ConnectionError):  # the next read notices it
-        connection.send(request)
+    _send(connection, request)
     while not connection.poll(POLL_S):
         waiting()
     try:

@@ -251,3 +251,54 @@ with in_child(itertools.count, fds=[], waiting=lambda: None) as items:
         assert is_running(child)
         parent.kill()
         until(lambda: not is_running(child))
+
+
+ODD_PROGRAM = """
+import os, resource, signal, sys, tempfile
+from raftstate._util.child_steps import NoChildError, in_child
+from raftstate.errors import StorageError
+
+def first_item(steps=iter, argument="a", fds=(), before=lambda: None):
+    try:
+        with in_child(steps, argument, fds=fds, waiting=lambda: None) as items:
+            before()
+            return next(items)
+    except (NoChildError, StorageError) as error:
+        return type(error).__name__
+"""
+ODD_CASES = {
+    "default SIGPIPE": """
+def kill():
+    child = int(open(f"/proc/self/task/{os.getpid()}/children").read())
+    os.kill(child, signal.SIGKILL)
+    os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
+signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+assert first_item(before=kill) == "StorageError"
+""",
+    "SIGCHLD ignored": """
+signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+assert first_item() == "a"
+""",
+    "no descriptor left": """
+resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
+assert first_item() == "NoChildError"
+""",
+    "closed standard input": """
+os.close(0)
+file = os.open(sys.executable, os.O_RDONLY)
+assert first_item(os.fstat, file, [file]) in (os.fstat(file).st_mode, "NoChildError")
+""",
+    "a module in the new working directory": """
+os.chdir(sys.argv[1])
+with open("socket.py", "w") as file:
+    file.write("raise SystemExit('a stranger was imported')")
+assert first_item() == "a"
+""",
+}
+
+
+@pytest.mark.parametrize("case", ODD_CASES)
+def test_an_odd_program_gets_a_working_child_or_none(case: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-c", ODD_PROGRAM + ODD_CASES[case], str(tmp_path)]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (ended.returncode, ended.stderr) == (0, "")
