@@ -6,15 +6,18 @@ import asyncio
 import os
 import random
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 
+from chaos.live.released import released_command
 from raftstate import AsyncClient, NodeStatus, connect_async
+from raftstate.errors import FailedPreconditionError
 from raftstate.server.storage.state.whole_state import CHILD_ROWS_MIN
-from raftstate.supervisor import LocalCluster
+from raftstate.supervisor import SERVE_COMMAND, LocalCluster
+from tests.compat.releases import NEWEST
 from tests.support.children import children_of, is_running
 from tests.support.waiting import until_async
 from tests.system.processes.load import Load, check
@@ -24,13 +27,17 @@ pytestmark = pytest.mark.processes
 MARGIN = 40
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    cluster = LocalCluster(tmp_path / "cluster", nodes=3, port=0)
+def with_short_logs(tmp_path: Path, command: Sequence[str] = SERVE_COMMAND) -> LocalCluster:
+    cluster = LocalCluster(tmp_path / "cluster", nodes=3, port=0, command=command)
     for node in cluster.nodes:
         file = node.data / "node.toml"
         file.write_text(f"log_margin_entries = {MARGIN}\nlog_margin_bytes = 1048576\n" + file.read_text())
-    with cluster:
+    return cluster
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    with with_short_logs(tmp_path) as cluster:
         cluster.wait_for_leader()
         yield cluster
 
@@ -163,3 +170,27 @@ async def test_a_large_snapshot_shows_its_progress_and_survives_the_death_of_its
         assert [node.snapshot for node in await statuses(client)] == [""] * 3
     assert [children_of(node.pid) for node in cluster.nodes] == [set()] * 3
     assert "no child process" not in "".join(logged(cluster, node.name) for node in cluster.nodes)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("released_node", ["sender", "receiver"])
+async def test_a_large_snapshot_travels_between_releases(tmp_path: Path, released_node: str) -> None:
+    try:
+        commands = {released_node: released_command(tmp_path / "released", NEWEST)}
+    except FailedPreconditionError as error:
+        pytest.skip(error.message)  # a copy without the git history
+    with with_short_logs(tmp_path, commands.get("sender", SERVE_COMMAND)) as cluster:
+        async with connect_async(cluster.url, timeout=30) as client:
+            for start in range(0, CHILD_ROWS_MIN // 2, 1_000):  # a key has two rows
+                await client.put_many((f"large/{n}", os.urandom(50)) for n in range(start, start + 1_000))
+            await client.put("large", os.urandom(100_000))
+            async with load_on(client) as load:
+                name = await follower_behind(cluster, client, load)
+            await asyncio.to_thread(cluster.restart, name, command=commands.get("receiver", SERVE_COMMAND))
+            await until_async(lambda: "snapshot installed" in logged(cluster, name))
+            await until_equal(client)
+        assert cluster.deaths() == []
+    logs = "".join(logged(cluster, node.name) for node in cluster.nodes)
+    assert "no child process" not in logs
+    assert "snapshot given up" not in logs

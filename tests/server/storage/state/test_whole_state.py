@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,7 @@ from tests.server.machine.rig import batch, entry, put
 from tests.server.storage.snapshot_helpers import names, new_state, prepare, snapshot_of
 from tests.server.storage.state_model import rows_in
 from tests.support.children import children_of, is_running
+from tests.support.small_disk import small_disk
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.gate, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
@@ -230,6 +232,42 @@ def test_a_child_that_dies_or_hangs_fails_only_the_snapshot(
         write_snapshot(tables, describe(tables, read_meta(tables)), store.path / "file", Work(pause, report))
     assert not (store.path / "file").exists()
     assert unnamed_files(store.path.parent) == []
+
+
+@pytest.mark.root
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["power cut", "full disk"])
+@pytest.mark.parametrize("step", ["copying", "encoding", "verifying"])
+def test_a_real_disk_that_fails_during_a_rewrite_loses_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str, fault: str
+) -> None:
+    monkeypatch.setattr(whole_state, "COPY_PIECE_BYTES", 64 << 10)
+    with small_disk(tmp_path, 32 << 20, journal=True) as disk:
+        store = new_state(disk.path / "node", [])
+        write(store, [(b"key-%05d" % n, os.urandom(1_000)) for n in range(500)])
+        store.checkpoint(1)
+        expected, before, struck = rows_in(store), children(), []
+
+        def pause() -> None:
+            has_copy, has_child = unnamed_files(disk.path), children() - before
+            now = "verifying" if not has_copy else "encoding" if has_child else "copying"
+            if now == step and not struck:
+                struck.append(disk.cut_power() if fault == "power cut" else disk.fill())
+
+        builder = store.build()
+        with suppress(StorageError):  # but no DataLossError: nothing is damaged
+            with store.read() as tables:
+                feed_state(tables, describe(tables, read_meta(tables)), builder.feed, Work(pause))
+            builder.finish(Work(pause)).discard()
+        with suppress(StorageError):
+            builder.discard()
+        assert (len(struck), unnamed_files(disk.path)) == (1, [])
+        store.close(clean=False)
+        disk.restore_power()
+        disk.free()
+        store = StateStore.open(disk.path / "node")
+        assert (rows_in(store), names(store)) == (expected, {"CURRENT", "state-1"})
+        store.close(clean=False)
 
 
 def test_a_child_ends_when_its_parent_is_killed_also_if_that_has_forked() -> None:
