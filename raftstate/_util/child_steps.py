@@ -69,8 +69,10 @@ def in_child(
         raise NoChildError(str(error)) from error
     connection = Connection(ours.detach())
     try:
-        if _ask(connection, (steps, arguments), waiting) != (_READY, _INSTALLATION):
-            raise NoChildError(f"{sys.executable} doesn't run the same raftstate as this process")
+        # The arguments may be large. Sending them to a child that is still starting could not be given up.
+        for request in (None, (steps, arguments)):
+            if _ask(connection, request, waiting) != (_READY, _INSTALLATION):
+                raise NoChildError(f"{sys.executable} doesn't run the same raftstate as this process")
         yield _items(connection, process, waiting)
     finally:
         connection.close()
@@ -162,6 +164,8 @@ def serve() -> None:
         # Outside of cgroups, Linux shares the processors among sessions first.
         Path("/proc/self/autogroup").write_text(str(NICENESS))
     with suppress(EOFError, ConnectionError):  # the parent has gone
+        connection.recv()
+        connection.send((_READY, _INSTALLATION))
         steps, arguments = connection.recv()
         connection.send((_READY, _INSTALLATION))
         connection.recv()

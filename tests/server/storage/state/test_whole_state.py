@@ -234,6 +234,16 @@ def test_a_child_that_dies_or_hangs_fails_only_the_snapshot(
     assert unnamed_files(store.path.parent) == []
 
 
+def test_a_child_that_hangs_at_its_start_can_be_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    def give_up() -> None:
+        raise ClosedError("given up")
+
+    monkeypatch.setattr(child_steps, "_PROGRAM", "import time; time.sleep(10)")
+    buffered_rows = bytes(1 << 20)  # more than a socket takes
+    with pytest.raises(ClosedError), child_steps.in_child(iter, buffered_rows, fds=[], waiting=give_up):
+        pass
+
+
 @pytest.mark.root
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["power cut", "full disk"])
