@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,7 @@ from tests.server.machine.rig import batch, entry, put
 from tests.server.storage.snapshot_helpers import names, new_state, prepare, snapshot_of
 from tests.server.storage.state_model import rows_in
 from tests.support.children import children_of, is_running
+from tests.support.small_disk import small_disk
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.gate, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
@@ -232,6 +234,52 @@ def test_a_child_that_dies_or_hangs_fails_only_the_snapshot(
     assert unnamed_files(store.path.parent) == []
 
 
+def test_a_child_that_hangs_at_its_start_can_be_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    def give_up() -> None:
+        raise ClosedError("given up")
+
+    monkeypatch.setattr(child_steps, "_PROGRAM", "import time; time.sleep(10)")
+    buffered_rows = bytes(1 << 20)  # more than a socket takes
+    with pytest.raises(ClosedError), child_steps.in_child(iter, buffered_rows, fds=[], waiting=give_up):
+        pass
+
+
+@pytest.mark.root
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["power cut", "full disk"])
+@pytest.mark.parametrize("step", ["copying", "encoding", "verifying"])
+def test_a_real_disk_that_fails_during_a_rewrite_loses_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str, fault: str
+) -> None:
+    monkeypatch.setattr(whole_state, "COPY_PIECE_BYTES", 64 << 10)
+    with small_disk(tmp_path, 32 << 20, journal=True) as disk:
+        store = new_state(disk.path / "node", [])
+        write(store, [(b"key-%05d" % n, os.urandom(1_000)) for n in range(500)])
+        store.checkpoint(1)
+        expected, before, struck = rows_in(store), children(), []
+
+        def pause() -> None:
+            has_copy, has_child = unnamed_files(disk.path), children() - before
+            now = "verifying" if not has_copy else "encoding" if has_child else "copying"
+            if now == step and not struck:
+                struck.append(disk.cut_power() if fault == "power cut" else disk.fill())
+
+        builder = store.build()
+        with suppress(StorageError):  # but no DataLossError: nothing is damaged
+            with store.read() as tables:
+                feed_state(tables, describe(tables, read_meta(tables)), builder.feed, Work(pause))
+            builder.finish(Work(pause)).discard()
+        with suppress(StorageError):
+            builder.discard()
+        assert (len(struck), unnamed_files(disk.path)) == (1, [])
+        store.close(clean=False)
+        disk.restore_power()
+        disk.free()
+        store = StateStore.open(disk.path / "node")
+        assert (rows_in(store), names(store)) == (expected, {"CURRENT", "state-1"})
+        store.close(clean=False)
+
+
 def test_a_child_ends_when_its_parent_is_killed_also_if_that_has_forked() -> None:
     program = """
 import itertools, os, sys
@@ -251,3 +299,54 @@ with in_child(itertools.count, fds=[], waiting=lambda: None) as items:
         assert is_running(child)
         parent.kill()
         until(lambda: not is_running(child))
+
+
+ODD_PROGRAM = """
+import os, resource, signal, sys, tempfile
+from raftstate._util.child_steps import NoChildError, in_child
+from raftstate.errors import StorageError
+
+def first_item(steps=iter, argument="a", fds=(), before=lambda: None):
+    try:
+        with in_child(steps, argument, fds=fds, waiting=lambda: None) as items:
+            before()
+            return next(items)
+    except (NoChildError, StorageError) as error:
+        return type(error).__name__
+"""
+ODD_CASES = {
+    "default SIGPIPE": """
+def kill():
+    child = int(open(f"/proc/self/task/{os.getpid()}/children").read())
+    os.kill(child, signal.SIGKILL)
+    os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
+signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+assert first_item(before=kill) == "StorageError"
+""",
+    "SIGCHLD ignored": """
+signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+assert first_item() == "a"
+""",
+    "no descriptor left": """
+resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
+assert first_item() == "NoChildError"
+""",
+    "closed standard input": """
+os.close(0)
+file = os.open(sys.executable, os.O_RDONLY)
+assert first_item(os.fstat, file, [file]) in (os.fstat(file).st_mode, "NoChildError")
+""",
+    "a module in the new working directory": """
+os.chdir(sys.argv[1])
+with open("socket.py", "w") as file:
+    file.write("raise SystemExit('a stranger was imported')")
+assert first_item() == "a"
+""",
+}
+
+
+@pytest.mark.parametrize("case", ODD_CASES)
+def test_an_odd_program_gets_a_working_child_or_none(case: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-c", ODD_PROGRAM + ODD_CASES[case], str(tmp_path)]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (ended.returncode, ended.stderr) == (0, "")
