@@ -1,8 +1,9 @@
 """Paces long background work, such as making a snapshot or a long scan, by the lag that it causes.
 
 The work runs without sleeps while the lag stays as low as it was before. When the lag rises, the work sleeps
-between its steps, and the longer the lag stays high, the longer it sleeps. It never stops, because a lag may
-have other causes, and a follower may be waiting for the result.
+between its steps, and the longer the lag stays high, the longer it sleeps. It never stops, because a
+follower may be waiting for the result. If the lag stays high while the work is at its slowest, it has other
+causes. It then counts as usual, and the work speeds up again.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from raftstate.server.storage.state.whole_state import Work
 HARMLESS_LAG_NS = 20_000_000
 """A lag up to this one never slows the work. Followers should stay under 50 ms, and ticks miss some peaks."""
 USUAL_TICKS = 50
-"""The usual lag is the median of this many ticks without background work."""
+"""The usual lag is the median of this many ticks in which the work was idle, or at its slowest."""
 TOLERANCE = 2
 """The work slows down above this multiple of the usual lag."""
 SLEEP_RATIO_MAX = 3.0
@@ -40,8 +41,10 @@ class Pacer:
 
     def note_lag(self, lag_ns: int) -> None:
         """Take a tick's highest lag. Slow the work down if it is too high, and otherwise speed it up."""
-        if time.monotonic() >= self._idle_at_s:
+        is_idle = time.monotonic() >= self._idle_at_s
+        if is_idle or self.sleep_ratio == SLEEP_RATIO_MAX:
             self._usual_ns.append(lag_ns)
+        if is_idle:
             self.sleep_ratio = 0.0
         elif lag_ns > max(HARMLESS_LAG_NS, TOLERANCE * median_low(self._usual_ns)):
             self.sleep_ratio = min(SLEEP_RATIO_MAX, 1.5 * self.sleep_ratio + 0.5)

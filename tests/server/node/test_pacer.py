@@ -57,11 +57,17 @@ def test_work_never_sleeps_while_the_lag_is_small_or_as_usual(rig: Rig, usual_ms
 
 def test_work_slows_down_while_the_lag_is_high_but_goes_on_and_then_speeds_up(rig: Rig) -> None:
     rig.idle(5)
-    sleeps = rig.sleeps([60] * 200 + [5] * 30)
+    sleeps = rig.sleeps([60] * 20 + [5] * 30)
     assert 0 < sleeps[0] < sleeps[1]
-    assert max(sleeps) == sleeps[199] == SLEEP_RATIO_MAX * STEP_S
-    assert sleeps[200:] == sorted(sleeps[200:], reverse=True)
+    assert max(sleeps) == sleeps[19] == SLEEP_RATIO_MAX * STEP_S
+    assert sleeps[20:] == sorted(sleeps[20:], reverse=True)
     assert sleeps[-1] == 0
+
+
+def test_a_lag_that_sleeping_does_not_lower_becomes_the_usual_one(rig: Rig) -> None:
+    rig.idle(5)
+    assert rig.sleeps([60] * USUAL_TICKS * 2)[-1] == 0
+    assert rig.sleeps([130])[-1] > 0
 
 
 def test_a_step_that_has_waited_for_the_disk_earns_no_long_sleep(rig: Rig) -> None:

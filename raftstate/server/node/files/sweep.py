@@ -38,9 +38,12 @@ PAUSE_S = 0.005
 """Pause between two slices. It leaves most of the event loop's time to other work."""
 PAUSE_BUSY_S = 0.025
 """Pause between two slices if entries were applied meanwhile."""
-STEPS_PER_CHANGE = 3
-"""What the sweep owes for each new change. Two would keep up: it walks the change once, and deletes it once.
-The third lets it catch up."""
+STEPS_PER_CHANGE = 4
+"""What the sweep owes for each new change. A put takes two steps: the sweep walks it, and later deletes it.
+A put and its deletion take four."""
+CHARGED_CHANGES_MAX = 4_000
+"""The most new changes that count between two slices. More are a burst, such as a range delete, which should
+not slow the writes after it."""
 FAR_BEHIND_STEPS = 30_000
 """If the sweep owes more although it doesn't pause, its slices get long."""
 
@@ -106,7 +109,7 @@ class Sweep:
         if not self.machine.sweep_pending or not self.may_write():
             return  # another state may have replaced the one that was to be swept
         if self.needs_before(self.machine.compacted_revision):
-            self._owed = 0  # or it would ask again without a pause
+            self._owed, self._rows = 0, None  # or it would ask again without a pause
             self.resume()
             return
         if self._is_cold or self.is_disk_slow():
@@ -125,10 +128,11 @@ class Sweep:
 
     def _sweep(self) -> int:
         with self.state.write(self._budget) as tables:
-            added = 0 if self._rows is None else max(0, tables.count(Table.CHANGES) - self._rows)
+            added = 0 if self._rows is None else tables.count(Table.CHANGES) - self._rows
             swept = self.machine.sweep(tables, self._changes)
             rows = tables.count(Table.CHANGES)
-        self._owed, self._rows = max(0, self._owed + STEPS_PER_CHANGE * added - swept), rows
+        charged = STEPS_PER_CHANGE * max(0, min(added, CHARGED_CHANGES_MAX))
+        self._owed, self._rows = max(0, self._owed + charged - swept), rows
         return swept
 
     def _sweep_on_thread(self, *, was_tried: bool) -> None:

@@ -13,6 +13,7 @@ from raftstate.pb.v1.pipeline_pb2 import CommandBatch
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.tables import WriteTables
 from raftstate.server.machine.types import BatchResult, CompactTo
+from raftstate.server.node.files import sweep as sweep_module
 from raftstate.server.node.files.sweep import CHANGES, PAUSE_S, SLICE_NS, STEPS_PER_CHANGE
 from tests.server.node.files.rig import Rig
 from tests.support.waiting import until_async
@@ -111,7 +112,7 @@ async def test_a_sweep_does_not_pause_while_it_is_behind_the_writes(
 
     monkeypatch.setattr(clock, "call_later", watched)
     monkeypatch.setattr(sweep, "_set_pace", lambda *_: None)
-    await rig.overwrite(8)
+    await rig.overwrite(10)
     await rig.apply(rig.entry_of(CompactTo(rig.machine.revision)))
 
     async def slices(count: int) -> list[float]:
@@ -127,6 +128,9 @@ async def test_a_sweep_does_not_pause_while_it_is_behind_the_writes(
     await rig.overwrite(2)
     owed_slices = 1_000 * STEPS_PER_CHANGE // CHANGES
     assert await slices(owed_slices) == [0] * (owed_slices - 2) + [3 * PAUSE_S] * 2
+    monkeypatch.setattr(sweep_module, "CHARGED_CHANGES_MAX", CHANGES)
+    await rig.overwrite(2)  # now this is a burst
+    assert await slices(STEPS_PER_CHANGE) == [0] * (STEPS_PER_CHANGE - 2) + [3 * PAUSE_S] * 2
 
 
 async def test_no_history_is_swept_while_a_reader_needs_it(rig: Rig) -> None:

@@ -303,7 +303,7 @@ with in_child(itertools.count, fds=[], waiting=lambda: None) as items:
 
 ODD_PROGRAM = """
 import os, resource, signal, sys, tempfile
-from raftstate._util.child_steps import NoChildError, in_child
+from raftstate.server.storage.child_steps import NoChildError, in_child
 from raftstate.errors import StorageError
 
 def first_item(steps=iter, argument="a", fds=(), before=lambda: None):
