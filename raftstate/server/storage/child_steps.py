@@ -18,7 +18,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-import raftstate
 from raftstate._util.inherited import leave_to_parent
 from raftstate.errors import RaftstateError, StorageError
 
@@ -111,7 +110,7 @@ def _module_folders() -> list[str]:
     """Return where the child finds its modules. A relative entry of `sys.path` is left out: after a `chdir`,
     the child would run a stranger's files in place of modules that this process has imported long ago."""
     folders = [folder for folder in sys.path if isinstance(folder, str) and os.path.isabs(folder)]
-    own = str(Path(raftstate.__file__).parents[1])
+    own = str(Path(__file__).parents[__name__.count(".")])
     return folders if own in folders else [own, *folders]
 
 
