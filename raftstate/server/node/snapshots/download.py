@@ -16,10 +16,11 @@ from raftstate.errors import DataLossError, RaftstateError
 from raftstate.server.node.environment import PreparedState, SnapshotBuild
 from raftstate.server.raft.types import SnapshotMetadata
 
-PULL_BYTES = 256 << 10
-"""The size of one request: four chunks, which travel while earlier ones are being processed."""
-AHEAD_BYTES = 2 * PULL_BYTES
-"""The maximum number of bytes that were requested and are not processed yet. They may all be in memory."""
+PULL_BYTES = 512 << 10
+"""The size of one request: eight chunks, which travel while earlier ones are being processed."""
+AHEAD_BYTES = 4 * PULL_BYTES
+"""The maximum number of bytes that were requested and are not processed yet. They may all be in memory. A
+sender keeps no more than four waiting requests."""
 EARLY_MAX = 64
 """The maximum number of chunks kept because they arrived ahead of earlier ones."""
 PULL_AGAIN_NS = 500_000_000
