@@ -8,7 +8,7 @@ from typing import Self
 from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper
 from raftstate.client.api.values import ValueCalls
 from raftstate.pb.v1 import common_pb2, kv_pb2
-from raftstate.protocol.types import KeyValue, Timeout
+from raftstate.protocol.types import Consistency, KeyValue, Timeout
 
 
 class AsyncScan:
@@ -18,9 +18,12 @@ class AsyncScan:
     before, and fixes the revision. Later pages may come from any node that has applied that revision.
     """
 
-    def __init__(self, client: ValueCalls, request: kv_pb2.RangeRequest, timeout: Timeout) -> None:
+    def __init__(
+        self, client: ValueCalls, request: kv_pb2.RangeRequest, consistency: Consistency, timeout: Timeout
+    ) -> None:
         self._client = client
         self._request = request
+        self._consistency: Consistency = consistency
         self._timeout = timeout
         self._page: Iterator[KeyValue] = iter(())
         self._done = False
@@ -43,8 +46,9 @@ class AsyncScan:
         """
         if self._done:
             raise StopAsyncIteration
-        request = self._request
+        request = self._client._in_session(self._request, self._consistency)  # it needs the event loop
         page, header = await self._client._page(request, self._timeout)
+        self._consistency = "local"
         if self.revision is None:
             self.revision = request.revision = header.revision
         if request.consistency != common_pb2.CONSISTENCY_LOCAL:

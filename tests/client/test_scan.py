@@ -131,6 +131,21 @@ async def test_a_sync_client_can_scan_and_can_continue_after_an_error(cluster: F
     await asyncio.to_thread(use)
 
 
+async def test_a_sync_scan_of_a_session_sees_the_writes_of_its_client(cluster: FakeCluster) -> None:
+    asked: list[tuple[int, int]] = []
+    for node in cluster.nodes:
+        node.on_read = lambda *freshness: asked.append(freshness)
+
+    def use() -> None:
+        with raftstate.connect(cluster.url) as store:
+            scan = store.scan(page_size=4, consistency="session")
+            store.put_many([(key, b"") for key in KEYS])
+            assert [pair.key for pair in scan] == KEYS
+            assert asked == [(common_pb2.CONSISTENCY_LOCAL, cluster.rig.machine.applied_index)] * 2
+
+    await asyncio.to_thread(use)
+
+
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [

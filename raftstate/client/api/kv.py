@@ -449,4 +449,4 @@ class KvCalls(ValueCalls):
         requests.set_freshness(request, consistency, requests.MAX_LAG_MS_OMITTED, "forward")
         if timeout is not None:
             limits.check_timeout(timeout)
-        return AsyncScan(self, self._in_session(request, consistency), timeout)
+        return AsyncScan(self, request, consistency, timeout)
