@@ -23,7 +23,8 @@ class AsyncScan:
     ) -> None:
         self._client = client
         self._request = request
-        self._consistency: Consistency = consistency
+        self._consistency: Consistency | None = consistency
+        """That of the first page; None: it has been read."""
         self._timeout = timeout
         self._page: Iterator[KeyValue] = iter(())
         self._done = False
@@ -46,12 +47,14 @@ class AsyncScan:
         """
         if self._done:
             raise StopAsyncIteration
-        request = self._client._in_session(self._request, self._consistency)  # it needs the event loop
+        request = self._request
+        if self._consistency is not None:
+            self._client._in_session(request, self._consistency)  # it needs the event loop
         page, header = await self._client._page(request, self._timeout)
-        self._consistency = "local"
         if self.revision is None:
             self.revision = request.revision = header.revision
-        if request.consistency != common_pb2.CONSISTENCY_LOCAL:
+        if self._consistency is not None:
+            self._consistency = None
             request.consistency = common_pb2.CONSISTENCY_LOCAL
             request.min_applied_index = header.applied_index
         start = page.next_start

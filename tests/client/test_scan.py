@@ -10,6 +10,7 @@ import pytest
 import raftstate
 from raftstate.errors import DeadlineError, InvalidArgumentError, OutOfRangeError
 from raftstate.pb.v1 import common_pb2
+from raftstate.protocol.types import Consistency
 from tests.client.fake_cluster import FakeCluster
 
 KEYS = [f"k{number}".encode() for number in range(7)]
@@ -77,6 +78,26 @@ async def test_a_later_page_waits_for_a_node_that_is_behind(
         node.thaw()
     for each in waiting:
         each.cancel()
+    assert [pair.key for pair in first + await rest] == KEYS
+
+
+@pytest.mark.parametrize("consistency", ["local", "session"])
+async def test_a_scan_that_moves_to_a_node_that_is_behind_waits_for_it(
+    consistency: Consistency, cluster: FakeCluster, store: raftstate.AsyncClient
+) -> None:
+    await store.get("k")
+    behind = cluster.nodes[1]
+    behind.freeze()
+    async with raftstate.connect_async(cluster.url) as other:
+        await other.put_many([(key, b"") for key in KEYS])
+    store.read_from(store.endpoints[0])
+    scan = store.scan(page_size=4, consistency=consistency)
+    first = [await anext(scan) for _ in range(4)]
+    store.read_from(store.endpoints[1])
+    rest, waiting = asyncio.create_task(_rest(scan)), asyncio.create_task(behind.behind.wait())
+    await asyncio.wait([rest, waiting], return_when=asyncio.FIRST_COMPLETED)
+    behind.thaw()
+    waiting.cancel()
     assert [pair.key for pair in first + await rest] == KEYS
 
 
