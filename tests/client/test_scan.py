@@ -10,6 +10,7 @@ import pytest
 import raftstate
 from raftstate.errors import DeadlineError, InvalidArgumentError, OutOfRangeError
 from raftstate.pb.v1 import common_pb2
+from raftstate.protocol.types import Consistency
 from tests.client.fake_cluster import FakeCluster
 
 KEYS = [f"k{number}".encode() for number in range(7)]
@@ -80,6 +81,26 @@ async def test_a_later_page_waits_for_a_node_that_is_behind(
     assert [pair.key for pair in first + await rest] == KEYS
 
 
+@pytest.mark.parametrize("consistency", ["local", "session"])
+async def test_a_scan_that_moves_to_a_node_that_is_behind_waits_for_it(
+    consistency: Consistency, cluster: FakeCluster, store: raftstate.AsyncClient
+) -> None:
+    await store.get("k")
+    behind = cluster.nodes[1]
+    behind.freeze()
+    async with raftstate.connect_async(cluster.url) as other:
+        await other.put_many([(key, b"") for key in KEYS])
+    store.read_from(store.endpoints[0])
+    scan = store.scan(page_size=4, consistency=consistency)
+    first = [await anext(scan) for _ in range(4)]
+    store.read_from(store.endpoints[1])
+    rest, waiting = asyncio.create_task(_rest(scan)), asyncio.create_task(behind.behind.wait())
+    await asyncio.wait([rest, waiting], return_when=asyncio.FIRST_COMPLETED)
+    behind.thaw()
+    waiting.cancel()
+    assert [pair.key for pair in first + await rest] == KEYS
+
+
 async def _rest(scan: raftstate.AsyncScan) -> list[raftstate.KeyValue]:
     return [pair async for pair in scan]
 
@@ -127,6 +148,21 @@ async def test_a_sync_client_can_scan_and_can_continue_after_an_error(cluster: F
             assert list(scan) == []
             abandoned = store.scan(page_size=1)
             next(abandoned)
+
+    await asyncio.to_thread(use)
+
+
+async def test_a_sync_scan_of_a_session_sees_the_writes_of_its_client(cluster: FakeCluster) -> None:
+    asked: list[tuple[int, int]] = []
+    for node in cluster.nodes:
+        node.on_read = lambda *freshness: asked.append(freshness)
+
+    def use() -> None:
+        with raftstate.connect(cluster.url) as store:
+            scan = store.scan(page_size=4, consistency="session")
+            store.put_many([(key, b"") for key in KEYS])
+            assert [pair.key for pair in scan] == KEYS
+            assert asked == [(common_pb2.CONSISTENCY_LOCAL, cluster.rig.machine.applied_index)] * 2
 
     await asyncio.to_thread(use)
 
