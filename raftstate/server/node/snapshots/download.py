@@ -9,6 +9,7 @@ damaged. Late, repeated and unordered bytes do no harm.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 
@@ -21,10 +22,14 @@ PULL_BYTES = 512 << 10
 AHEAD_BYTES = 4 * PULL_BYTES
 """The maximum number of bytes that were requested and are not processed yet. They may all be in memory. A
 sender keeps no more than four waiting requests."""
+AHEAD_NS = 1_000_000_000
+"""Another request waits while more is under way than was processed in this time. Otherwise a slow link would
+take so long for the last bytes that the sender, which hears no new request, gives up."""
 EARLY_MAX = 64
 """The maximum number of chunks kept because they arrived ahead of earlier ones."""
 PULL_AGAIN_NS = 500_000_000
-"""If nothing arrives for this long, the requested bytes are taken for lost, and requested again."""
+"""If nothing arrives for this long, the next bytes are taken for lost, and requested again. They may only be
+late, so one request is repeated, not all: on a slow link, the copies would hold up new bytes."""
 STALL_NS = 15_000_000_000
 """If nothing arrives for this long, the transfer fails. A node can restart in this time. Leaders wait less,
 so that they report the failure first.
@@ -69,21 +74,25 @@ class Download:
         """All bytes before this offset are in the new state."""
         self._early: dict[int, bytes] = {}
         """Offset -> bytes that arrived ahead of earlier ones."""
-        self._asked_ns = self._progress_ns = self.now_ns()
+        self._recent: deque[tuple[int, int]] = deque()
+        """(time, offset) of the chunks processed within `AHEAD_NS`."""
+        self._asked_ns = self._arrived_ns = self._progress_ns = self.now_ns()
         self._pull_more()
 
     def _pull_more(self) -> None:
-        """Request more bytes, up to `AHEAD_BYTES`."""
-        while (
-            self._pulled_to < self.size_bytes
-            and self._pulled_to + PULL_BYTES - self.processed_to <= AHEAD_BYTES
-        ):
+        """Request more bytes, within `AHEAD_BYTES` and `AHEAD_NS`."""
+        while self._recent and self.now_ns() - self._recent[0][0] > AHEAD_NS:
+            self._recent.popleft()
+        recent_bytes = self.processed_to - self._recent[0][1] if self._recent else 0
+        last_offset = self.processed_to + min(AHEAD_BYTES - PULL_BYTES, recent_bytes)
+        while self._pulled_to < self.size_bytes and self._pulled_to <= last_offset:
             self.pull(self._pulled_to, PULL_BYTES)
             self._pulled_to = min(self._pulled_to + PULL_BYTES, self.size_bytes)
             self._asked_ns = self.now_ns()
 
     def chunk(self, offset: int, data: bytes) -> None:
         """Process some bytes of the file."""
+        self._arrived_ns = self.now_ns()
         if (
             not self.is_pulling
             or not self._received_to <= offset < self._pulled_to
@@ -110,6 +119,7 @@ class Download:
             if error is not None:
                 self._fail(error)
                 return
+            self._recent.append((self.now_ns(), self.processed_to))
             self.processed_to = end
             self._progress_ns = self.now_ns()  # the time until now was spent on this node's disk
             if end == self.size_bytes:
@@ -156,9 +166,9 @@ class Download:
             return  # this node's disk is slow, not the other node
         elif now_ns - self._progress_ns > STALL_NS:
             self._fail(NoCopyError(f"no byte came in {STALL_NS // 1_000_000_000} s"))
-        elif now_ns - max(self._asked_ns, self._progress_ns) > PULL_AGAIN_NS:
-            self._pulled_to = self._received_to
-            self._pull_more()
+        elif now_ns - max(self._asked_ns, self._arrived_ns, self._progress_ns) > PULL_AGAIN_NS:
+            self._asked_ns = now_ns
+            self.pull(self._received_to, min(PULL_BYTES, self._pulled_to - self._received_to))
 
     def _fail(self, error: BaseException) -> None:
         self.cancel()
