@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 POLL_S = 0.1
+BUFFER_BYTES = 1 << 20
 NICENESS = 5
 """On a busy processor, the child gets a third of another process's time. At 10 it hardly made progress."""
 
@@ -91,6 +92,8 @@ def _start(fds: Sequence[int]) -> tuple[subprocess.Popen[bytes], socket.socket]:
         with theirs:
             for end in (ours, theirs):  # a default timeout, or gevent, makes sockets non-blocking
                 os.set_blocking(end.fileno(), True)
+            with suppress(OSError):  # with less, both processes wake several times for a large item
+                theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
             leave_to_parent(ours)
             process = subprocess.Popen(
                 [sys.executable, "-P", "-c", _PROGRAM],
