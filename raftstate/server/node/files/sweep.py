@@ -35,7 +35,7 @@ CHANGES = 200
 CHANGES_MAX = 4_000
 """The most changes in a slice, even if slices are quick, because the next rows may take longer."""
 PAUSE_S = 0.005
-"""Pause between two slices. It leaves most of the event loop's time to other work."""
+"""Pause between two slices. It leaves over half of the event loop's time to other work."""
 PAUSE_BUSY_S = 0.025
 """Pause between two slices if entries were applied meanwhile."""
 STEPS_PER_CHANGE = 4

@@ -77,6 +77,10 @@ def generation_of(prepared: PreparedState) -> PreparedGeneration:
     return prepared.generation
 
 
+def _unpaced(check: Callable[[], None]) -> AbstractContextManager[Work]:
+    return nullcontext(Work(pause=check))
+
+
 class StateBuild:
     """Implements `environment.SnapshotBuild`.
 
@@ -91,9 +95,7 @@ class StateBuild:
         self,
         thread: Thread,
         begin: Callable[[], SnapshotBuilder],
-        verifying: Callable[[Callable[[], None]], AbstractContextManager[Work]] = lambda check: nullcontext(
-            Work(check)
-        ),
+        verifying: Callable[[Callable[[], None]], AbstractContextManager[Work]] = _unpaced,
     ) -> None:
         self._thread = thread
         self._begin = begin
