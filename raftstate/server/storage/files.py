@@ -9,6 +9,7 @@ import errno
 import os
 import shutil
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -24,6 +25,9 @@ from raftstate.server.storage.claim import Claim
 
 _COPY_BYTES = 16 << 20
 _READ_BYTES = 1 << 20
+SHRINK_BYTES = 128 << 20
+_SHRINK_S_MAX = 15.0
+"""After this time, the rest of a file is freed at once, because a node that stops waits for it."""
 
 _ADVICE = {
     errno.ENOSPC: "the disk is full: free or add space, and the node continues by itself",
@@ -199,6 +203,33 @@ def remove(path: Path) -> None:
             shutil.rmtree(path)
         else:
             path.unlink(missing_ok=True)
+
+
+def remove_large(path: Path) -> None:
+    """Remove a file that may be large, on a thread; see `shrink`. Raises as `remove`."""
+    with suppress(OSError), open_descriptor(path, os.O_WRONLY | os.O_NOFOLLOW) as descriptor:
+        check_held(path)
+        shrink(descriptor)
+    remove(path)  # it reports what the above has met
+
+
+def shrink(descriptor: int) -> None:
+    """Free most of a file that is about to be removed, piece by piece.
+
+    Freeing gigabytes at once holds up the file system's journal, and with it the log's syncs.
+    """
+    with suppress(OSError):  # removing it frees it anyway
+        found = os.fstat(descriptor)
+        if found.st_nlink > 1:  # somebody has made a hard link, and wants to keep it
+            return
+        deadline_s = time.monotonic() + _SHRINK_S_MAX
+        for size_bytes in range(found.st_size - SHRINK_BYTES, SHRINK_BYTES, -SHRINK_BYTES):
+            began_s = time.monotonic()
+            if began_s > deadline_s:
+                return
+            os.ftruncate(descriptor, size_bytes)
+            sync_file(descriptor)
+            time.sleep(time.monotonic() - began_s)  # the log gets half of the disk's time
 
 
 def durable_remove(path: Path) -> None:

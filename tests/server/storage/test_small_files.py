@@ -3,6 +3,7 @@ the node can do without count as missing."""
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -15,6 +16,7 @@ from raftstate.errors import DataLossError, FailedPreconditionError
 from raftstate.server.machine.types import Member
 from raftstate.server.node.members.founding import begin, read_founding, write_founding
 from raftstate.server.node.members.member_cache import note_members, noted_members
+from raftstate.server.storage import files
 from raftstate.server.storage.directory import (
     GIVEN_UP,
     DataDirectory,
@@ -106,3 +108,19 @@ def test_the_reason_in_a_marker_can_be_read_although_it_is_damaged(node: Path) -
     (node / GIVEN_UP).write_bytes(b"there are two \xe3lusters")
     with pytest.raises(FailedPreconditionError, match="there are two"):
         DataDirectory.open(node)
+
+
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_a_large_file_is_freed_piece_by_piece_unless_it_has_another_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_linked: bool
+) -> None:
+    path, sizes = tmp_path / "large", []
+    path.write_bytes(bytes(450))
+    if is_linked:
+        os.link(path, tmp_path / "kept")
+    monkeypatch.setattr(files, "SHRINK_BYTES", 100)
+    monkeypatch.setattr(files, "sync_file", lambda descriptor: sizes.append(os.fstat(descriptor).st_size))
+    for _ in range(2):
+        files.remove_large(path)
+    assert sizes == ([] if is_linked else [350, 250, 150])
+    assert [file.stat().st_size for file in tmp_path.iterdir()] == ([450] if is_linked else [])

@@ -4,8 +4,8 @@
     data/snapshot-<index>-<n>   a file for followers; not needed after a restart
     data/state-<n>              a new state (`state.snapshot`); a start removes it if it is not current
 
-One thread makes files, one reads them, and one builds states. They leave most of the work on a large
-state to a child process (`whole_state`), and the `Pacer` slows them down if the lag rises.
+Making files, reading them, removing them and building states each have a thread. A child process does most of
+the work on a large state (`whole_state`), and the `Pacer` slows it down if the lag rises.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftstate.server.node.environment import PreparedState, SnapshotFile
 from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.snapshots.build import ADOPT_S, StateBuild, adopt, generation_of, why_no_room
 from raftstate.server.raft.types import SnapshotMetadata
-from raftstate.server.storage.files import disk_errors
+from raftstate.server.storage.files import disk_errors, remove, remove_large
 from raftstate.server.storage.state.snapshot import describe, write_snapshot
 from raftstate.server.storage.state.state import StateStore
 from raftstate.server.storage.state.whole_state import Work
@@ -53,10 +53,11 @@ class StateSnapshots:
         """(bytes done, total) for "making" and "verifying", while under way. The threads write it."""
         self._maker = Workers("raftstate-snapshot")
         self._reader = Workers("raftstate-snapshot-read")
+        self._remover = Workers("raftstate-snapshot-remove")
         self._builder = Workers("raftstate-snapshot-build")
         self._numbers = itertools.count(1)
         for path in data_directory.glob(_FILES):
-            self._unlink(path)
+            remove(path)
 
     @contextmanager
     def _work(self, stage: str, check: Callable[[], None]) -> Iterator[Work]:
@@ -126,11 +127,7 @@ class StateSnapshots:
             if result is not None:
                 log.warning("a snapshot is left over until the next start", error=str(result))
 
-        self._reader.run(lambda: self._unlink(self._data_directory / file.name), removed)
-
-    def _unlink(self, path: Path) -> None:
-        with disk_errors("removing a snapshot", path):
-            path.unlink(missing_ok=True)
+        self._remover.run(lambda: remove_large(self._data_directory / file.name), removed)
 
     # -- snapshots from other nodes
 
@@ -154,5 +151,5 @@ class StateSnapshots:
 
     def close(self) -> None:
         """End the threads. The driver must have stopped, which cancels their work."""
-        for thread in (self._maker, self._reader, self._builder):
+        for thread in (self._maker, self._reader, self._remover, self._builder):
             thread.shutdown()

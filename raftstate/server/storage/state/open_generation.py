@@ -23,7 +23,7 @@ from raftstate._util.histogram import Histogram
 from raftstate._util.shortages import is_shortage
 from raftstate.errors import ClosedError, InvariantError, RaftstateError, StorageError
 from raftstate.server.machine.rows.tables import Table
-from raftstate.server.storage.files import disk_errors, disk_failure, remove
+from raftstate.server.storage.files import disk_errors, disk_failure, remove, remove_large
 from raftstate.server.storage.pages.tables import mapped, table_tree
 from raftstate.server.storage.space import Reader, Space, environment_space, file_system, parse_readers
 from raftstate.server.storage.state.buffer import (
@@ -534,6 +534,7 @@ def remove_closed(opened: OpenGeneration) -> None:
         StorageError: the directory can't be removed. The next start tries again.
     """
     if opened.close():
+        remove_large(opened.generation.data_file)
         remove(opened.path)
 
 

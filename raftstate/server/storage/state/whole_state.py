@@ -28,7 +28,7 @@ from raftstate.errors import DataLossError
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.verify import check_in_slices
 from raftstate.server.storage.child_steps import NoChildError, in_child
-from raftstate.server.storage.files import copy_range
+from raftstate.server.storage.files import copy_range, shrink
 from raftstate.server.storage.pages.meta_page import LMDB_VERSION
 from raftstate.server.storage.space import file_system
 from raftstate.server.storage.state.commit import Commit
@@ -179,9 +179,12 @@ def _copy(stack: ExitStack, commit: Commit, rows: int, used_bytes: int, work: Wo
             return None
         with ExitStack() as attempt:
             copy = attempt.enter_context(tempfile.TemporaryFile(prefix=SNAPSHOT_PREFIX, dir=folder))
+            is_synced = size_bytes > UNSYNCED_COPY_BYTES_MAX
+            if is_synced:
+                attempt.callback(shrink, copy.fileno())
             for start in range(0, size_bytes, COPY_PIECE_BYTES):
                 copy_range(commit.fd, copy.fileno(), start, min(start + COPY_PIECE_BYTES, size_bytes))
-                if size_bytes > UNSYNCED_COPY_BYTES_MAX:
+                if is_synced:
                     sync_content(copy.fileno())
                 work.pause()
             stack.enter_context(attempt.pop_all())

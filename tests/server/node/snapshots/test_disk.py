@@ -10,6 +10,7 @@ import pytest
 
 from raftstate.server.node.environment import SnapshotFile
 from tests.server.node.files.test_state_swap import RebuildRig
+from tests.support.waiting import until_async
 
 
 @pytest.fixture
@@ -43,5 +44,6 @@ async def test_two_snapshots_that_end_with_the_same_entry_are_two_files(rig: Reb
     assert second.metadata == first.metadata
     assert await read(rig, first) == content
     rig.snapshot_disk.remove(first)
+    await until_async(lambda: not (rig.state.path.parent / first.name).exists())
     assert isinstance(await read(rig, first), BaseException)
     assert await read(rig, second) == content

@@ -17,7 +17,7 @@ from raftstate.errors import ClosedError, DataLossError, StorageError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.rows.hot_rows import read_meta
 from raftstate.server.machine.rows.tables import Table
-from raftstate.server.storage import child_steps
+from raftstate.server.storage import child_steps, files
 from raftstate.server.storage.state import whole_state
 from raftstate.server.storage.state.snapshot import describe, write_snapshot
 from raftstate.server.storage.state.state import StateStore
@@ -113,6 +113,20 @@ def test_a_child_writes_the_same_bytes_as_a_thread_despite_later_writes(
 
     assert encoded(store, look_and_write, 0 if has_room else NO_ROOM) == expected
     assert seen == {(1, 1, False) if has_room else (1, 0, True)}
+
+
+def test_a_large_copy_is_synced_and_freed_piece_by_piece(
+    store: StateStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(whole_state, "UNSYNCED_COPY_BYTES_MAX", 0)
+    monkeypatch.setattr(whole_state, "COPY_PIECE_BYTES", 1 << 20)
+    monkeypatch.setattr(files, "SHRINK_BYTES", 1 << 20)
+    growing, shrinking, size_bytes = [], [], store.size_bytes()
+    monkeypatch.setattr(whole_state, "sync_content", lambda fd: growing.append(os.fstat(fd).st_size))
+    monkeypatch.setattr(files, "sync_file", lambda fd: shrinking.append(os.fstat(fd).st_size))
+    assert encoded(store) == by_thread(store)
+    assert growing == [*range(1 << 20, size_bytes, 1 << 20), size_bytes]
+    assert shrinking == list(range(size_bytes - (1 << 20), 1 << 20, -1 << 20)) != []
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EIO])
