@@ -31,6 +31,8 @@ _RANGE_KEYS_MIN = 128
 """A shorter range counts as this many keys, because each read has a fixed cost."""
 _SLICE_ROWS_MAX = 4 * SHORT_RANGE_KEYS
 """To find a few keys of the past, a read may have to pass over any number of rows. The thread does that."""
+_SLICE_COST = 3
+"""Converting, sending and receiving a slice make it about this many times as costly as reading it."""
 
 
 class ShortRanges:
@@ -179,7 +181,7 @@ class LocalReader:
             if is_rest:
                 return RangePage(kvs, page.more, count=0)
             start = kvs[-1].key + b"\0"
-            await asyncio.sleep(self.sleep_s(time.thread_time() - began_s))
+            await asyncio.sleep(self.sleep_s(_SLICE_COST * (time.thread_time() - began_s)))
 
     async def _slice(self, read: Callable[..., RangePage], left: int) -> tuple[RangePage, bool]:
         """Return the next pairs of a page, and whether they are all the rest. `left`: 0 means no limit."""

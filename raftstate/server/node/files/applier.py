@@ -309,6 +309,9 @@ class StateApplier:
     def _notify(self) -> None:
         revisions = (self._machine.revision, self._machine.compacted_revision)
         if revisions != self._notified:
+            _, compacted_before = self._notified
+            if self._machine.compacted_revision != compacted_before:
+                self._sweep.compacted()
             self._notified = revisions
             self._events.changed()
 

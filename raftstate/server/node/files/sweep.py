@@ -3,9 +3,10 @@
 Each slice is a transaction on the event loop, and nobody waits for it. So slices are short, with pauses
 between them.
 
-The sweep must also keep up, or the file would grow for as long as the writes go on. So each new change adds
-to what it owes. While it owes more than a slice, it doesn't pause. If that isn't enough, its slices get
-longer, and the writes slow down.
+The sweep must also keep up, or the file would grow for as long as the writes go on. It is behind if a
+compaction comes before the last one is swept. From then on, each new change adds to what it owes, and more so
+with each further compaction. While it owes more than a slice, it doesn't pause. If that isn't enough, its
+slices get longer, and the writes slow down.
 
 A sweep that meets cold pages stays on the thread until it is done, because each aborted slice makes it walk
 its window of changes again.
@@ -38,9 +39,9 @@ PAUSE_S = 0.005
 """Pause between two slices. It leaves over half of the event loop's time to other work."""
 PAUSE_BUSY_S = 0.025
 """Pause between two slices if entries were applied meanwhile."""
-STEPS_PER_CHANGE = 4
-"""What the sweep owes for each new change. A put takes two steps: the sweep walks it, and later deletes it.
-A put and its deletion take four."""
+STEPS_PER_CHANGE_MIN, STEPS_PER_CHANGE_MAX = 2, 6
+"""What a sweep that is behind owes for each new change. Two steps just keep up: it walks the change, and
+later deletes it."""
 CHARGED_CHANGES_MAX = 4_000
 """The most new changes that count between two slices. More are a burst, such as a range delete, which should
 not slow the writes after it."""
@@ -81,6 +82,8 @@ class Sweep:
         self._is_cold = False
         self._is_busy = False
         """Whether entries were applied since the last slice."""
+        self._is_pending = False
+        self._steps_per_change = 0
         self._owed = 0
         """The steps that the sweep lacks to keep up with the writes."""
         self._rows: int | None = None
@@ -90,10 +93,18 @@ class Sweep:
         """Take note that entries were applied."""
         self._is_busy = True
 
+    def compacted(self) -> None:
+        """Take note of a compaction."""
+        if self._is_pending:
+            self._steps_per_change = min(
+                max(self._steps_per_change + 1, STEPS_PER_CHANGE_MIN), STEPS_PER_CHANGE_MAX
+            )
+
     def resume(self) -> None:
         """Schedule the next slice, if anything is left to sweep."""
-        if not self.machine.sweep_pending:
-            self._owed, self._rows = 0, None
+        self._is_pending = self.machine.sweep_pending
+        if not self._is_pending:
+            self._steps_per_change, self._owed, self._rows = 0, 0, None
         elif not self._is_scheduled:
             pause_s = PAUSE_BUSY_S if self._is_busy else PAUSE_S
             pause_s = 0.0 if self._owed > self._changes else pause_s + self.sleep_s(pause_s)
@@ -131,7 +142,7 @@ class Sweep:
             added = 0 if self._rows is None else tables.count(Table.CHANGES) - self._rows
             swept = self.machine.sweep(tables, self._changes)
             rows = tables.count(Table.CHANGES)
-        charged = STEPS_PER_CHANGE * max(0, min(added, CHARGED_CHANGES_MAX))
+        charged = self._steps_per_change * max(0, min(added, CHARGED_CHANGES_MAX))
         self._owed, self._rows = max(0, self._owed + charged - swept), rows
         return swept
 

@@ -14,7 +14,7 @@ from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.tables import WriteTables
 from raftstate.server.machine.types import BatchResult, CompactTo
 from raftstate.server.node.files import sweep as sweep_module
-from raftstate.server.node.files.sweep import CHANGES, PAUSE_S, SLICE_NS, STEPS_PER_CHANGE
+from raftstate.server.node.files.sweep import CHANGES, PAUSE_S, SLICE_NS
 from tests.server.node.files.rig import Rig
 from tests.support.waiting import until_async
 
@@ -126,11 +126,15 @@ async def test_a_sweep_does_not_pause_while_it_is_behind_the_writes(
     rig.events.sleep_s = lambda step_s: 2 * step_s  # the lag is high
     assert await slices(1) == [3 * PAUSE_S]
     await rig.overwrite(2)
-    owed_slices = 1_000 * STEPS_PER_CHANGE // CHANGES
-    assert await slices(owed_slices) == [0] * (owed_slices - 2) + [3 * PAUSE_S] * 2
+    assert min(await slices(2)) > 0, "a single compaction is in no hurry"
+    for steps_per_change in (2, 3):
+        await rig.apply(rig.entry_of(CompactTo(rig.machine.revision)))
+        await rig.overwrite(2)
+        owed_slices = 1_000 * steps_per_change // CHANGES
+        assert await slices(owed_slices) == [0] * (owed_slices - 2) + [3 * PAUSE_S] * 2
     monkeypatch.setattr(sweep_module, "CHARGED_CHANGES_MAX", CHANGES)
     await rig.overwrite(2)  # now this is a burst
-    assert await slices(STEPS_PER_CHANGE) == [0] * (STEPS_PER_CHANGE - 2) + [3 * PAUSE_S] * 2
+    assert await slices(3) == [0, 3 * PAUSE_S, 3 * PAUSE_S]
 
 
 async def test_no_history_is_swept_while_a_reader_needs_it(rig: Rig) -> None:
