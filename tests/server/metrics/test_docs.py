@@ -30,7 +30,10 @@ def test_the_generated_pages_are_up_to_date() -> None:
 
 
 @pytest.mark.gate
-def test_the_check_names_stale_pages_and_a_run_replaces_them(tmp_path: Path) -> None:
+def test_the_check_names_stale_pages_and_a_run_replaces_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))  # the generator imports `bench`, which is not copied
     docs = tmp_path / "docs"
     shutil.copytree(ROOT / "docs", docs)
     shutil.copy(ROOT / "README.md", tmp_path)
