@@ -60,6 +60,7 @@ __all__ = [
     "Autosave",
     "Checkpoint",
     "Client",
+    "ClockOffsetError",
     "ClosedError",
     "Compare",
     "ConfigError",

@@ -20,6 +20,7 @@
     │   ├── PermissionDeniedError       the user lacks a right; the message names it
     │   ├── WrongClusterError           the node belongs to another cluster
     │   ├── FailedPreconditionError     the cluster, or a directory, is not in a state to do this
+    │   │   └── ClockOffsetError        this machine's clock is too far from the store's
     │   ├── UnimplementedError          the cluster, or an engine in its place, does not know this command
     │   ├── DataLossError               damaged bytes were found (and not served)
     │   ├── DeadlineError               a read, or a request that was never sent, timed out
@@ -134,6 +135,12 @@ class PermissionDeniedError(RaftstateError):
 
 class FailedPreconditionError(RaftstateError):
     """The cluster or a directory is not in the right state for this."""
+
+
+class ClockOffsetError(FailedPreconditionError):
+    """This machine's clock differs from the store's by more than RAFTSTATE_MAX_CLOCK_OFFSET allows, so a
+    model's write was refused. `detail["offset_s"]`: how far the store's clock is ahead.
+    """
 
 
 class UnimplementedError(RaftstateError):

@@ -22,7 +22,6 @@ import asyncio
 import itertools
 import os
 import random
-import time
 from collections import ChainMap
 from datetime import timedelta
 from secrets import token_bytes
@@ -44,6 +43,7 @@ from raftstate.errors import (
     OutOfRangeError,
     RaftstateError,
 )
+from raftstate.models.base import records
 from raftstate.pb.v1 import txn_pb2
 from raftstate.protocol import limits
 from raftstate.protocol.compare import Compare, where
@@ -74,7 +74,7 @@ _next_step = itertools.count(1).__next__
 _GUARDS_AT_ONCE = 500
 """How many compares go into one command, for a function that only reads. Such a function has no limit."""
 _MARKS = b"\x07together\x00"
-_DAY_S, _DAYS_KEPT = 86_400, 3
+_DAY_MS, _DAYS_KEPT = 86_400_000, 3
 
 
 class OutdatedError(Exception):
@@ -399,6 +399,7 @@ class AsyncTogether(ModelCalls):
             await asyncio.sleep(random.uniform(0, min(_PAUSE_S_MAX, 0.001 * 2**attempt)))
         client, self._transaction = self._client, transaction
         if transaction is None:
+            await client._compare_clocks_once(self._timeout)
             page = await client.range(_MARKS, _MARKS + b"\x00", skip_count=True, timeout=self._timeout)
             self._revision = page.revision
             return
@@ -449,7 +450,8 @@ class AsyncTogether(ModelCalls):
         return await self._client._as_sent(TxnCommand(tuple(compares), writes, ()), self._timeout)
 
     async def _commit(self) -> bool:
-        today = int(time.time() // _DAY_S)
+        # Deleting a mark that is in use could make its commit run twice, so both clocks must agree to that.
+        today, oldest = (ms(self._client) // _DAY_MS for ms in (records.later_ms, records.earlier_ms))
         free, origin = _free_marks.setdefault(self._client, []), (os.getpid(), today)
         free[:] = [mark for mark in free if mark.origin == origin]
         mark = free.pop() if free else _Mark(_day_prefix(today) + token_bytes(12), 0, origin)
@@ -457,7 +459,7 @@ class AsyncTogether(ModelCalls):
         txn = self._client.txn().when(unchanged, *self._compares())
         txn.then(Put(mark.key, token), *self._writes())
         if not mark.revision:
-            txn.then(Delete(_MARKS, range_end=_day_prefix(today - _DAYS_KEPT)))
+            txn.then(Delete(_MARKS, range_end=_day_prefix(oldest - _DAYS_KEPT)))
         try:
             done = await txn.otherwise(Get(mark.key)).commit(timeout=self._timeout)
             is_committed = done.succeeded

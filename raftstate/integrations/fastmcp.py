@@ -124,7 +124,11 @@ class RaftKeyValue(HoldsClient, BaseCullStore, BaseDestroyCollectionStore):
         return await delete_in_batches(self._store, *prefix_range(prefix))
 
     async def _cull(self) -> None:
-        await sweep(self._store, "key-value", lambda row: self._entry(row).is_expired)
+        def expires_s(row: Row) -> float:
+            expires_at = self._entry(row).expires_at
+            return 0 if expires_at is None else float(expires_at.timestamp())
+
+        await sweep(self._store, "key-value", expires_s)
 
     def _encode(self, entry: Any) -> bytes:
         text: str = self._serialization_adapter.dump_json(entry=entry)

@@ -170,7 +170,7 @@ class AgentLine(Thing, frozen=True, kw_only=True, tag="agent"):
         """See `Thing.write`."""
         rows = AgentRows(store)
         old = await rows.stored(self.name)
-        if old is not None and not ((replaces or old.has_expired) and await rows.remove(old, None)):
+        if old is not None and not ((replaces or old.is_expired(store)) and await rows.remove(old, None)):
             raise disturbed()
         agent_store, log = rows.owned(self.name, self.owner), rows.log(self.name)
         old = None

@@ -128,7 +128,7 @@ class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
                 metadata=optional(label.metadata),
                 assigned=label.assigned,
                 updated_at=None if row is None else moment_of(row.at_us),
-                **stamp_fields(row),
+                **stamp_fields(row, store),
             )
             async for message in _messages(store, index, head, name):
                 if line is not None:  # a fork has no messages if all were a forgotten owner's

@@ -26,6 +26,7 @@ from raftstate.admin.export.lines import FORMAT, End, Line, Part, Start, Thing
 from raftstate.admin.export.values import Data, data_of, from_json
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.delta import STATE_BYTES_MAX
+from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
 from raftstate.models.codec.note_bytes import attach
 from raftstate.protocol.limits import VALUE_BYTES_MAX
@@ -90,8 +91,10 @@ def bad_line(number: int, why: str) -> InvalidArgumentError:
     return InvalidArgumentError(f"line {number}: {why}", field="file", detail={"line": number})
 
 
-def entries_of(path: Path, kinds: Sequence[type[Thing]], *, renews: bool) -> Generator[ExportedThing]:
-    """Yield the things of a file. `renews`: let a `keep` that has ended begin again. Raises OSError, too."""
+def entries_of(
+    path: Path, kinds: Sequence[type[Thing]], store: Store, *, renews: bool
+) -> Generator[ExportedThing]:
+    """Yield the things of a file, for a store; see `Line.with_deadline`. Raises OSError, too."""
     parents = {part: kind for kind in kinds for part in kind.PARTS}
     known: list[type[Line]] = [Start, End, *kinds, *parents]
     types = {each.kind(): each for each in known}
@@ -99,8 +102,7 @@ def entries_of(path: Path, kinds: Sequence[type[Thing]], *, renews: bool) -> Gen
     start_line = 0
     try:
         for number, text in _read_lines(path):
-            line = _parse_line(number, text, types)
-            line = line.renewed() if renews and line.has_expired else line
+            line = _parse_line(number, text, types).with_deadline(store, renews=renews)
             if isinstance(line, Part):
                 _check_place(line, number, parents[type(line)], entry).add(line, number, len(text))
                 continue

@@ -171,10 +171,9 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
         """See `Thing.lane`. The order of the lines is the order within a group."""
         return self.queue, self.group, self.id if self.group is None or self.status in ENDED else None
 
-    @property
-    def has_expired(self) -> bool:
-        """See `Line.has_expired`. A job whose status was edited to "waiting" has no deadline any more."""
-        return self.status in ENDED and super().has_expired
+    def is_expired(self, store: Store) -> bool:
+        """See `Line.is_expired`. A job whose status was edited to "waiting" has no deadline any more."""
+        return self.status in ENDED and super().is_expired(store)
 
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
@@ -215,7 +214,7 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
         """See `Thing.write`."""
         rows = JobRows(store, self.queue)
         old = await rows.stored(self.id)
-        is_new = replaces or old is None or old.has_expired
+        is_new = replaces or old is None or old.is_expired(store)
         if is_new:
             await rows.read_limits()
             await self._store(rows, old, parts)
@@ -382,7 +381,7 @@ async def _wanted_jobs(rows: JobRows, wanted: Wanted) -> AsyncIterator[JobRecord
         async for _, jobs in map_in_batches(found, lambda row: rows.of([row], strict=True)):
             for job in jobs:
                 is_wanted = not wanted.ended or (job.status in ENDED and job.ended_ms >= since_ms)
-                if is_wanted and not job.has_expired and wanted.owner in (None, job.owner):
+                if is_wanted and not job.is_expired(rows.store) and wanted.owner in (None, job.owner):
                     yield job
 
 

@@ -33,7 +33,7 @@ class RowThing(Thing, frozen=True, kw_only=True):
         """Return the row's value."""
         raise NotImplementedError
 
-    def is_live(self, row: Row) -> bool:
+    def is_live(self, row: Row, store: Store) -> bool:
         """Return whether a stored row has not expired."""
         return True
 
@@ -50,7 +50,7 @@ class RowThing(Thing, frozen=True, kw_only=True):
     async def find(self, store: Store) -> Found | None:
         """See `Thing.find`."""
         row = await store.get(self.key)
-        return Found(row.owner or None) if row is not None and self.is_live(row) else None
+        return Found(row.owner or None) if row is not None and self.is_live(row, store) else None
 
     async def put(self, store: Store) -> Put:
         """Return the operation that stores the row."""
@@ -59,7 +59,7 @@ class RowThing(Thing, frozen=True, kw_only=True):
     async def write(self, parts: Iterable[Part], store: Store, *, replaces: bool) -> bool:
         """See `Thing.write`."""
         row = None if replaces else await store.get(self.key)
-        if row is not None and self.is_live(row):
+        if row is not None and self.is_live(row, store):
             raise disturbed()
         await apply(store, Change(() if replaces else (unmoved(self.key, row),), (await self.put(store),)))
         return True

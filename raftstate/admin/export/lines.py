@@ -14,7 +14,7 @@ from typing import Annotated, Any, ClassVar, NamedTuple, Self
 
 import msgspec
 
-from raftstate.admin.export.times import Moment, ms_of
+from raftstate.admin.export.times import Moment, at_ms, ms_of
 from raftstate.admin.export.values import Data, to_json
 from raftstate.models.base import records
 from raftstate.models.base.store import Store
@@ -38,15 +38,23 @@ class Line(Fields, frozen=True, kw_only=True, tag_field="type"):
         """Return the value of the field "type"."""
         return str(cls.__struct_config__.tag)
 
-    @property
-    def has_expired(self) -> bool:
-        """Whether the line has a field `expires_at`, and that time has passed."""
+    def is_expired(self, store: Store) -> bool:
+        """Return whether the line has a field `expires_at`, and that time has passed by both clocks."""
         expires_at = getattr(self, "expires_at", None)
-        return expires_at is not None and ms_of(expires_at) <= records.now_ms()
+        return expires_at is not None and ms_of(expires_at) <= records.earlier_ms(store)
 
-    def renewed(self) -> Self:
-        """Return an expired line with its `keep` beginning now."""
-        return msgspec.structs.replace(self, expires_at=None) if getattr(self, "keep", None) else self
+    def with_deadline(self, store: Store, *, renews: bool) -> Self:
+        """Return the line with both `keep` and `expires_at`, if it has one of them. The `keep` then begins
+        now. `renews`: so does a `keep` that has ended.
+        """
+        keep, expires_at = getattr(self, "keep", None), getattr(self, "expires_at", None)
+        if keep and (expires_at is None or (renews and self.is_expired(store))):
+            until_ms = records.later_ms(store) + round(1_000 * keep)
+            return msgspec.structs.replace(self, expires_at=at_ms(until_ms))
+        if expires_at is not None and not keep and hasattr(self, "keep"):
+            left_ms = max(ms_of(expires_at) - records.earlier_ms(store), 1)
+            return msgspec.structs.replace(self, keep=left_ms / 1_000)
+        return self
 
 
 class Start(Line, frozen=True, kw_only=True, tag="export"):

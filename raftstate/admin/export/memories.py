@@ -190,7 +190,9 @@ class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
         rows, is_written = MemoryRows(store, self.owner, None), False
         if replaces:
             await delete_owner(rows)
-        for batch in batches(_edits(parts), _EDITS_AT_ONCE, BATCH_BYTES, lambda edit: len(edit.value or b"")):
+        for batch in batches(
+            _edits(parts, store), _EDITS_AT_ONCE, BATCH_BYTES, lambda edit: len(edit.value or b"")
+        ):
             while batch:
                 applied = await write(rows, partial(_apply_some, batch))
                 is_written |= any(applied)
@@ -200,7 +202,7 @@ class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
 
 async def _memory_line(rows: MemoryRows, separate: set[str], id: str) -> MemoryLine | None:
     record, vector = await asyncio.gather(rows.stored(id), rows.read(rows.key("vector", id)))
-    if record is None or record.has_expired:
+    if record is None or record.is_expired(rows.store):
         return None
     past = [row async for row in scan(rows.store, *rows.span("past", id))] if record.version > 1 else []
     earlier = (
@@ -233,11 +235,11 @@ def _hash(text: str) -> str:
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
 
-def _edits(parts: Iterable[MemoryLine | LearnedLine]) -> Iterator[_Edit]:
+def _edits(parts: Iterable[MemoryLine | LearnedLine], store: Store) -> Iterator[_Edit]:
     for part in parts:
         if isinstance(part, LearnedLine):
             yield _Edit(None, ("learned", codec.decode(part.conversation.raw)), part.note.raw)
-        elif not part.has_expired:
+        elif not part.is_expired(store):
             record, embedding = part.record(), part.embedding
             for version in part.versions(record):
                 yield _Edit(record, ("past", record.id, version.version), msgspec.msgpack.encode(version))

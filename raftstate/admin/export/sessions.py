@@ -73,15 +73,15 @@ class SessionLine(Thing, frozen=True, kw_only=True, tag="session"):
 
     async def find(self, store: Store) -> Found | None:
         """See `Thing.find`."""
-        record = await SessionRows(store, None).get(self.name)
-        return None if record is None else Found(record.owner)
+        record = await SessionRows(store, None).stored(self.name)
+        return None if record is None or record.is_expired(store) else Found(record.owner)
 
     async def write(self, parts: Iterable[Part], store: Store, *, replaces: bool) -> bool:
         """See `Thing.write`."""
         rows = SessionRows(store, None)
         old = await rows.stored(self.name)
         if old is not None:
-            if not replaces and not old.has_expired:
+            if not replaces and not old.is_expired(store):
                 raise disturbed()
             await apply(store, rows.removal(old))
         keep_ms, until_ms = deadline_of(self)

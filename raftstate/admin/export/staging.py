@@ -93,12 +93,12 @@ class Stamped:
         await index.update_entry(None)
 
 
-def stamp_fields(stamp: Stamp | None) -> dict[str, Any]:
+def stamp_fields(stamp: Stamp | None, store: Store) -> dict[str, Any]:
     """Return `keep` and `expires_at` of a thing that has not expired."""
     if stamp is None or not stamp.keep_ms:
         return {}
     # A due stamp means that the thing is in use, or that an earlier release has written to it.
-    since_ms = records.now_ms() if stamp.is_due else stamp.written_ms
+    since_ms = records.later_ms(store) if stamp.is_due_in(store) else stamp.written_ms
     return keep_fields(stamp.keep_ms, since_ms + stamp.keep_ms)
 
 

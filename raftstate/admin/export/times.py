@@ -32,9 +32,6 @@ def keep_fields(keep_ms: int, until_ms: int) -> dict[str, Any]:
 
 
 def deadline_of(line: Any) -> tuple[int, int]:
-    """Return (keep_ms, until_ms) of a line; see `keep_fields`. If it has only one, the `keep` begins now."""
-    now_ms, keep_ms = records.now_ms(), round(1_000 * (line.keep or 0))
-    if line.expires_at is None:
-        return keep_ms, (now_ms + keep_ms if keep_ms else 0)
-    until_ms = max(ms_of(line.expires_at), 1)
-    return keep_ms or max(until_ms - now_ms, 1), until_ms
+    """Return (keep_ms, until_ms) of a line; see `keep_fields` and `Line.with_deadline`."""
+    until_ms = 0 if line.expires_at is None else max(ms_of(line.expires_at), 1)
+    return max(round(1_000 * line.keep), 1) if line.keep else 0, until_ms

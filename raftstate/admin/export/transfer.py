@@ -29,7 +29,7 @@ from raftstate.models.base.change import Change, batches
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX
 from raftstate.models.base.merging import ITEMS_MAX
 from raftstate.models.base.middleware import MiddlewareStore, send
-from raftstate.models.base.store import Committed, Row, Store, load_keys, refuse_missing_keys
+from raftstate.models.base.store import Committed, Row, Store, compare_clocks, load_keys, refuse_missing_keys
 from raftstate.protocol.compare import where
 from raftstate.protocol.types import RangeResult
 
@@ -74,6 +74,7 @@ async def export(
     """
     if wanted.owner is not None:
         owner_component(wanted.owner, "export")
+    await compare_clocks(store, None)
     await refuse_missing_keys(store, None)
     await load_keys(store, None)
     snapshot: MiddlewareStore = _Snapshot(store)
@@ -106,6 +107,7 @@ class Import(NamedTuple):
 
     async def check(self, progress: Callable[[ExportedThing], None]) -> None:
         """Check the whole file, and write nothing. Raises InvalidArgumentError for the first bad line."""
+        await compare_clocks(self.store, None)
         await refuse_missing_keys(self.store, None)
         await load_keys(self.store, None)
         seen: dict[bytes, int] = {}  # by hash, because names can be long
@@ -146,7 +148,7 @@ class Import(NamedTuple):
                 lanes: dict[object, list[ExportedThing]] = {}
                 rows: list[tuple[ExportedThing, RowThing]] = []
                 for entry in batch:
-                    if isinstance(entry.thing, RowThing) and not entry.thing.has_expired:
+                    if isinstance(entry.thing, RowThing) and not entry.thing.is_expired(self.store):
                         rows.append((entry, entry.thing))
                     else:
                         lanes.setdefault(entry.thing.lane, []).append(entry)
@@ -164,7 +166,7 @@ class Import(NamedTuple):
             return False  # if one row is the cause, its own write names its line
 
     def _batches(self) -> Generator[list[ExportedThing]]:
-        with closing(entries_of(self.path, self.kinds, renews=self.renews)) as entries:
+        with closing(entries_of(self.path, self.kinds, self.store, renews=self.renews)) as entries:
             batch: list[ExportedThing] = []
             size_bytes = 0
             try:
@@ -195,7 +197,7 @@ class Import(NamedTuple):
 
     async def _write(self, entry: ExportedThing) -> Outcome:
         thing, attempts, is_replacement = entry.thing, 0, False
-        if thing.has_expired:
+        if thing.is_expired(self.store):
             return "expired"
         while True:
             exists = (self.replaces or not thing.MERGES) and await self._find(entry)

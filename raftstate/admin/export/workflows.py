@@ -143,7 +143,7 @@ class WorkflowLine(Thing, frozen=True, kw_only=True, tag="workflow"):
             found = await _find_workflow(store, expiry, name)
             if found is None or wanted.owner not in (None, found.owner):
                 continue
-            line: Line | None = cls(name=name, owner=found.owner, **stamp_fields(expiry.seen))
+            line: Line | None = cls(name=name, owner=found.owner, **stamp_fields(expiry.seen, store))
             async for part in _export_parts(CheckpointRows(store, name), expiry):
                 if line is not None:  # a workflow may have only a claim
                     yield line

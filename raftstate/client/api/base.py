@@ -10,7 +10,9 @@ from typing import Any, Protocol, Self, TypeVar, runtime_checkable
 from weakref import WeakSet
 
 from raftstate.client.batching.reads import ReadReply, ReadRequest
+from raftstate.client.connection.clock_check import is_of_model, may_refuse, model_changes
 from raftstate.client.connection.connections import Connections, to_nodes
+from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.token import NO_TOKEN
 from raftstate.client.connection.transport import Method, Request, Transport
@@ -22,6 +24,7 @@ from raftstate.client.runtime.pickling import HoldsClient
 from raftstate.errors import ClosedError, WrongClusterError
 from raftstate.pb.v1 import cluster_pb2, kv_pb2
 from raftstate.protocol import limits
+from raftstate.protocol.clocks import Clocks, offset_limit_s
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 from raftstate.protocol.operations import Operation
 from raftstate.protocol.types import Consistency, IfStale, Timeout
@@ -62,6 +65,8 @@ class BaseClient(HoldsClient):
         self._cluster_id = cluster_id
         self._transport = transport
         self.timeout_s = limits.check_timeout(timeout)
+        self._clocks = Clocks(offset_limit_s())
+        self._has_two_clocks = engine_of(endpoints).has("clock")
         self._closed = False
         self._connections: dict[asyncio.AbstractEventLoop, Connections] = {}
         """Each event loop that uses this client has connections and a session of its own."""
@@ -120,6 +125,14 @@ class BaseClient(HoldsClient):
     async def _execute(self, operation: Operation[T], timeout: Timeout, *, first: bool = False) -> T:
         """Run a write and return its result. `first`: put it before the writes that already wait."""
         timeout_s = self._timeout_s(timeout)
+        if self._has_two_clocks and model_changes(operation):
+            check = self._connected().clock_check
+            if not self._clocks.is_compared or may_refuse(self._clocks, operation):
+                timeout_s = await check.compare(timeout_s)
+                if may_refuse(self._clocks, operation):
+                    raise self._clocks.refusal()
+            else:
+                check.refresh()
         pipeline = self._connected().pipeline
         write = pipeline.submit(operation, timeout_s, extends=timeout is None, first=first)
         try:
@@ -140,11 +153,31 @@ class BaseClient(HoldsClient):
     ) -> Awaitable[ReadReply]:
         """Return the reply to a read."""
         timeout_s = self._timeout_s(timeout)
+        connections = self._connected()
+        if isinstance(request, kv_pb2.GetRequest | kv_pb2.RangeRequest):
+            if (borrowed := borrowed_read(self)) is not None:
+                return borrowed(request, timeout_s)
+            if self._has_two_clocks and is_of_model(request.key):
+                if not self._clocks.is_compared:  # the model must know both clocks when it judges the answer
+                    return self._compare_and_read(method, request, timeout, if_stale)
+                connections.clock_check.refresh()
+        return connections.reads.read(method, request, timeout_s, extends=timeout is None, if_stale=if_stale)
+
+    async def _compare_and_read(
+        self,
+        method: Method[ReadRequest, ReadReply],
+        request: ReadRequest,
+        timeout: Timeout,
+        if_stale: IfStale,
+    ) -> ReadReply:
+        left_s = await self._connected().clock_check.compare(self._timeout_s(timeout))
         reads = self._connected().reads
-        borrowed = borrowed_read(self)
-        if borrowed is not None and isinstance(request, kv_pb2.GetRequest | kv_pb2.RangeRequest):
-            return borrowed(request, timeout_s)
-        return reads.read(method, request, timeout_s, extends=timeout is None, if_stale=if_stale)
+        return await reads.read(method, request, left_s, extends=timeout is None, if_stale=if_stale)
+
+    async def _compare_clocks_once(self, timeout: Timeout) -> None:
+        """For the models: compare the clocks, unless that was done."""
+        if self._has_two_clocks and not self._clocks.is_compared:
+            await self._connected().clock_check.compare(self._timeout_s(timeout))
 
     async def _ask_once(
         self,
@@ -218,7 +251,7 @@ class BaseClient(HoldsClient):
         require_fitting_loop(self.endpoints, loop)
         others = list(self._connections.values())
         made = self._connections[loop] = Connections(
-            self.endpoints, loop, self._transport(), self._cluster_id
+            self.endpoints, loop, self._transport(), self._clocks, self._cluster_id
         )
         for other in others:
             made.tracker.adopt(other.tracker)

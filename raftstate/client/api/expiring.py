@@ -24,7 +24,6 @@ from typing import NamedTuple
 from raftstate.client.api.base import BaseClient
 from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.methods import TIME_TO_LIVE
-from raftstate.client.coordination.lease import boot_s
 from raftstate.errors import (
     ClosedError,
     DeadlineError,
@@ -36,6 +35,7 @@ from raftstate.errors import (
     SessionExpiredError,
 )
 from raftstate.pb.v1 import lease_pb2
+from raftstate.protocol.clocks import boot_s
 from raftstate.protocol.limits import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN
 from raftstate.protocol.operations import GrantLease, RenewLease
 from raftstate.protocol.types import PutResult, Timeout

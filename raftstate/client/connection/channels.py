@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
-import time
 from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any, Generic, Protocol
@@ -21,6 +19,7 @@ from raftstate.client.connection.token import NO_TOKEN, Token
 from raftstate.client.connection.transport import Metadata, Method, Request, Response, Stream
 from raftstate.client.runtime import fork
 from raftstate.errors import ClosedError
+from raftstate.protocol.clocks import system_time_s
 from raftstate.protocol.limits import MESSAGE_BYTES_MAX
 
 KEEPALIVE_INTERVAL_MS = 10_000
@@ -54,15 +53,6 @@ _OPTIONS = (
 
 _CANCELLED = "the node cancelled the call"
 
-_CLOCK_REALTIME_COARSE = 5
-
-
-def _system_time_s() -> float:
-    """Return the system's time of day, even if a tool like time-machine changes Python's clock."""
-    if sys.platform == "win32":
-        return time.time()
-    return time.clock_gettime(_CLOCK_REALTIME_COARSE if sys.platform == "linux" else time.CLOCK_REALTIME)
-
 
 class _Timeout(float):
     """A timeout in seconds that also works in tests that stop the clock.
@@ -71,7 +61,7 @@ class _Timeout(float):
     """
 
     def __radd__(self, now: float) -> float:
-        real = _system_time_s()
+        real = system_time_s()
         return (now if abs(now - real) < 1 else real) + float(self)
 
 

@@ -12,11 +12,13 @@ from raftstate._util.tls import Certificates
 from raftstate.client.batching.pipeline import Pipeline
 from raftstate.client.batching.reads import Reads
 from raftstate.client.batching.shared_reads import SharedReads
+from raftstate.client.connection.clock_check import ClockCheck
 from raftstate.client.connection.leader import LeaderTracker
 from raftstate.client.connection.tcp_streams import TcpStreams
 from raftstate.client.connection.token import NO_TOKEN, Token
 from raftstate.client.connection.transport import Transport
 from raftstate.client.watch.stream import Watcher
+from raftstate.protocol.clocks import Clocks
 
 T = TypeVar("T")
 
@@ -47,11 +49,13 @@ class Connections:
         endpoints: tuple[str, ...],
         loop: asyncio.AbstractEventLoop,
         transport: Transport,
+        clocks: Clocks,
         cluster_id: int = 0,
     ) -> None:
         self.loop = loop
         self.transport = transport
         self.tracker = LeaderTracker(endpoints, self.transport, cluster_id)
+        self.clock_check = ClockCheck(clocks, self.tracker, self.transport, self.spawn)
         self.pipeline = Pipeline(self.transport, self.tracker)
         self.reads = Reads(self.transport, self.tracker)
         self.watcher = Watcher(self.transport, self.tracker)

@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple
 
 from raftstate.errors import UnimplementedError
 
-Capability = Literal["nodes", "erasing", "history", "users", "addresses", "folder"]
+Capability = Literal["nodes", "erasing", "history", "users", "addresses", "clock", "folder"]
 """What an engine may have:
 
 - nodes: raftstate's nodes, with roles and a log;
@@ -15,6 +15,7 @@ Capability = Literal["nodes", "erasing", "history", "users", "addresses", "folde
 - history: a history that raftstate keeps itself, and so a status, mirrors, times of revisions and backups;
 - users: raftstate's users and tokens;
 - addresses: addresses in a network, perhaps with TLS;
+- clock: a clock of its own, which may differ from this machine's;
 - folder: a local folder.
 """
 
@@ -31,10 +32,10 @@ class Engine(NamedTuple):
         return capability in self.capabilities
 
 
-CLUSTER = Engine("", "a cluster", ("nodes", "erasing", "history", "users", "addresses"))
+CLUSTER = Engine("", "a cluster", ("nodes", "erasing", "history", "users", "addresses", "clock"))
 EMBEDDED = Engine("embedded:", "an embedded store", ("nodes", "erasing", "history", "folder"))
-ETCD = Engine("etcd://", "an etcd", ("addresses",))
-POSTGRES = Engine("postgresql://", "a PostgreSQL", ("history",))
+ETCD = Engine("etcd://", "an etcd", ("addresses", "clock"))
+POSTGRES = Engine("postgresql://", "a PostgreSQL", ("history", "clock"))
 SQLITE = Engine("sqlite:///", "a SQLite file", ("erasing", "history"))
 
 

@@ -122,6 +122,11 @@ class LeaderTracker:
         return (*self._user_addresses, *(address for address in self._learned if address in self._reached))
 
     @property
+    def all_addresses(self) -> tuple[str, ...]:
+        """The user's addresses, and those of all members, even if they have never answered."""
+        return (*self._user_addresses, *self._learned)
+
+    @property
     def home(self) -> str | None:
         """The endpoint for reads that need no leader. It stays the same while it answers, so that reads don't
         go back in time. None: call `locate` first, to find a node of this cluster.
@@ -405,7 +410,7 @@ class LeaderTracker:
             await self._discover()
             if self.leader or not self._is_discovered:
                 return self.leader
-        asked = {*self._user_addresses, *self._learned}
+        asked = set(self.all_addresses)
         pending = {asyncio.create_task(self._try_status(address)): address for address in sorted(asked)}
         followers: list[tuple[int, str]] = []
         voters: set[int] = set()

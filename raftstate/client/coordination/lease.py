@@ -13,8 +13,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import sys
-import time
 from collections.abc import Callable
 from datetime import timedelta
 from types import TracebackType
@@ -37,6 +35,7 @@ from raftstate.errors import (
 )
 from raftstate.pb.v1 import lease_pb2
 from raftstate.protocol import limits
+from raftstate.protocol.clocks import boot_s
 from raftstate.protocol.operations import Granted, GrantLease, RenewLease, RevokeLease
 from raftstate.protocol.results import lease_status
 from raftstate.protocol.types import LeaseStatus, Timeout
@@ -54,15 +53,6 @@ _REFUSALS = PermissionDeniedError, UnauthenticatedError, WrongClusterError
 """Errors of a store that is up. If they last until the lease is overdue, the store ends it."""
 
 log = get_logger("raftstate.client")
-
-
-def boot_s() -> float:
-    """Return seconds of a clock that keeps running while the machine sleeps, because leases do too."""
-    if sys.platform == "linux":
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
-    if sys.platform == "win32":
-        return time.monotonic()
-    return time.clock_gettime(time.CLOCK_MONOTONIC)
 
 
 class AsyncLease:

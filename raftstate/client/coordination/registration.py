@@ -9,7 +9,7 @@ from typing import Self
 import raftstate
 from raftstate._util.logs import get_logger
 from raftstate._util.sync_wrapper import AsyncClosing, UntilClosed, blocking, repr_of_async
-from raftstate.client.coordination.lease import AsyncLease, boot_s
+from raftstate.client.coordination.lease import AsyncLease
 from raftstate.client.coordination.lock_queue import withdraw
 from raftstate.errors import (
     ClosedError,
@@ -20,6 +20,7 @@ from raftstate.errors import (
 )
 from raftstate.models.base.outages import OUTAGES
 from raftstate.protocol import limits
+from raftstate.protocol.clocks import boot_s
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.limits import BytesLike, Key
 from raftstate.protocol.operations import Put

@@ -18,6 +18,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
+from raftstate.client.connection.clock_check import may_refuse, note_samples
 from raftstate.client.connection.errors import as_error
 from raftstate.client.connection.methods import GET
 from raftstate.client.runtime.borrowing import Blocking, Loan
@@ -45,6 +46,7 @@ from raftstate.errors import (
     WrongClusterError,
 )
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
+from raftstate.protocol.clocks import Clocks, Sample, boot_s
 
 if TYPE_CHECKING:
     from raftstate.client.async_client import AsyncClient
@@ -118,6 +120,8 @@ class Joined:
         self._statement: asyncio.Task[Any] | None = None
         """The latest statement, on a connection for asyncio."""
         self._timeout_s = 0.0
+        self._clocks = Clocks()
+        """The client's, after `begin`."""
         self._is_over = False
         """Whether the attempt has ended. Reads that outlive it must leave the connection alone."""
         self.takes_options = False
@@ -133,6 +137,10 @@ class Joined:
         self._timeout_s, self._is_over = timeout_s, False
         database.check()
         self._loan.end()
+        clocks = self._clocks = client._clocks
+        # A jump of this machine's clock shows without a request, so clocks that agree are asked only once.
+        if not clocks.is_compared or (clocks.apart_ms and clocks.is_stale):
+            await self._compare_clocks()
         read_outside = partial(client._read, GET, _ANY_GET)
         if not database.store_id and not await self._find_store():
             await read_outside(timeout_s)
@@ -158,6 +166,10 @@ class Joined:
 
     async def add(self, command: TxnCommand, written: Written, *options: TxnCommand) -> None:
         """See `together.Transaction.add`."""
+        if may_refuse(self._clocks, command):
+            await self._compare_clocks()
+            if self._clocks.is_over_limit:
+                raise self._clocks.refusal()
         commands = [_as_json(each) for each in (command, *options)]
         deadline = time.monotonic() + self._timeout_s
         while not await self._run_shielded(self._try_to_add(commands, written)):
@@ -186,6 +198,13 @@ class Joined:
     def _cancel_statement(self) -> None:
         if self._statement is not None:
             self._statement.cancel()
+
+    async def _compare_clocks(self) -> None:
+        """Ask through the application's connection, because the client's own may get no place in a pool."""
+        asked_s = boot_s()
+        _, wall_clock_ms = await self._select("select (1000 * extract(epoch from clock_timestamp()))::int8")
+        sample = Sample.of(int(wall_clock_ms), asked_s)
+        note_samples(self._clocks, [] if sample is None else [sample])
 
     async def _find_store(self) -> bool:
         """Return whether the application's connection certainly leads to a new client's store."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from threading import Event, Thread
@@ -11,21 +12,28 @@ import raftstate
 from raftstate._util.logs import hiding_logger
 from raftstate.errors import ClosedError, RaftstateError
 from raftstate.models.base.scan import scan
-from raftstate.models.base.store import Row, Store
+from raftstate.models.base.store import Row, Store, clocks_of, compare_clocks
 from raftstate.models.base.tuples import prefix_range
 
 _DELETES_AT_ONCE = 500
 
 
-async def sweep(store: Store, kind: str, is_expired: Callable[[Row], bool]) -> int:
-    """Delete the expired rows of a kind, except those that are written meanwhile. Return how many."""
+async def sweep(
+    store: Store, kind: str, expires_s: Callable[[Row], float], now: Callable[[], float] = time.time
+) -> int:
+    """Delete the expired rows of a kind, except those that are written meanwhile. Return how many.
+
+    `expires_s`: returns a row's deadline, in seconds since 1970; 0: none. It must have passed by this
+    machine's clock, `now`, and by the store's.
+    """
 
     async def delete(key: bytes, revision: int) -> bool:
         same = raftstate.where(key).mod_revision == revision  # without the row, which may be large
         return (await store.txn().when(same).then(raftstate.Delete(key)).commit()).succeeded
 
-    rows = scan(store, *prefix_range((kind,)))
-    expired = [(row.key, row.mod_revision) async for row in rows if is_expired(row)]
+    await compare_clocks(store, None)
+    rows, earlier_s = scan(store, *prefix_range((kind,))), now() + min(clocks_of(store).apart_ms, 0) / 1_000
+    expired = [(row.key, row.mod_revision) async for row in rows if 0 < expires_s(row) <= earlier_s]
     count = 0
     for at in range(0, len(expired), _DELETES_AT_ONCE):
         count += sum(await asyncio.gather(*(delete(*each) for each in expired[at : at + _DELETES_AT_ONCE])))

@@ -82,7 +82,7 @@ class RaftCache(WithClient, BaseCache):
 
     def sweep_ttl(self) -> int:
         """Delete expired values, and return how many there were."""
-        return self.client._run(sweep(self._store, _KIND, lambda row: not self._is_valid(_read(row))))
+        return self.client._run(sweep(self._store, _KIND, lambda row: _read(row).expires_at, self._now))
 
     def _values(self, found: dict[Key, bytes]) -> dict[Key, Any]:
         return {key: unpack_tree(value, self.serde) for key, value in found.items()}

@@ -134,7 +134,11 @@ class ThreadLine(Thing, frozen=True, kw_only=True, tag="thread"):
             expiry = ThreadExpiry(store, name)
             await expiry.refresh(None)
             yield cls(
-                name=name, owner=found.owner, newest=newest, runs=tuple(runs), **stamp_fields(expiry.seen)
+                name=name,
+                owner=found.owner,
+                newest=newest,
+                runs=tuple(runs),
+                **stamp_fields(expiry.seen, store),
             )
             async for part in _export_parts(store, name):
                 yield part

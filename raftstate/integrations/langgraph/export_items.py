@@ -65,7 +65,7 @@ class ItemLine(RowThing, frozen=True, kw_only=True, tag="store item"):
         async for row in scan(store, *prefix_range((items.KIND, *prefix))):
             if wanted.owner in (None, row.owner):
                 line = _line_of(row)
-                if not line.has_expired:
+                if not line.is_expired(store):
                     yield line
 
     def check(self, parts: Iterable[Part], store: Store) -> None:
@@ -76,10 +76,10 @@ class ItemLine(RowThing, frozen=True, kw_only=True, tag="store item"):
             raise InvalidArgumentError('its "embeddings" are damaged; remove that field')
         super().check(parts, store)
 
-    def is_live(self, row: Row) -> bool:
+    def is_live(self, row: Row, store: Store) -> bool:
         """See `RowThing.is_live`."""
         expires_at = items.value_in(row).expires_at
-        return not expires_at or 1_000 * expires_at > records.now_ms()
+        return not expires_at or 1_000 * expires_at > records.earlier_ms(store)
 
     def encoded(self) -> bytes:
         """See `RowThing.encoded`."""

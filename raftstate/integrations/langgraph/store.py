@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
+from contextlib import suppress
 from datetime import UTC, datetime
 from heapq import nlargest
 from itertools import takewhile
@@ -28,7 +29,7 @@ from langgraph.store.memory import InMemoryStore
 import raftstate
 from raftstate._util.threads import to_thread
 from raftstate.client import Client
-from raftstate.errors import InvalidArgumentError
+from raftstate.errors import ClockOffsetError, InvalidArgumentError
 from raftstate.integrations._shared.batches import parts
 from raftstate.integrations._shared.clients import WithClient
 from raftstate.integrations._shared.expiry import Sweeper, sweep
@@ -37,7 +38,7 @@ from raftstate.integrations.langgraph.items import KIND, ItemValue, embeddings_o
 from raftstate.models.base.change import unmoved
 from raftstate.models.base.scan import scan
 from raftstate.models.base.search import NUMBER_BYTES, matches_all, nearest, packed
-from raftstate.models.base.store import Row
+from raftstate.models.base.store import Row, clocks_of
 from raftstate.models.base.tuples import prefix_range
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import encode_row
@@ -134,7 +135,7 @@ class RaftStore(WithClient, BaseStore):
 
     def sweep_ttl(self) -> int:
         """Delete expired items, and return how many there were."""
-        return self.client._run(sweep(self._store, KIND, lambda row: self._is_expired(value_in(row))))
+        return self.client._run(sweep(self._store, KIND, lambda row: value_in(row).expires_at, self._now))
 
     def start_ttl_sweeper(self, sweep_interval_minutes: float | None = None) -> Future[None]:
         """Call `sweep_ttl` regularly in the background, until this store is closed.
@@ -274,7 +275,7 @@ class RaftStore(WithClient, BaseStore):
             created_at=now if old is None or self._is_expired(old) else old.created_at,
             updated_at=now,
             ttl_minutes=put.ttl,
-            expires_at=0 if put.ttl is None else self._now() + 60 * put.ttl,
+            expires_at=0 if put.ttl is None else self._deadline(put.ttl),
             # The first version can read the row, too, if there are no embeddings.
             embeddings=msgspec.Raw(encode_row([embeddings[text] for text in self._texts(put)] or {})),
         )
@@ -283,7 +284,11 @@ class RaftStore(WithClient, BaseStore):
         return raftstate.Put(key, encode_row(value), owner=owner)
 
     def _is_expired(self, value: ItemValue) -> bool:
-        return bool(value.expires_at) and value.expires_at <= self._now()
+        earlier_s = self._now() + min(clocks_of(self._store).apart_ms, 0) / 1_000
+        return bool(value.expires_at) and value.expires_at <= earlier_s
+
+    def _deadline(self, ttl_minutes: float) -> float:
+        return self._now() + max(clocks_of(self._store).apart_ms, 0) / 1_000 + 60 * ttl_minutes
 
     async def _refresh(self, row: Row, value: ItemValue) -> None:
         """Extend the TTL of an item that was used.
@@ -292,11 +297,12 @@ class RaftStore(WithClient, BaseStore):
         """
         if value.ttl_minutes is None:
             return
-        expires_at = self._now() + 60 * value.ttl_minutes
+        expires_at = self._deadline(value.ttl_minutes)
         if expires_at - value.expires_at >= 0.6 * value.ttl_minutes:
             value = msgspec.structs.replace(value, expires_at=expires_at)
             put = raftstate.Put(row.key, encode_row(value), owner=row.owner)
-            await self._store.txn().when(unmoved(row.key, row)).then(put).commit()
+            with suppress(ClockOffsetError):  # reads go on with a wrong clock
+                await self._store.txn().when(unmoved(row.key, row)).then(put).commit()
 
 
 _NO_SCORE = -2.0

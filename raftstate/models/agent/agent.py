@@ -127,7 +127,7 @@ class AsyncAgent:
         self._store = store
         self._rows = AgentRows(store)
         self._log = self._rows.log(name)
-        self._rules = Rules(name, states, type, owner, keep, extras)
+        self._rules = Rules(store, name, states, type, owner, keep, extras)
         self._owned = self._rows.owned(name, owner)
         self._own_rows = AgentRows(self._owned)
         """Reads this agent's record through its owner's store. `_rows` is not tied to one agent."""
@@ -342,7 +342,7 @@ class AsyncAgent:
         async def prepare() -> Change:
             nonlocal found
             found = self._require_table(await self._find(timeout))
-            found = found._replace(record=self._rules.with_deadline(found.record, found.now_ms))
+            found = found._replace(record=self._rules.with_deadline(found.record))
             change = Change() if found.record == found.old else self._rows.change(found.old, found.record)
             return await with_owner(self._owned, change, timeout)
 
@@ -354,10 +354,10 @@ class AsyncAgent:
         if its sender declares states. If this call is interrupted, repeat it.
         """
         while (record := await self._rows.stored(self.name, timeout=timeout)) is not None:
-            if not record.has_expired:
+            if not record.is_expired(self._store):
                 self._rules.check_owner(record)
             if await self._rows.remove(record, timeout):
-                return not record.has_expired
+                return not record.is_expired(self._store)
         return False
 
     def _outcome(self, found: _Found, sending: Sending, *, is_optional: bool = False) -> Outcome:
@@ -428,7 +428,7 @@ class AsyncAgent:
             old, history = await asyncio.gather(
                 self._own_rows.stored(self.name, timeout=timeout), self._log.stored(timeout)
             )
-            if old is None or not old.has_expired:
+            if old is None or not old.is_expired(self._store):
                 break
             await self._rows.remove(old, timeout)
         if old is not None:
@@ -501,9 +501,9 @@ class AsyncAgent:
 
         async def has_expired() -> bool:
             record = await self._rows.stored(self.name)
-            if record is not None and not record.has_expired:
+            if record is not None and not record.is_expired(self._store):
                 self._rules.check_owner(record)
-            return record is not None and record.has_expired
+            return record is not None and record.is_expired(self._store)
 
         return follow_log(
             self._store, self._log, after, "transition", transition_of, has_expired, self._rules.owner

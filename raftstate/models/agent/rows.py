@@ -29,7 +29,7 @@ from raftstate.models.base.log.log import Log, LogEntry
 from raftstate.models.base.middleware import send
 from raftstate.models.base.ownership import owned
 from raftstate.models.base.records import ListRow, Record, Records, id_component
-from raftstate.models.base.store import Row, Store, Timeout, is_moving, refuse_missing_keys
+from raftstate.models.base.store import Row, Store, Timeout, compare_clocks, is_moving, refuse_missing_keys
 from raftstate.models.base.tuples import Element
 from raftstate.models.codec import codec
 
@@ -256,7 +256,7 @@ class AgentRows(Records[AgentRecord]):
             end = self.key(*name, max(0, records.now_ms() - idle_ms + 1))
         is_empty = True
         async for record in self.listed(start, end, timeout=timeout):
-            if not record.has_expired and owner in (None, record.owner):
+            if not record.is_expired(self._store) and owner in (None, record.owner):
                 is_empty = False
                 yield record
         if owner is not None and is_empty:
@@ -268,7 +268,7 @@ class AgentRows(Records[AgentRecord]):
         # A long history does not fit into the one commit of `together`. So an expired agent is deleted
         # outside of it. That changes a record that the function passed to `together` has read, so that
         # function runs again.
-        is_outside = record.has_expired and self._store.is_one_commit
+        is_outside = record.is_expired(self._store) and self._store.is_one_commit
         if is_outside:
             await AgentRows(self._store.outside).remove(record, timeout)
         if record.until_ms != _ENDED_MS:
@@ -292,5 +292,6 @@ class AgentRows(Records[AgentRecord]):
 
 async def clear_agents(store: Store, timeout: Timeout) -> int:
     """Delete all expired agents, and return their number."""
+    await compare_clocks(store, timeout)
     rows = AgentRows(store)
     return sum([await rows.remove(each, timeout) async for each in rows.listed(*rows.due(), timeout=timeout)])

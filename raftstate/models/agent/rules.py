@@ -19,8 +19,10 @@ from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgu
 from raftstate.models.agent.data import check_and_encode, encode_data, is_class, merge_data, schema_of
 from raftstate.models.agent.extras import Extras, without_stale_timeouts
 from raftstate.models.agent.rows import NO_DATA, AgentRecord, Noted, Table
+from raftstate.models.base import records
 from raftstate.models.base.arguments import name_component, owner_component, plain_name, plain_owner
 from raftstate.models.base.ownership import check_owner
+from raftstate.models.base.store import Store
 from raftstate.models.base.ttl import FOR_EVER, Keep, keep_ms_of
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import encode_row
@@ -99,12 +101,20 @@ class Rules:
     """The rules that a program gives an agent; see `AsyncClient.agent`. Raises InvalidArgumentError."""
 
     def __init__(
-        self, name: str, states: States | None, kind: Any, owner: str | None, keep: Keep, extras: Extras
+        self,
+        store: Store,
+        name: str,
+        states: States | None,
+        kind: Any,
+        owner: str | None,
+        keep: Keep,
+        extras: Extras,
     ) -> None:
         self.table = None if states is None else table_of(states)
         self._extras = extras.fields(self.table)
         self.kind = kind
         self.keep_ms = keep_ms_of(keep)
+        self._store = store
         self._name = name
         self._what = f"agent {name!r}"
         self._schema = schema_of(kind)
@@ -145,12 +155,13 @@ class Rules:
         owner = record.owner if self.owner is None else self.owner
         record = replace(record, table=table, schema=schema, state=state, owner=owner, **self._extras)
         record = without_stale_timeouts(record)
-        return record if old is not None else self.with_deadline(record, now_ms)
+        return record if old is not None else self.with_deadline(record)
 
-    def with_deadline(self, record: AgentRecord, now_ms: int) -> AgentRecord:
+    def with_deadline(self, record: AgentRecord) -> AgentRecord:
         """Return the record with a deadline that counts from now."""
         keep_ms = record.keep_ms if self.keep_ms is None else self.keep_ms
-        return replace(record, keep_ms=keep_ms, until_ms=0 if keep_ms == FOR_EVER else now_ms + keep_ms)
+        until_ms = 0 if keep_ms == FOR_EVER else records.later_ms(self._store) + keep_ms
+        return replace(record, keep_ms=keep_ms, until_ms=until_ms)
 
     def target(self, record: AgentRecord, event: str, *, is_optional: bool = False) -> str | None:
         """Return the state to which an event leads. Raises ConflictError if the state does not allow it.
@@ -185,7 +196,7 @@ class Rules:
             spent[record.state] = spent.get(record.state, 0) + noted.spent_ms
         record = replace(record, state=target, data=data, event=noted.event, position=position)
         record = replace(record, changed_ms=now_ms, counts=counts, spent_ms=spent)
-        return Outcome(self.with_deadline(record, now_ms), noted)
+        return Outcome(self.with_deadline(record), noted)
 
 
 def refused(record: AgentRecord, noted: Noted, error: RaftstateError, now_ms: int) -> Outcome:

@@ -10,7 +10,7 @@ from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import send
 from raftstate.models.base.records import ListRow, R, Records
 from raftstate.models.base.scan import scan_pages
-from raftstate.models.base.store import Row, Store, Timeout
+from raftstate.models.base.store import Row, Store, Timeout, compare_clocks
 
 _CLEARED_PER_NEW = 2
 """How many expired records are deleted for each new one. More than one, so that a backlog shrinks."""
@@ -44,6 +44,11 @@ class Expiring(Records[R]):
         self.store = store
         self.timeout = timeout
 
+    async def get(self, id: str, *, timeout: Timeout = None) -> R | None:
+        """Return a record; None: there is none, or it is overdue by this machine's clock."""
+        record = await self.stored(id, timeout=timeout)
+        return None if record is None or record.is_overdue else record
+
     def removal(self, record: R) -> Change:
         """Return the change that deletes a record with all that belongs to it."""
         return self.change(record, None)
@@ -53,11 +58,13 @@ class Expiring(Records[R]):
 
         They are chosen at random, so that concurrent callers rarely choose the same ones.
         """
+        await compare_clocks(self.store, self.timeout)
         due = await self.store.range(*self.due(), limit=_AT_ONCE, skip_count=True, timeout=self.timeout)
         await self._remove(random.sample(due.kvs, min(len(due.kvs), _CLEARED_PER_NEW)))
 
     async def clear_expired(self) -> int:
         """Delete all expired records, and return their number."""
+        await compare_clocks(self.store, self.timeout)
         return await self.clear(*self.due())
 
     async def clear(self, start: bytes, end: bytes) -> int:

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftstate.errors import (
+    ClockOffsetError,
     DeadlineError,
     IndefiniteError,
     NoLeaderError,
@@ -27,7 +28,7 @@ OUTAGES = NoLeaderError, DeadlineError, IndefiniteError, ResourceExhaustedError,
 AGAIN_S = 0.2
 
 OnOutage = Callable[[RaftstateError], None]
-"""Is called before each retry. It raises to give up."""
+"""Is called before each retry, and before a refusal for a wrong clock is raised. It raises to give up."""
 
 
 async def through_outages(work: Callable[[], Awaitable[T]], on_outage: OnOutage) -> T:
@@ -43,6 +44,9 @@ async def through_outages(work: Callable[[], Awaitable[T]], on_outage: OnOutage)
             if task.cancelling() > cancels:
                 raise asyncio.CancelledError from error
             on_outage(error)
+        except ClockOffsetError as error:  # no retry, because the change may hold a wrong time
+            on_outage(error)
+            raise
         await asyncio.sleep(AGAIN_S)
 
 

@@ -22,7 +22,7 @@ import msgspec
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import Change
 from raftstate.models.base.scan import ListReader
-from raftstate.models.base.store import Row, Store, Timeout
+from raftstate.models.base.store import Row, Store, Timeout, clocks_of
 from raftstate.models.base.tuples import Element, pack, span_behind, unpack
 from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.protocol.compare import where
@@ -47,9 +47,15 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     revision: int = 0
     """The revision at which the record was last written; 0: never. It is not stored."""
 
+    def is_expired(self, store: Store) -> bool:
+        """Return whether the deadline has passed, by this machine's clock and by that of a store."""
+        return 0 < self.until_ms <= earlier_ms(store)
+
     @property
-    def has_expired(self) -> bool:
-        """Whether the deadline has passed, by this machine's clock."""
+    def is_overdue(self) -> bool:
+        """Whether the deadline has passed by this machine's clock alone. That ends sessions and cached
+        values, which must not last longer because a server's clock is wrong.
+        """
         return 0 < self.until_ms <= now_ms()
 
 
@@ -59,6 +65,16 @@ R = TypeVar("R", bound=Record)
 def now_ms() -> int:
     """Return the time of day in ms since 1970."""
     return time.time_ns() // 1_000_000
+
+
+def earlier_ms(store: Store) -> int:
+    """Return the time by which things expire: `now_ms`, or the store's time if that is far behind it."""
+    return now_ms() + min(clocks_of(store).apart_ms, 0)
+
+
+def later_ms(store: Store) -> int:
+    """Return the time from which a `keep` counts: `now_ms`, or the store's time if that is far ahead."""
+    return now_ms() + max(clocks_of(store).apart_ms, 0)
 
 
 def id_component(id: str, what: str, field: str = "id") -> Element:
@@ -110,7 +126,7 @@ class Records(Generic[R]):
 
     def due(self) -> tuple[bytes, bytes]:
         """Return the part of the list "until" that has the expired records."""
-        return self.span("until")[0], self.key("until", now_ms() + 1)
+        return self.span("until")[0], self.key("until", earlier_ms(self._store) + 1)
 
     def elements(self, key: bytes) -> tuple[Element, ...]:
         """Return the elements of a key within the place. This is the inverse of `key`."""
@@ -129,7 +145,7 @@ class Records(Generic[R]):
     async def get(self, id: str, *, timeout: Timeout = None) -> R | None:
         """Return a record; None: there is none, or it has expired."""
         record = await self.stored(id, timeout=timeout)
-        return None if record is None or record.has_expired else record
+        return None if record is None or record.is_expired(self._store) else record
 
     async def stored(self, id: str, *, timeout: Timeout = None) -> R | None:
         """Return a record, even if it has expired; None: there is none."""

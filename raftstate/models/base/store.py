@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import Any, Literal, Protocol, Self, runtime_checkable
 
 from raftstate.errors import ConfigError, PermissionDeniedError
+from raftstate.protocol.clocks import Clocks
 from raftstate.protocol.sealed import NO_KEYS
 from raftstate.protocol.types import KeyValue, PutResult, RangeResult
 from raftstate.protocol.types import Timeout as Timeout
@@ -197,6 +198,22 @@ class OneCommit(Protocol):
 def as_one_commit(store: Store) -> OneCommit | None:
     """Return the store of a running function of `together`; None for any other."""
     return store if store.is_one_commit and isinstance(store, OneCommit) else None
+
+
+_ONE_CLOCK = Clocks()
+
+
+def clocks_of(store: Store) -> Clocks:
+    """Return what a store's client knows about the clocks. A client compares them before its first request
+    for a model is answered; see `compare_clocks`.
+    """
+    return getattr(store.outside, "_clocks", _ONE_CLOCK)
+
+
+async def compare_clocks(store: Store, timeout: Timeout) -> None:
+    """Prepare for `clocks_of`. Call this if a request depends on the time, and may be a client's first."""
+    if (compare := getattr(store.outside, "_compare_clocks_once", None)) is not None:
+        await compare(timeout)
 
 
 class Encryption(Protocol):

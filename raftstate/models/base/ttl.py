@@ -72,10 +72,9 @@ class Stamp(msgspec.Struct, array_like=True, frozen=True, tag=1):
         """When the thing expires; 0: never."""
         return 0 if self.keep_ms == FOR_EVER else self.written_ms + self.keep_ms
 
-    @property
-    def is_due(self) -> bool:
-        """Whether the TTL has run out, by this machine's clock."""
-        return 0 < self.due_ms <= records.now_ms()
+    def is_due_in(self, store: Store) -> bool:
+        """Return whether the TTL has run out, by this machine's clock and by that of a store."""
+        return 0 < self.due_ms <= records.earlier_ms(store)
 
 
 def keep_ms_of(keep: Keep) -> int | None:
@@ -120,9 +119,14 @@ class Expiry:
         """Return compares that hold while the thing is not in use."""
         return ()
 
+    @property
+    def is_due(self) -> bool:
+        """Whether the stamp that was last read has run out."""
+        return self.seen is not None and self.seen.is_due_in(self._store)
+
     def stamp(self, keep_ms: int) -> Put:
         """Return the put that renews the stamp. It belongs in the transaction of each write."""
-        return Put(self._key, encode_row(Stamp(self._name, keep_ms, records.now_ms())))
+        return Put(self._key, encode_row(Stamp(self._name, keep_ms, records.later_ms(self._store))))
 
     async def has_expired(self, timeout: Timeout) -> bool:
         """Return whether readers must treat the thing as deleted."""
@@ -162,7 +166,7 @@ class Expiry:
 
     async def _read_if_due(self, timeout: Timeout) -> Row | None:
         row = await self.refresh(timeout)
-        return row if self.seen is not None and self.seen.is_due else None
+        return row if self.is_due else None
 
     def _guarded_store(self, stamp: Row, intervals: Sequence[Interval]) -> Store:
         """Return a store that writes only while nobody else has written to the thing."""

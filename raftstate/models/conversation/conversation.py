@@ -118,7 +118,7 @@ class AsyncConversation(ConversationQuestions):
         for question in questions:
             component(question, "message", "id")
         version = replace(self._version(content, by), answers=questions, native=native)
-        if self._index.seen is not None and self._index.seen.is_due:
+        if self._index.is_due:
             await self._index.clear(timeout)
 
         async def extra(append: Append) -> Change:

@@ -116,6 +116,11 @@ class ConversationIndex:
             return self._keep_ms
         return FOR_EVER if self.seen is None else self.seen.keep_ms
 
+    @property
+    def is_due(self) -> bool:
+        """Whether the index row that was last read has run out."""
+        return self.seen is not None and self.seen.is_due_in(self._store)
+
     def copy(self, keep_ms: int | None = None) -> ConversationIndex:
         """Return an object that has seen the same index row. Appends share `seen`, so other writes use a
         copy.
@@ -151,7 +156,9 @@ class ConversationIndex:
         if owner is None and keep_ms == FOR_EVER:
             return self.replace(None)
         at_us = index_row.at_us if index_row and not moves else microseconds(at)
-        return self.replace(IndexRow(self._name, keep_ms, records.now_ms(), owner, head.branch, at_us))
+        return self.replace(
+            IndexRow(self._name, keep_ms, records.later_ms(self._store), owner, head.branch, at_us)
+        )
 
     def replace(self, new: IndexRow | None) -> Change:
         """Return the change that replaces the index row `seen` with a new one; None: delete it."""
@@ -217,7 +224,7 @@ class ConversationIndex:
         `row`: the result of the last `refresh`.
         """
         index_row = self.seen
-        if row is None or index_row is None or not index_row.is_due:
+        if row is None or index_row is None or not self.is_due:
             return None
         seen = await self.log().stored(timeout)
         if seen.head is None or seen.head.branch != index_row.branch or seen.revision > row.mod_revision:
@@ -235,7 +242,7 @@ class ConversationIndex:
     async def clear(self, timeout: Timeout) -> bool:
         """Delete the conversation if it has expired, and return whether it had. `seen` is then up to date."""
         row = await self.refresh(timeout)
-        if self.seen is None or not self.seen.is_due:
+        if not self.is_due:
             return False
         guard = await self._expiry_guard(row, timeout)
         change = Change() if guard is None else await self._prepare_end(None, timeout)
@@ -263,7 +270,7 @@ class ConversationIndex:
         index_row = index.row_of(seen.head)
         has_new_writes = row is not None and seen.revision > row.mod_revision
         if index_row and not has_new_writes:
-            is_accurate = not index_row.is_due or await index._expiry_guard(row, timeout) is not None
+            is_accurate = not index.is_due or await index._expiry_guard(row, timeout) is not None
             if is_accurate:
                 return
         if row is not None and index_row is None:

@@ -29,7 +29,7 @@ from raftstate.models.base.chunks import CHUNK_BYTES, ID_BYTES, Chunks, ChunkWri
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.ownership import check_owner, owned, unowned
 from raftstate.models.base.records import ListRow, Record, Records
-from raftstate.models.base.store import Row, Store, Timeout
+from raftstate.models.base.store import Row, Store, Timeout, compare_clocks
 from raftstate.protocol.operations import Delete
 
 _PLACE = ("file",)
@@ -82,9 +82,9 @@ def _lists(head: FileRecord) -> list[ListRow]:
     return [by_name, ("until", head.until_ms)] if head.until_ms else [by_name]
 
 
-def _with_times(head: FileRecord) -> FileRecord:
-    now_ms = records.now_ms()
-    return replace(head, changed_ms=now_ms, until_ms=now_ms + head.keep_ms if head.keep_ms else 0)
+def _with_times(head: FileRecord, store: Store) -> FileRecord:
+    until_ms = records.later_ms(store) + head.keep_ms if head.keep_ms else 0
+    return replace(head, changed_ms=records.now_ms(), until_ms=until_ms)
 
 
 def info_of(head: FileRecord) -> FileInfo:
@@ -135,7 +135,7 @@ class Files:
             owner,
             what=f"file {name!r}",
             named=lambda row: self.heads.of_row(row).owner,
-            has_expired=lambda row: self.heads.of_row(row).has_expired,
+            has_expired=lambda row: self.heads.of_row(row).is_expired(self._store),
             keeps_owner=True,
         )
         return Files(store, self.timeout, owner)
@@ -145,7 +145,7 @@ class Files:
 
         Raises InvalidArgumentError if this object was opened for a different owner.
         """
-        if head is None or head.has_expired:
+        if head is None or head.is_expired(self._store):
             return self._owner
         check_owner(f"file {head.id!r}", head.owner, self._owner)
         return head.owner
@@ -156,7 +156,7 @@ class Files:
         page = await self._store.range(key, key + b"\x00", limit=1, skip_count=True, timeout=self.timeout)
         for row in page.kvs:
             head = self.heads.of_row(row)
-            if not head.has_expired:
+            if not head.is_expired(self._store):
                 self.owner_of(head)
                 return head, page.revision
         raise FileNotFoundError(errno.ENOENT, "the store has no such file", name)
@@ -164,7 +164,11 @@ class Files:
     async def listed(self, prefix: str) -> AsyncIterator[FileInfo]:
         """Yield the files whose names begin with a prefix, in the order of their names."""
         async for head in self.heads.listed(*self.span(prefix), timeout=self.timeout):
-            if head.id.startswith(prefix) and not head.has_expired and self._owner in (None, head.owner):
+            if (
+                head.id.startswith(prefix)
+                and not head.is_expired(self._store)
+                and self._owner in (None, head.owner)
+            ):
                 yield info_of(head)
 
     def span(self, prefix: str) -> tuple[bytes, bytes]:
@@ -177,7 +181,7 @@ class Files:
 
     def _replace_change(self, old: FileRecord | None, new: FileRecord | None) -> Change:
         change = self.heads.change(old, new)
-        if old is not None and new is not None and old.has_expired:
+        if old is not None and new is not None and old.is_expired(self._store):
             # The new file may have another owner, so it takes over no row as it is.
             written = {each.key for each in change.operations}
             puts = self.heads.change(None, new).operations
@@ -203,9 +207,9 @@ class Files:
 
         async def prepare() -> Change:
             old = await self.heads.stored(name, timeout=self.timeout)
-            if must_be_new and old is not None and not old.has_expired:
+            if must_be_new and old is not None and not old.is_expired(self._store):
                 raise exists_already(name)
-            new = _with_times(replace(head, owner=self.owner_of(old)))
+            new = _with_times(replace(head, owner=self.owner_of(old)), self._store)
             if times is not None:
                 changed_ms, until_ms = times
                 new = replace(new, changed_ms=changed_ms, until_ms=until_ms)
@@ -229,7 +233,7 @@ class Files:
             old = known or await self.heads.stored(name, timeout=self.timeout)
             known = None  # a retry must read the head
             owner = self.owner_of(old)
-            if old is None or old.has_expired:
+            if old is None or old.is_expired(self._store):
                 empty = FileRecord(name, content=secrets.token_bytes(ID_BYTES), keep_ms=keep_ms, owner=owner)
                 new, change = await self._prepare_append(empty, data)
                 return change + self._replace_change(old, new)
@@ -244,7 +248,8 @@ class Files:
 
     async def _prepare_append(self, head: FileRecord, data: bytes) -> tuple[FileRecord, Change]:
         """Return a head with more data, and the change of its chunks."""
-        grown = _with_times(replace(head, size=head.size + len(data), count=head.count + bool(data)))
+        grown = replace(head, size=head.size + len(data), count=head.count + bool(data))
+        grown = _with_times(grown, self._store)
         put = self.chunks.put(head.content, head.size, data)
         if not data:
             return grown, put
@@ -268,7 +273,7 @@ class Files:
             nonlocal was_there
             old = await self.heads.stored(name, timeout=self.timeout)
             self.owner_of(old)
-            was_there = old is not None and not old.has_expired
+            was_there = old is not None and not old.is_expired(self._store)
             return Change() if old is None else self._replace_change(old, None)
 
         if await commit(self._store, prepare, timeout=self.timeout):
@@ -297,8 +302,8 @@ class Files:
 
     async def _expire(self, limit: int) -> tuple[int, bool]:
         """Delete some expired files. Return their number, and whether there are more."""
-        span = self.heads.key("until"), self.heads.key("until", records.now_ms() + 1)
-        page = await self._store.range(*span, limit=limit, skip_count=True, timeout=self.timeout)
+        await compare_clocks(self._store, self.timeout)
+        page = await self._store.range(*self.heads.due(), limit=limit, skip_count=True, timeout=self.timeout)
         heads = await self.heads.of(page.kvs, timeout=self.timeout)
         changes = [self._replace_change(head, None) for head in heads]
         done = await asyncio.gather(

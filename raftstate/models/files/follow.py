@@ -25,7 +25,7 @@ def follow(store: Store, name: str, after: str | int | None, owner: str | None =
         row = await store.get(key, revision=revision)
         head = None if row is None else files.heads.of_row(row)
         files.owner_of(head)
-        if head is None or head.has_expired:
+        if head is None or head.is_expired(store):
             return DELETED if offset else News()
         if offset > head.size or mark not in (0, mark_of(head.content)):
             return DELETED

@@ -38,7 +38,7 @@ class CacheRows(Expiring[CacheEntry]):
         async def prepare() -> Change:
             nonlocal old, new
             stored = await self.stored(key, timeout=self.timeout)
-            old = None if stored is None or stored.has_expired else stored
+            old = None if stored is None or stored.is_overdue else stored
             new = make(old)
             if new is old:
                 return Change()

@@ -191,23 +191,22 @@ class Index:
                 done_bytes = 0
                 await asyncio.sleep(0)
 
-    async def _drop_expired(self) -> None:
-        now_ms = records.now_ms()
+    async def _drop_expired(self, now_ms: int) -> None:
         if self._until_ms <= now_ms:
             expired = (id for id, record in self._records.items() if 0 < record.until_ms <= now_ms)
             await self._put_all(dict.fromkeys(expired, (None, None)))
             deadlines = (record.until_ms for record in self._records.values() if record.until_ms)
             self._until_ms = min(deadlines, default=math.inf)
 
-    async def search(self, query: Query) -> SearchHit:
+    async def search(self, query: Query, now_ms: int) -> SearchHit:
         """Return the best memories. Those without an embedding like the query's are found by their words, and
         take turns with the others, because the two kinds of relevance can't be compared.
         """
         if query.with_neighbors:
             wide = query._replace(limit=max(query.limit, _CANDIDATES_MIN), with_neighbors=False)
-            matches, unembedded = await self.search(wide)
+            matches, unembedded = await self.search(wide, now_ms)
             return SearchHit(await self._compute(self._with_neighbors, query, matches), unembedded)
-        await self._drop_expired()
+        await self._drop_expired(now_ms)
         if query.vector is None:
             return SearchHit(await self._by_words(query, None), [])
         if query.is_hybrid:
@@ -341,7 +340,7 @@ async def search(rows: MemoryRows, query: Query) -> SearchHit:
                 outside = MemoryRows(rows.store.outside, rows.owner, rows.timeout)
                 return await _search_together(index, rows, outside, query)
             await index.catch_up(rows, head)
-            return await index.search(query)
+            return await index.search(query, records.earlier_ms(rows.store))
         finally:
             if cached is None or index.size_bytes > size_bytes:
                 _trim()
@@ -361,7 +360,7 @@ async def _search_together(index: Index, rows: MemoryRows, outside: MemoryRows, 
         await index.catch_up(rows, head)
     before = {id: index.put(id, entry) for id, entry in (await index.entries(rows, changed)).items()}
     try:
-        return await index.search(query)
+        return await index.search(query, records.earlier_ms(rows.store))
     finally:
         for id, entry in before.items():
             index.put(id, entry)

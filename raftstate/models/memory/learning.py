@@ -219,7 +219,9 @@ async def _without_deleted(draft: Draft, answer: _Answer, lessons: list[_Lesson]
         return []
     current = await asyncio.gather(*(draft.stored(each.id) for each in answer.known))
     deleted = [
-        old for old, new in zip(answer.known, current, strict=True) if new is None and not old.has_expired
+        old
+        for old, new in zip(answer.known, current, strict=True)
+        if new is None and not old.is_expired(draft.rows.store)
     ]
     texts = {plain_text(each.text) for each in deleted}
     lessons = [each for each in lessons if each.replaces not in deleted]

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from raftstate._util.logs import hiding_logger
 from raftstate.errors import (
+    ClockOffsetError,
     FailedPreconditionError,
     InvalidArgumentError,
     PermissionDeniedError,
@@ -260,8 +261,8 @@ class AsyncMemory:
         """
         try:
             return await self._embed(nlargest(EMBED_BATCH_SIZE, some, key=lambda each: each.updated_us))
-        except PermissionDeniedError:
-            pass  # this user may only read
+        except (PermissionDeniedError, ClockOffsetError):
+            pass  # this program may only read
         except Exception as error:  # noqa: BLE001 - `embed` may raise anything
             log.warning("%d memories have no embeddings, and are found by their words: %r", len(some), error)
         return 0
@@ -299,7 +300,7 @@ class AsyncMemory:
         return "\n".join(f"- {each}" for each in chosen)
 
     async def _renew(self, used: list[AsyncRemembered]) -> None:
-        due = [each for each in used if is_worth_renewing(each._record)]
+        due = [each for each in used if is_worth_renewing(each._record, self._rows.store)]
         if not due:
             return
         if self._rows.store.is_one_commit:
@@ -307,8 +308,8 @@ class AsyncMemory:
         ids = [each.id for each in due]
         try:
             renewed = await self._opened.caller.step(write_each(self._rows, Draft.renew, ids, Draft.key_of))
-        except PermissionDeniedError:
-            return  # a user who may only read still gets the results
+        except (PermissionDeniedError, ClockOffsetError):
+            return  # a program that may only read still gets the results
         except ResourceExhaustedError as error:  # a full store still answers reads
             log.warning(
                 "the use of %d memories was not stored, so they may expire early: %s", len(due), error

@@ -270,7 +270,7 @@ class MemoryRows(Records[MemoryRecord]):
     async def living(self, ids: Iterable[str]) -> list[MemoryRecord]:
         """Return the memories with these ids, except those that are gone or have expired."""
         found = await asyncio.gather(*(self.stored(id, timeout=self.timeout) for id in ids))
-        return [each for each in found if each is not None and not each.has_expired]
+        return [each for each in found if each is not None and not each.is_expired(self.store)]
 
 
 def head_of(row: Row | None) -> MemoryHead | None:

@@ -71,7 +71,7 @@ class Draft:
         self._operations: dict[bytes, Put | Delete] = {}
         self._size_bytes = 0
         self._ids: dict[str, None] = {}
-        self._now_ms = records.now_ms()
+        self._now_ms = records.earlier_ms(rows.store)
         """The clock is read once, so that no memory expires in the middle of an edit."""
 
     @property
@@ -139,7 +139,7 @@ class Draft:
             if _merge_metadata(new.metadata, old.metadata) != new.metadata and not fact.record.is_separate:
                 new = replace(new, version=old.version + 1, version_us=now_us)  # a value was replaced
                 self.write(self.rows.key("past", old.id, old.version), encode_row(old))
-        new = _with_new_deadline(replace(new, updated_us=now_us), fact.keep_ms)
+        new = self._with_new_deadline(replace(new, updated_us=now_us), fact.keep_ms)
         self._put(old, new)
         if fact.vector is not None and new.text == fact.record.text:
             self.write(self.rows.key("vector", new.id), fact.vector)
@@ -174,7 +174,7 @@ class Draft:
             )
         now_us = self._next_time_us()
         new = replace(new, version=old.version + 1, version_us=now_us, updated_us=now_us)
-        new = _with_new_deadline(new, None)
+        new = self._with_new_deadline(new, None)
         self._put(old, new)
         self.write(self.rows.key("past", id, old.version), encode_row(old))
         if new.text != old.text:
@@ -199,9 +199,9 @@ class Draft:
     async def renew(self, id: str) -> MemoryRecord | None:
         """Restart a memory's `keep`, and return the memory; None: it is gone."""
         old = await self.living(id)
-        if old is None or not is_worth_renewing(old):
+        if old is None or not is_worth_renewing(old, self.rows.store):
             return old
-        new = _with_new_deadline(old, None)
+        new = self._with_new_deadline(old, None)
         self._put(old, new)
         return new
 
@@ -217,6 +217,12 @@ class Draft:
 
     def _has_expired(self, record: MemoryRecord) -> bool:
         return 0 < record.until_ms <= self._now_ms
+
+    def _with_new_deadline(self, record: MemoryRecord, keep_ms: int | None) -> MemoryRecord:
+        """Return a memory whose `keep` begins now. `keep_ms`: None leaves its length as it is."""
+        keep_ms = record.keep_ms if keep_ms is None else keep_ms
+        until_ms = 0 if keep_ms == FOR_EVER else records.later_ms(self.rows.store) + keep_ms
+        return replace(record, keep_ms=keep_ms, until_ms=until_ms)
 
     def _next_time_us(self) -> int:
         self._time_us = max(self._time_us + 1, 1_000 * records.now_ms())
@@ -307,7 +313,8 @@ async def add_all(rows: MemoryRows, facts: Sequence[Fact]) -> list[MemoryRecord]
 async def clear_expired(rows: MemoryRows, limit: int | None = None) -> int:
     """Delete an owner's expired memories, or the first `limit`. Return their number."""
     await rows.find_place()
-    due = rows.span("until")[0], rows.key("until", records.now_ms() + 1)
+    # A client's first call may not know the store's clock yet. `Draft.clear` checks each memory again.
+    due = rows.span("until")[0], rows.key("until", records.earlier_ms(rows.store) + 1)
     return await _edit_range(rows, Draft.clear, *due, limit)
 
 
@@ -396,9 +403,9 @@ async def clear_memories(store: Store, timeout: Timeout) -> int:
     return sum(counts)
 
 
-def is_worth_renewing(record: MemoryRecord) -> bool:
+def is_worth_renewing(record: MemoryRecord, store: Store) -> bool:
     """Return whether a use extends a memory's TTL enough to be stored."""
-    gain_ms = records.now_ms() + record.keep_ms - record.until_ms
+    gain_ms = records.later_ms(store) + record.keep_ms - record.until_ms
     return record.keep_ms != FOR_EVER and gain_ms * _RENEWAL_PART >= record.keep_ms
 
 
@@ -418,12 +425,6 @@ def unknown(owner: str, id: str) -> NotFoundError:
     return NotFoundError(
         f"{owner!r:.80} has no memory {id!r:.80}; it may have been forgotten, or have expired", field="id"
     )
-
-
-def _with_new_deadline(record: MemoryRecord, keep_ms: int | None) -> MemoryRecord:
-    """Return a memory whose `keep` begins now. `keep_ms`: None leaves its length as it is."""
-    keep_ms = record.keep_ms if keep_ms is None else keep_ms
-    return replace(record, keep_ms=keep_ms, until_ms=0 if keep_ms == FOR_EVER else records.now_ms() + keep_ms)
 
 
 def _merge_metadata(old: bytes, new: bytes) -> bytes:

@@ -75,7 +75,7 @@ def follow(rows: JobRows, id: str, after: str | None) -> AsyncFollower:
         cursor, found = _decode(text), []
         row = await rows.store.get(rows.key_of(id), revision=revision)
         job = None if row is None else rows.decode(row.value, row.mod_revision)
-        if job is None or job.has_expired:
+        if job is None or job.is_expired(rows.store):
             return News([FoundUpdate("0", "deleted")], is_over=True)
         last = None
         if cursor.line:

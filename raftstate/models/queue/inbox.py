@@ -26,9 +26,9 @@ from msgspec.structs import replace
 from raftstate.errors import ConflictError, DataLossError, FailedPreconditionError, NotFoundError
 from raftstate.models.base.arguments import plain_name
 from raftstate.models.base.change import Change, unmoved
-from raftstate.models.base.records import now_ms
+from raftstate.models.base.records import later_ms, now_ms
 from raftstate.models.base.scan import has_keys
-from raftstate.models.base.store import OneCommit, Row, Timeout
+from raftstate.models.base.store import OneCommit, Row, Store, Timeout
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec.codec import decode_row, encode, encode_row
 from raftstate.models.codec.note_bytes import apart
@@ -61,11 +61,11 @@ class Message(NamedTuple):
         check_name(name, "message", "topic")
         return cls(name, encode_data(data, shape), id)
 
-    def once(self, keys: JobKeys) -> Change:
+    def once(self, store: Store, keys: JobKeys) -> Change:
         """Return the change that records the message's id. It is refused if the job has that id already."""
         if self.id is None:
             return Change()
-        key, sent = keys.message_id(self.id), replace(Sent.of(self.topic, self.data), sent_ms=now_ms())
+        key, sent = keys.message_id(self.id), replace(Sent.of(self.topic, self.data), sent_ms=later_ms(store))
         return Change((unmoved(key, None),), (Put(key, encode_row(sent)),))
 
 
@@ -273,7 +273,7 @@ async def send(
     as in a dialogue, this needs no reads.
     """
     keys = rows.keys_of(known)
-    once = message.once(keys)
+    once = message.once(rows.store, keys)
 
     async def deliver(job: JobRecord, count: Row | None) -> Row | None:
         change = prepare_delivery(rows, job, count, message) + once
@@ -286,7 +286,7 @@ async def send(
         count = await deliver(known, last) if is_awaited else None
         while count is None:
             job, last, is_known = await read_state(rows, known, message, timeout)
-            if job is None or job.has_expired:
+            if job is None or job.is_expired(rows.store):
                 raise missing_error(rows, known)
             if is_known:
                 return None

@@ -247,7 +247,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         while True:
             row, revision = await get_with_revision(self._rows.store, key)
             record = None if row is None else self._rows.decode(row.value, row.mod_revision)
-            if record is None or record.has_expired:
+            if record is None or record.is_expired(self._rows.store):
                 record = await self._read(None)
             self._record = record
             if record.status == "scheduled":

@@ -20,7 +20,7 @@ from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base.filters import Selection, time_of
 from raftstate.models.base.records import ListRow, id_component, now_ms
 from raftstate.models.base.scan import PAGE_ROWS, ListReader, read_keys
-from raftstate.models.base.store import Row, Timeout
+from raftstate.models.base.store import Row, Store, Timeout
 from raftstate.models.base.tuples import Element, pack, unpack
 from raftstate.models.queue.stored.identity import may_be_backdated
 from raftstate.models.queue.stored.labels import Labels, read_labels, searched_hashes
@@ -82,11 +82,11 @@ class _Span(NamedTuple):
 _Page = list[tuple[Position, JobRecord]]
 
 
-def fits(status: Listed | None, owner: str | None, job: JobRecord) -> bool:
+def fits(store: Store, status: Listed | None, owner: str | None, job: JobRecord) -> bool:
     """Return whether a job has this status and this owner, and has not expired. None: any."""
     is_delayed = job.status == "waiting" and job.due_ms > now_ms()
     has_status = is_delayed if status == "delayed" else status in (None, job.status)
-    return has_status and owner in (None, job.owner) and not job.has_expired
+    return has_status and owner in (None, job.owner) and not job.is_expired(store)
 
 
 def has_error(text: str | None, kind: str | None, wanted: str | None) -> bool:
@@ -118,7 +118,9 @@ class Listing(NamedTuple):
                     yield position, job
 
     async def _is_wanted(self, job: JobRecord) -> bool:
-        if not fits(self.status, self.owner, job) or not self.selection.period.has(time_of(job.added_ms)):
+        if not fits(self.rows.store, self.status, self.owner, job):
+            return False
+        if not self.selection.period.has(time_of(job.added_ms)):
             return False
         if not all((*each, job.created_ms) in lists_of(job) for each in self.parked):
             return False

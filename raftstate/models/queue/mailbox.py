@@ -25,7 +25,7 @@ from raftstate.models.base.merging import Commit
 from raftstate.models.base.middleware import send
 from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import has_keys, scan
-from raftstate.models.base.store import Timeout
+from raftstate.models.base.store import Timeout, compare_clocks
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue import inbox
@@ -52,12 +52,13 @@ class Start(NamedTuple):
 
 async def send_or_add(rows: JobRows, start: Start, message: inbox.Message, timeout: Timeout) -> bool:
     """Store a message, and add its job or begin it again if need be; see `AsyncQueue.send_or_add`."""
+    await compare_clocks(rows.store, timeout)
     keys = rows.keys_of(start.job)
-    both = message.once(keys) + Change((), (Put(keys.next_data(message.topic), start.data),))
+    both = message.once(rows.store, keys) + Change((), (Put(keys.next_data(message.topic), start.data),))
     async with inbox.sender_lock(rows, keys):
         while True:
             job, count, is_known = await inbox.read_state(rows, start.job, message, timeout)
-            if job is not None and job.has_expired:
+            if job is not None and job.is_expired(rows.store):
                 await rows.move(job, None, None, timeout)
                 continue
             if job is not None and start.owner is not None:
@@ -169,7 +170,7 @@ async def _decide_for_unread(
     guarded = await adding.restrict(rows, replace(done, is_guarded=True), None)  # also for a later retry
     unfinished = replace(guarded, result=b"", result_notes=b"")
     if await rows.store.get(keys.tidy) is not None:  # the cancel came during its last step
-        return unfinished.with_outcome("cancelled").ended("cancelled", rules.keep_s), Change()
+        return unfinished.with_outcome("cancelled").ended(rows.store, "cancelled", rules.keep_s), Change()
     if await _reads_messages(rows, done, topic):
         ready, change = await _begin_again(rows, guarded, data)
         return ready, change + Change((unmoved(keys.tidy, None),))
@@ -178,7 +179,7 @@ async def _decide_for_unread(
         " receive that topic, and retry it; or delete it",
         is_final=True,
     )
-    return unfinished.with_outcome("failed", failure).ended("dead", rules.keep_dead_s), Change()
+    return unfinished.with_outcome("failed", failure).ended(rows.store, "dead", rules.keep_dead_s), Change()
 
 
 async def _reads_messages(rows: JobRows, job: JobRecord, topic: Element) -> bool:

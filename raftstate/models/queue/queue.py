@@ -349,7 +349,9 @@ class AsyncQueue(Generic[In, Out]):
 
         async def retry(job: AsyncJob) -> bool:
             try:
-                is_retried = await job._retry(partial(fits, status, owner), from_step, timeout)
+                is_retried = await job._retry(
+                    partial(fits, self._rows.store, status, owner), from_step, timeout
+                )
             except InvalidArgumentError as error:
                 if error.field != "from_step":
                     raise
@@ -391,7 +393,7 @@ class AsyncQueue(Generic[In, Out]):
         child_ids = {job.id for job in jobs if self._has_parent_among(job, ids)}
 
         async def cancel(job: AsyncJob) -> bool:
-            is_cancelled = await job._cancel(partial(fits, status, owner), timeout, tidy)
+            is_cancelled = await job._cancel(partial(fits, self._rows.store, status, owner), timeout, tidy)
             return is_cancelled or (job.id in child_ids and job.status == "cancelled")
 
         count = await _change_all([job for job in jobs if job.id not in child_ids], cancel)

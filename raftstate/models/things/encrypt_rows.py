@@ -108,7 +108,9 @@ class Mover:
                 return change
         if kind in ("workflow", "graph") and names[2:4] == (WRITTEN, None) and is_clear:
             # The new revisions hide whether an older release has written since; see `base.ttl`.
-            stamp = replace(decode_row(row.value, Stamp, "a time to keep"), written_ms=records.now_ms())
+            stamp = replace(
+                decode_row(row.value, Stamp, "a time to keep"), written_ms=records.later_ms(self._store)
+            )
             row = replace(row, value=msgspec.msgpack.encode(stamp))
         found_owner = await self._find_owner(row, names) if row.owner is None else None
         if is_clear or (row.owner is None and found_owner is not None):

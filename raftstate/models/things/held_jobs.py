@@ -67,7 +67,7 @@ async def hold(rows: JobRows, job: JobRecord, why: str) -> None:
         " children are stopped too, retry those first, or it gets their errors"
     )
     stopped = job.with_outcome("lost") if job.status == "running" else job
-    await rows.move(job, replace(stopped, failure=failure).ended("dead", _KEEP_S))
+    await rows.move(job, replace(stopped, failure=failure).ended(rows.store, "dead", _KEEP_S))
 
 
 async def rebuild_identity(

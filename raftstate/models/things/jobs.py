@@ -127,7 +127,7 @@ class Jobs(RecordModel):
             async for listed in rows.listed(*span, timeout=timeout):
                 while (job := await rows.stored(listed.id, timeout=timeout)) and job.owner == owner:
                     if await rows.move(job, None, rows.taken_from_worker(job), timeout):
-                        count += not job.has_expired
+                        count += not job.is_expired(self.store)
         return count
 
     async def delete(self, path: Names) -> None:

@@ -74,7 +74,7 @@ class SessionRequest:
     async def load(self, contents: Contents) -> None:
         """Read the session. If it is unknown or has ended, begin a new one."""
         found = await self.rows.read(self.handle) if self.handle else None
-        if found is None or found.record.has_expired or not self._matches_secret(found.record):
+        if found is None or found.record.is_overdue or not self._matches_secret(found.record):
             self.begin(contents)
         else:
             self.take(found, contents)
@@ -171,7 +171,7 @@ class SessionRequest:
             new = self._next_record(old, changes_owner)
             if new is old and not writes:
                 return True
-            if old is not None and old.has_expired and not new.has_expired:
+            if old is not None and old.is_overdue and not new.is_overdue:
                 # Lists skip expired sessions, so a "log out everywhere" may have missed it. Don't revive it.
                 fresh = await self.rows.get(self.handle, timeout=self.rows.timeout)
                 if not self._catch_up(old, fresh, known):

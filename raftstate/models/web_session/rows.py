@@ -28,7 +28,7 @@ from raftstate.models.base.change import Change, commit
 from raftstate.models.base.expiring import Expiring
 from raftstate.models.base.records import ListRow, Record
 from raftstate.models.base.scan import scan
-from raftstate.models.base.store import Row, Store, Timeout, is_moving, refuse_missing_keys
+from raftstate.models.base.store import Row, Store, Timeout, compare_clocks, is_moving, refuse_missing_keys
 from raftstate.models.base.tuples import unpack
 from raftstate.protocol.operations import Delete
 
@@ -100,15 +100,19 @@ class SessionRows(Expiring[SessionRecord]):
     def list_of(self, owner: str | None) -> tuple[bytes, bytes]:
         """Return the interval that lists the sessions of an owner; None: all that have not expired."""
         if owner is None:
-            return self.key("until", records.now_ms()), self.span("until")[1]
+            return self.key("until", records.earlier_ms(self.store)), self.span("until")[1]
         return self.span("owner", owner_component(owner, "session", self.store))
 
     async def living(self, owner: str | None) -> AsyncIterator[SessionRecord]:
-        """Yield the sessions of an owner; None: all, those that end soonest first."""
+        """Yield the sessions of an owner; None: all, those that end soonest first.
+
+        A session is listed while either clock holds it valid, so that a logout everywhere reaches it.
+        """
+        await compare_clocks(self.store, self.timeout)
         span = self.list_of(None if await is_moving(self.store, self.timeout) else owner)
         is_empty = True
         async for record in self.listed(*span, timeout=self.timeout):
-            if not record.has_expired and owner in (None, record.owner):
+            if not record.is_expired(self.store) and owner in (None, record.owner):
                 is_empty = False
                 yield record
         if owner is not None and is_empty:

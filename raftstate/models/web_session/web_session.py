@@ -216,7 +216,7 @@ async def sessions(
 async def by_handle(rows: SessionRows, handle: str, migrations: Migrations | None) -> AsyncWebSession | None:
     """Return a session with its values, and without its id; None: it has ended."""
     found = await rows.read(handle)
-    if found is None or found.record.has_expired:
+    if found is None or found.record.is_expired(rows.store):
         return None
     listed = AsyncWebSession(SessionRequest(rows, "", found.record.keep_ms, migrations))
     listed._request.take(found, listed)

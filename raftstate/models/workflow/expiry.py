@@ -103,8 +103,7 @@ class WorkflowExpiry(Indexed):
         Without `always_read`, this reads only the first time, and when the cached stamp is due.
         """
         async with self._preparing.here():
-            is_due = self.seen is not None and self.seen.is_due
-            if self._is_prepared and not always_read and not is_due:
+            if self._is_prepared and not always_read and not self.is_due:
                 return False
             was_expired, owner = await asyncio.gather(self.prepare_write(timeout), self.owner.named(timeout))
             self._stored_owner = None if was_expired else owner

@@ -130,7 +130,11 @@ async def page_of_records(
     reader = ListReader(visitor.store)
 
     async def shown(row: Row) -> T | None:
-        found = (each for each in await rows.of([row], read_at=reader.revision) if not each.has_expired)
+        found = (
+            each
+            for each in await rows.of([row], read_at=reader.revision)
+            if not each.is_expired(visitor.store)
+        )
         return next((line(each) for each in found if rows.is_within(each, *span)), None)
 
     return await page(visitor, [span], rows_of(reader), shown, after, limit)

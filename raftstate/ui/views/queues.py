@@ -155,7 +155,7 @@ async def jobs(
             line = line_of(name, job)
             fits = status in (None, job.status) and group in ("", job.group) and owner in ("", job.owner)
             fits = fits and _waits_for(job, waiting_for) and _has_concern(job, concern)
-            if fits and not job.has_expired and period.has(line.active_at):
+            if fits and not job.is_expired(visitor.store) and period.has(line.active_at):
                 has_labels = not wanted or wanted.items() <= (await read_labels(rows, job.id)).items()
                 return line if has_labels else None
         return None

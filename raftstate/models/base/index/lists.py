@@ -22,6 +22,7 @@ import msgspec
 
 from raftstate._util.logs import hiding_logger
 from raftstate.errors import (
+    ClockOffsetError,
     DataLossError,
     InvalidArgumentError,
     PermissionDeniedError,
@@ -43,8 +44,8 @@ from raftstate.protocol.operations import Delete
 
 log = hiding_logger("raftstate.models.index")
 
-REFUSED_REPAIR = PermissionDeniedError, ResourceExhaustedError
-"""A list must work without its repairs, for a user who may only read and on a full disk."""
+REFUSED_REPAIR = PermissionDeniedError, ResourceExhaustedError, ClockOffsetError
+"""A list must work without its repairs, without the right to write, on a full disk or with a wrong clock."""
 SMALL_KEYS_MAX = 2_000
 """The most keys that a store can have and count as small. Checking them takes only a few requests."""
 DAY_MS = 86_400_000
@@ -151,7 +152,7 @@ class Index:
         if checks or not _is_trusted(checked, 0) or records.now_ms() - checked.swept_ms > DAY_MS // 2:
             await self._check(checked, timeout, checks_lists=True)
         due: dict[str, list[bytes]] = {}
-        end = self.rows.key(DUE, records.now_ms() + 1)
+        end = self.rows.key(DUE, records.earlier_ms(self._store) + 1)
         async for row in scan(self._store, self.rows.key(DUE), end, timeout=timeout):
             due.setdefault(row.value.decode(errors="replace"), []).append(row.key)
 

@@ -18,13 +18,19 @@ from typing import cast
 
 import msgspec
 
-from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError, RaftstateError
+from raftstate.errors import (
+    ClockOffsetError,
+    ConflictError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    RaftstateError,
+)
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.outages import OutageProofStore, through_outages
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.base.steps.stored import Shortcut, StoredRows
-from raftstate.models.base.store import Row
+from raftstate.models.base.store import Row, clocks_of
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.codec.note_bytes import attach
@@ -68,6 +74,8 @@ class JobClaim:
     """Whether the function may have ended early, because it has seen `is_stopped`."""
     has_lost_lease = False
     """Whether the worker could not renew its lease in time."""
+    has_wrong_clock = False
+    """Whether the run was stopped by `stop_for_clock`."""
     kept_rows: Shortcut | None = None
     """Returns the step rows, if this worker has kept them from an earlier run."""
     _has_met_outage = False
@@ -79,6 +87,7 @@ class JobClaim:
     def __init__(self, rows: JobRows, rules: Rules, record: JobRecord) -> None:
         self.rules = rules
         self._plain_rows = rows
+        self._clocks = clocks_of(rows.store)
         self.record = record
         self.numbers = count(1)
         """Sequence numbers for this run's log lines and timeline entries."""
@@ -130,18 +139,28 @@ class JobClaim:
 
         Raises:
             FailedPreconditionError: this process has not claimed the job.
-            Suspended: the run was stopped after an outage or a lost lease.
+            Suspended: the run was stopped after an outage, a lost lease, or a jump of the clock.
             ConflictError: the run was stopped for another reason.
         """
         if not self.token:
             raise FailedPreconditionError(f"only the worker that runs {self.what} can write to it")
+        if self._clocks.is_over_limit:
+            self.stop_for_clock()
         if self.is_stopped:
             self.knows_of_stop = True
-            if self._has_met_outage or self.has_lost_lease:  # the job's `except` must not see an outage
+            # The job's `except` must not see these, or it undoes work that is sound.
+            if self._has_met_outage or self.has_lost_lease or self.has_wrong_clock:
                 raise Suspended
             raise ConflictError(f"{self.what} is no longer with this worker; nothing was written")
 
+    def stop_for_clock(self) -> None:
+        """Stop the run, because this machine's clock is over the limit."""
+        self.is_stopped = self.knows_of_stop = self.has_wrong_clock = True
+
     def _note_outage(self, error: RaftstateError) -> None:
+        if isinstance(error, ClockOffsetError):
+            self.stop_for_clock()
+            raise Suspended from error
         if not self._has_met_outage:
             log.warning("%s waits for the store: %s", self.what, error)
         self._has_met_outage = True
@@ -254,7 +273,7 @@ class JobClaim:
         held = self._fenced(Change()).compares[0]
         for change in commits:
             if held in change.compares:  # a commit without the fence may not be safe to repeat
-                with suppress(InvalidArgumentError):  # the child has got this refusal already
+                with suppress(InvalidArgumentError, Suspended):  # the child has got these refusals already
                     await self._lasting_rows.commit(change)
 
     def entry(self, entry: TimelineRow) -> Put:

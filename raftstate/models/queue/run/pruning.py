@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftstate.models.base.change import Change, batches
-from raftstate.models.base.records import now_ms
+from raftstate.models.base.records import earlier_ms, later_ms, now_ms
 from raftstate.models.base.scan import DELETED_KEYS_MAX, PAGE_ROWS, read_keys, scan
 from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.queue.run.claim import JobClaim
@@ -73,8 +73,8 @@ async def _delete_message_ids(claim: JobClaim, keep_ms: int) -> None:
     async for row in scan(store, *below(claim.keys.message_ids)):
         sent = sent_in(row)
         if not sent.sent_ms:  # an earlier release has sent it, so its age counts from now
-            operations.append(Put(row.key, encode_row(replace(sent, sent_ms=now))))
-        elif sent.sent_ms + keep_ms <= now:
+            operations.append(Put(row.key, encode_row(replace(sent, sent_ms=later_ms(store)))))
+        elif sent.sent_ms + keep_ms <= earlier_ms(store):
             operations.append(Delete(row.key))
     operations.append(Put(claim.keys.message_ids_checked, encode_row(now)))
     for batch in batches(operations, PAGE_ROWS, 1, lambda _: 0):

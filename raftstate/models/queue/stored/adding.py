@@ -135,7 +135,7 @@ async def add(
     """Return the job that has the id afterwards, its data, and whether it is new; see `AsyncQueue.add`."""
     old = await rows.stored(job.id, timeout=timeout) if replaces or job.cron else None
     while True:
-        if old is not None and old.has_expired:
+        if old is not None and old.is_expired(rows.store):
             await rows.move(old, None, None, timeout)
         elif old is not None and not replaces and not job.cron:
             if job.owner is not None:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from raftstate.models.base.arguments import owner_component
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.filters import time_of
-from raftstate.models.base.records import ListRow, Record, id_component, now_ms
+from raftstate.models.base.records import ListRow, Record, earlier_ms, id_component, later_ms, now_ms
 from raftstate.models.base.store import Store, Timeout, is_moving, load_keys
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec.note_bytes import apart, attach
@@ -253,17 +253,17 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
             self, attempts=attempts, failure=failure or self.failure, resumes_after=None, timed_wait=None
         )
 
-    def ended(self, status: Status, keep_s: float, warning: str = "") -> JobRecord:
+    def ended(self, store: Store, status: Status, keep_s: float, warning: str = "") -> JobRecord:
         """Return a copy that has ended now with this status, and expires after `keep_s`."""
-        now = now_ms()
-        until_ms = now + int(keep_s * 1e3)
+        keep_ms = int(keep_s * 1e3)
+        until_ms = later_ms(store) + keep_ms if keep_ms else earlier_ms(store)
         return replace(
             self,
             status=status,
             worker=0,
             turn=0,
             waits=(),
-            ended_ms=now,
+            ended_ms=now_ms(),
             until_ms=until_ms,
             warning=warning[:_WARNING_MAX],
             resumes_after=None,

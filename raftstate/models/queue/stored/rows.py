@@ -63,9 +63,9 @@ from raftstate.errors import DataLossError, InvalidArgumentError, NeededKeyMissi
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.merging import Commit
 from raftstate.models.base.middleware import send
-from raftstate.models.base.records import ListRow, Records, id_component, now_ms
+from raftstate.models.base.records import ListRow, Records, earlier_ms, id_component, now_ms
 from raftstate.models.base.scan import DELETED_KEYS_MAX, get_with_revision, has_keys, read_keys, scan
-from raftstate.models.base.store import Row, Store, Timeout
+from raftstate.models.base.store import Row, Store, Timeout, compare_clocks
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.codec.note_bytes import apart, attach
@@ -153,7 +153,7 @@ class JobRows(Records[JobRecord]):
     @property
     def warned(self) -> tuple[bytes, bytes]:
         """The interval that lists the cancelled jobs with a warning, except expired ones."""
-        return self.span("warned")[0], self.key("warned", -now_ms())
+        return self.span("warned")[0], self.key("warned", -earlier_ms(self.store))
 
     def keys_of(self, job: _JobGeneration) -> JobKeys:
         """Return the keys of a job's steps, waits and messages."""
@@ -414,10 +414,11 @@ class JobRows(Records[JobRecord]):
 
     def kept(self, status: Status) -> tuple[bytes, bytes]:
         """Return the interval that lists the ended jobs of a status, except expired ones."""
-        return self.span("ended", status)[0], self.key("ended", status, -now_ms())
+        return self.span("ended", status)[0], self.key("ended", status, -earlier_ms(self.store))
 
     async def clear(self, timeout: Timeout = None) -> int:
         """Delete the expired jobs, and return how many. Back off if another process is deleting them."""
+        await compare_clocks(self.store, timeout)
         cleared = 0
         for status in ENDED:
             start, end, more = self.kept(status)[1], self.span("ended", status)[1], True

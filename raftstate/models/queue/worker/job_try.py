@@ -87,7 +87,7 @@ async def run_try(
     # 4. Otherwise the job is done, will be tried again, or is dead.
     if isinstance(outcome, Failure):
         record = await retrying(partial(recorder.as_counted, record))
-    after = outcomes.after_try(rules, record, outcome)
+    after = outcomes.after_try(job._rows.store, rules, record, outcome)
     outcomes.log_failure(rules, after)
     if after.status == "done" and not (outcomes.holds_others_back(record) or pool.has_on_end):
         # This end can't change which job is next, so the next claim need not wait for it.

@@ -9,7 +9,13 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Self
 
-from raftstate.errors import FailedPreconditionError, LeaseNotFoundError, RaftstateError, WrongClusterError
+from raftstate.errors import (
+    ClockOffsetError,
+    FailedPreconditionError,
+    LeaseNotFoundError,
+    RaftstateError,
+    WrongClusterError,
+)
 from raftstate.models.base.outages import AGAIN_S, OUTAGES
 from raftstate.models.base.sigterm import Sigterm, listeners
 from raftstate.models.queue.stored.record import Rules
@@ -17,6 +23,9 @@ from raftstate.models.queue.stored.rows import JobRows, are_empty, log
 from raftstate.models.queue.worker.places import Places
 from raftstate.models.queue.worker.pools.pool import Pool
 from raftstate.models.queue.worker.queue_loop import JobRunner
+
+_WRONG_CLOCK_S = 1.0
+"""How often a worker whose clock is over the limit tries to join again."""
 
 
 class Runners:
@@ -204,11 +213,11 @@ class AsyncWorker:
             runners = self._runners = self._new_runners()
             try:
                 await runners.begin(self._until_empty)
-            except (LeaseNotFoundError, WrongClusterError, *OUTAGES) as error:
+            except RaftstateError as error:
                 if not isinstance(error, OUTAGES) and not _has_lost_lease(error):
                     raise
                 await runners.end(0)
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(_WRONG_CLOCK_S if isinstance(error, ClockOffsetError) else AGAIN_S)
             else:
                 return runners
 
@@ -216,4 +225,4 @@ class AsyncWorker:
 def _has_lost_lease(error: BaseException) -> bool:
     """Return whether a worker may go on with a new lease."""
     is_reconnected = isinstance(error, WrongClusterError) and error.detail.get("reconnected")
-    return bool(is_reconnected) or isinstance(error, LeaseNotFoundError)
+    return bool(is_reconnected) or isinstance(error, LeaseNotFoundError | ClockOffsetError)

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.records import now_ms
+from raftstate.models.base.store import Store
 from raftstate.models.queue.stored.limits import QueueLimits, is_counted
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import log
@@ -34,13 +35,13 @@ def holds_others_back(job: JobRecord) -> bool:
     return job.group is not None or bool(job.slot or job.key_slot)
 
 
-def after_try(rules: Rules, job: JobRecord, outcome: bytes | Failure) -> JobRecord:
+def after_try(store: Store, rules: Rules, job: JobRecord, outcome: bytes | Failure) -> JobRecord:
     """Return a job's record after a try has returned or failed: done, waiting for a retry, or dead."""
     if isinstance(outcome, bytes):
-        return replace(job.ended("done", rules.keep_s).with_result(outcome), failure=None)
+        return replace(job.ended(store, "done", rules.keep_s).with_result(outcome), failure=None)
     counted = job.tries - job.excused
     if outcome.is_final or counted > rules.retries:
-        return job.with_outcome("failed", outcome).ended("dead", rules.keep_dead_s)
+        return job.with_outcome("failed", outcome).ended(store, "dead", rules.keep_dead_s)
     job = job.with_outcome("failed", replace(outcome, details=b""))  # the record is written again at each try
     pause_s = min(rules.wait_s * 2.0 ** min(counted - 1, 60), max(rules.wait_s, _PAUSE_S_MAX))
     # Jobs that have failed together should not all come back together.
@@ -67,13 +68,13 @@ def after_requeue(job: JobRecord) -> JobRecord:
     return replace(job, status="waiting", worker=0, tries=job.tries - 1)
 
 
-def after_loss(rules: Rules, job: JobRecord) -> JobRecord:
+def after_loss(store: Store, rules: Rules, job: JobRecord) -> JobRecord:
     """Return a job's record after its worker has died: ready to run again, or dead."""
     job = job.with_outcome("lost", Failure("its worker died, or lost its lease"))
     if job.is_shared and rules.retries:  # without retries, a job must never begin twice
         job = replace(job, excused=job.excused + 1)
     elif job.tries - job.excused > rules.retries:
-        return job.ended("dead", rules.keep_dead_s)
+        return job.ended(store, "dead", rules.keep_dead_s)
     return replace(job, status="waiting", worker=0, due_ms=0)
 
 
@@ -97,12 +98,14 @@ def counts_late(claimed: JobRecord, stored: JobRecord, limits: QueueLimits) -> b
     return bool(since) and all(each.outcome == "lost" for each in since)
 
 
-def after_late_result(rules: Rules, claimed: JobRecord, stored: JobRecord, result: bytes) -> JobRecord:
+def after_late_result(
+    store: Store, rules: Rules, claimed: JobRecord, stored: JobRecord, result: bytes
+) -> JobRecord:
     """Return a job's record after the late result of an earlier try has ended it; see `counts_late`."""
     if stored.status == "running" and stored.revision != claimed.revision:
         stored = stored.with_outcome("cancelled")
     job = replace(stored, started_ms=claimed.started_ms, worker_name=claimed.worker_name)
-    return after_try(rules, job, result)
+    return after_try(store, rules, job, result)
 
 
 def log_failure(rules: Rules, job: JobRecord) -> None:

@@ -58,7 +58,9 @@ class Recorder:
             moving = self._rows.move(job, outcomes.delay_until(requeued, ending.not_before_ms))
             await self._fail_if_unstorable(job, moving, data)
         elif isinstance(ending, Tidied):
-            cancelled = job.with_outcome("cancelled").ended("cancelled", self._rules.keep_s, ending.warning)
+            cancelled = job.with_outcome("cancelled").ended(
+                self._rows.store, "cancelled", self._rules.keep_s, ending.warning
+            )
             await self.record(job, cancelled, data)
         else:
             return await self._fail_if_unstorable(job, self._suspend(job, ending), data)
@@ -71,7 +73,7 @@ class Recorder:
             ready, change = next_round(rows, restricted, ending.data)
             if self._rules.keep_rounds is not None:
                 ready = replace(ready, is_guarded=True)
-                change += await keep_round(rows, job.ended("done", 0))
+                change += await keep_round(rows, job.ended(self._rows.store, "done", 0))
             await rows.move(job, ready, change)
             return None
         due_ms = min(each.until_ms for each in ending.waits)
@@ -92,7 +94,7 @@ class Recorder:
         try:
             return await recording
         except InvalidArgumentError as error:  # too large for the store
-            dead = outcomes.after_try(self._rules, job, unstorable_end(error))
+            dead = outcomes.after_try(self._rows.store, self._rules, job, unstorable_end(error))
             outcomes.log_failure(self._rules, dead)
             await self._record(job, dead, data)
         except DataLossError as error:
@@ -133,7 +135,7 @@ class Recorder:
         while (stored := await rows.stored(job.id)) is not None:
             if not outcomes.counts_late(job, stored, rows.limits):
                 return
-            done = outcomes.after_late_result(self._rules, job, stored, result)
+            done = outcomes.after_late_result(self._rows.store, self._rules, job, stored, result)
             commit = partial(self._commit_late, stored)
             if recorded := await mailbox.finish(rows, self._rules, stored, done, commit):
                 await self.report_end(recorded, data)

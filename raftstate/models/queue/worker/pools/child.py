@@ -48,6 +48,7 @@ from raftstate.models.queue.worker.pools.processes import (
     Setup,
     encode_message,
 )
+from raftstate.protocol.clocks import Clocks
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 from raftstate.protocol.sealed import acting_for
 
@@ -114,8 +115,9 @@ class _ParentStore(MiddlewareStore):
 
     replays = False
 
-    def __init__(self, parent: _Parent) -> None:
+    def __init__(self, parent: _Parent, clocks: Clocks) -> None:
         self._parent = parent
+        self._clocks = clocks
         self._middleware = self._send
         self.encryption = None  # the parent encrypts and decrypts the rows
         self.outside = self
@@ -231,7 +233,7 @@ def _load(setup: Setup, runner: asyncio.Runner) -> Calls:
 
 
 def _run_order(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runner) -> TryEnd | Last:
-    store = _ParentStore(parent)
+    store = _ParentStore(parent, order.clocks)
     job = AsyncJob(JobRows(store, order.rules.name), order.rules, order.record, order.data)
     store.job = parent.job = job
     job.token, job._run.worker = order.token, store

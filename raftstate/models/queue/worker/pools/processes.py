@@ -28,11 +28,12 @@ from raftstate.errors import FailedPreconditionError, InvalidArgumentError, Raft
 from raftstate.models.base.change import Change
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.middleware import send
-from raftstate.models.base.store import Store
+from raftstate.models.base.store import Store, clocks_of
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.worker.pools.pool import STOP_S, Calls, OnLateResult, Pool, TryEnd, cannot_start
+from raftstate.protocol.clocks import Clocks
 
 LENGTH = struct.Struct("!I")
 """The length prefix of each pickle."""
@@ -72,6 +73,7 @@ class Order(NamedTuple):
     data: bytes
     token: int
     has_ended: bool
+    clocks: Clocks
 
 
 class Request(NamedTuple):
@@ -347,7 +349,9 @@ class ProcessPool(Pool):
         child.calls += not has_ended
         child.unconfirmed.clear()
         child.job, child.outcome = job, asyncio.get_running_loop().create_future()
-        child.send(Order(job._rules, job._record, job._data, job.token, has_ended))
+        child.send(
+            Order(job._rules, job._record, job._data, job.token, has_ended, clocks_of(job._rows.store))
+        )
         try:
             outcome = await child.outcome
         except asyncio.CancelledError:

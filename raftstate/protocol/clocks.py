@@ -1,0 +1,177 @@
+"""What a client knows about the difference between its machine's clock and the store's.
+
+The models take the time from this machine. A wrong clock would delete what is kept and end waits, for all
+programs. The store's clock can't replace it, because that may be the wrong one. So the models consult both.
+
+A node's time is noted relative to `boot_s`, which nobody can set. So a jump of this machine's time of day
+shows at once, without a request.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+import time
+from collections.abc import Sequence
+from datetime import timedelta
+from functools import cache
+from typing import Any, NamedTuple
+
+from raftstate.errors import ClockOffsetError, ConfigError
+
+OFFSET_VARIABLE = "RAFTSTATE_MAX_CLOCK_OFFSET"
+APART_S = 300.0
+"""Clocks that differ by more than this are *apart*: the client warns, and keeps data by both of them."""
+VALID_S = 60.0
+"""After this time, a client that is in use compares the clocks again."""
+
+_RESOLUTION_S = 1.0
+"""An etcd tells whole seconds. A smaller change of this machine's clock is no jump, either."""
+_CLOCK_REALTIME_COARSE = 5
+_WINDOWS_EPOCH_S = -11_644_473_600
+
+
+def boot_s() -> float:
+    """Return seconds of a clock that keeps running while the machine sleeps, because leases do too."""
+    if sys.platform == "linux":
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+    if sys.platform == "win32":
+        return float(_system_library().GetTickCount64()) / 1_000  # freezegun stops `time.monotonic`
+    return time.clock_gettime(time.CLOCK_MONOTONIC)
+
+
+def system_time_s() -> float:
+    """Return the system's time of day, even if freezegun or time-machine has changed Python's clock."""
+    if sys.platform == "linux":
+        return time.clock_gettime(_CLOCK_REALTIME_COARSE)
+    return _time_from_library_s()
+
+
+def _time_from_library_s() -> float:
+    import ctypes
+
+    if sys.platform == "win32":
+        ticks = ctypes.c_uint64()
+        _system_library().GetSystemTimeAsFileTime(ctypes.byref(ticks))
+        return _WINDOWS_EPOCH_S + ticks.value / 1e7
+    timespec = (ctypes.c_long * 2)()
+    _system_library().clock_gettime(time.CLOCK_REALTIME, timespec)
+    return float(timespec[0] + timespec[1] / 1e9)
+
+
+@cache
+def _system_library() -> Any:
+    import ctypes
+
+    if sys.platform != "win32":
+        return ctypes.CDLL(None)
+    kernel = ctypes.WinDLL("kernel32")
+    kernel.GetTickCount64.restype = ctypes.c_uint64
+    return kernel
+
+
+def offset_limit_s() -> float:
+    """Return the value of RAFTSTATE_MAX_CLOCK_OFFSET; infinite: it is not set. Raises `ConfigError`."""
+    text = os.environ.get(OFFSET_VARIABLE, "").strip()
+    try:
+        limit_s = float(text or "inf")
+    except ValueError:
+        limit_s = math.nan
+    if not limit_s >= _RESOLUTION_S:
+        raise ConfigError(
+            f"{OFFSET_VARIABLE} must be a number of seconds from 1 up, such as 300; got {text!r:.80}",
+            field="environment",
+        )
+    return limit_s
+
+
+class Sample(NamedTuple):
+    """The bounds of another clock's time of day, minus `boot_s`. They differ by the request's duration."""
+
+    low_s: float
+    high_s: float
+
+    @classmethod
+    def of(cls, wall_clock_ms: int, asked_s: float) -> Sample | None:
+        """Return the sample for an answer that has just come; None: it has no usable time.
+
+        `asked_s`: `boot_s` before the request.
+        """
+        told_s, python_s = wall_clock_ms / 1_000, time.time()
+        # A node within a test's process tells the time that the test has set.
+        is_faked = abs(told_s - python_s) <= _RESOLUTION_S < abs(python_s - system_time_s())
+        if not wall_clock_ms or is_faked:
+            return None
+        return cls(told_s - boot_s(), told_s + _RESOLUTION_S - asked_s)
+
+    @property
+    def offset_s(self) -> float:
+        """How far the other clock is certainly ahead of this machine's now; negative: behind."""
+        booted_s = system_time_s() - boot_s()
+        return max(self.low_s - booted_s, 0.0) + min(self.high_s - booted_s, 0.0)
+
+
+class Clocks:
+    """The last comparison of a client. Its threads share this, and a job's child process gets a copy.
+
+    `limit_s`: from this difference on, the models' writes are refused.
+    """
+
+    def __init__(self, limit_s: float = math.inf) -> None:
+        self.limit_s = limit_s
+        self.is_compared = False
+        """Whether the store has answered, even if it has told no time."""
+        self.has_warned = False
+        """Whether the log says that the clocks are apart."""
+        self._store: Sample | None = None
+        self._compared_s = self._booted_s = -math.inf
+
+    def note(self, samples: Sequence[Sample]) -> None:
+        """Take the result of a comparison, with one sample for each node that has told its time.
+
+        The store's clock is their median. So it is only off in a direction if most of them are.
+        """
+        if samples:
+            lows, highs = (sorted(each) for each in zip(*samples, strict=True))
+            self._store = Sample(lows[(len(lows) - 1) // 2], highs[len(highs) // 2])
+        self._compared_s = boot_s()
+        self._booted_s = system_time_s() - self._compared_s
+        self.is_compared = True
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the comparison is old, or this machine's clock has jumped since."""
+        now_s = boot_s()
+        has_jumped = abs(system_time_s() - now_s - self._booted_s) > _RESOLUTION_S
+        return has_jumped or now_s - self._compared_s > VALID_S
+
+    @property
+    def offset_s(self) -> float:
+        """How far the store's clock is ahead of this machine's; negative: behind; 0: unknown."""
+        return 0.0 if self._store is None else self._store.offset_s
+
+    @property
+    def apart_ms(self) -> int:
+        """`offset_s` in ms if the clocks are apart, and otherwise 0."""
+        offset_s = self.offset_s
+        return round(1_000 * offset_s) if abs(offset_s) > APART_S else 0
+
+    @property
+    def is_over_limit(self) -> bool:
+        """Whether the models' writes must be refused."""
+        return self.limit_s != math.inf and abs(self.offset_s) > self.limit_s
+
+    def describe(self) -> str:
+        """Return the difference as a sentence."""
+        offset_s = self.offset_s
+        direction = "behind" if offset_s > 0 else "ahead of"
+        return f"this machine's clock is {timedelta(seconds=round(abs(offset_s)))} {direction} the store's"
+
+    def refusal(self) -> ClockOffsetError:
+        """Return the error for a write while the clocks are over the limit."""
+        return ClockOffsetError(
+            f"{self.describe()}, and {OFFSET_VARIABLE} allows {self.limit_s:g} s; nothing was written."
+            " Set the wrong clock right",
+            detail={"offset_s": self.offset_s},
+        )
