@@ -99,6 +99,15 @@ class Certificates:
                 log.info("new certificates in use", path=str(self.path))
         return self._loaded
 
+    def http1_client(self) -> ssl.SSLContext:
+        """Return a context like `Loaded.client`, without HTTP/2. Raises `ConfigError`, `OSError`."""
+        ca_file, certificate_file, key_file = self._files()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        _trust(context, self.now().ca, ca_file)
+        if certificate_file is not None and key_file is not None:
+            _load_certificate(context, certificate_file, key_file)
+        return context
+
     def _files(self) -> tuple[Path, Path | None, Path | None]:
         if not self.path.is_dir():
             return self.path, None, None

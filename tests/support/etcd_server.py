@@ -42,20 +42,32 @@ class EtcdServer:
         folder: an empty folder for its data and logs.
         members: the number of members, each with a process of its own.
         options: further options of etcd, such as {"quota-backend-bytes": "2000000"}.
+        tls: a folder with a node's certificate. Then clients need one, too.
 
     Raises:
         EtcdMissingError: etcd is not installed.
         EtcdFailedError: etcd did not start.
     """
 
-    def __init__(self, folder: Path, members: int = 1, options: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        members: int = 1,
+        options: Mapping[str, str] | None = None,
+        tls: Path | None = None,
+    ) -> None:
         binary = shutil.which("etcd")
         if binary is None:
             raise EtcdMissingError(HOW_TO_INSTALL)
         self._binary = binary
         self._folder = folder
         self._count = members
-        self._options = options or {}
+        self._options = dict(options or {})
+        self._scheme = "http" if tls is None else "https"
+        if tls is not None:
+            files = {"cert-file": "tls.crt", "key-file": "tls.key", "trusted-ca-file": "ca.crt"}
+            self._options |= {option: str(tls / name) for option, name in files.items()}
+            self._options["client-cert-auth"] = "true"
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         """The keys are the addresses for clients."""
 
@@ -74,6 +86,11 @@ class EtcdServer:
         """The first line of `etcd --version`, such as "etcd Version: 3.4.23"."""
         said = subprocess.run([self._binary, "--version"], capture_output=True, text=True, check=True)
         return said.stdout.splitlines()[0]
+
+    @property
+    def log(self) -> str:
+        """The log of the first member."""
+        return self._log.read_text("utf-8", errors="replace")
 
     def leader(self) -> str:
         """Return the address of the leading member. Raises `grpc.RpcError` if a member does not answer."""
@@ -113,7 +130,7 @@ class EtcdServer:
         self._log = folder / "m0.log"
         folder.mkdir()
         for port, (name, peer_url) in zip(ports[self._count :], peers.items(), strict=True):
-            client_url = f"http://127.0.0.1:{port}"
+            client_url = f"{self._scheme}://127.0.0.1:{port}"
             options = {
                 "name": name,
                 "data-dir": str(folder / name),
@@ -141,7 +158,7 @@ class EtcdServer:
 
     def _serves(self, address: str, deadline_s: float) -> bool:
         """Wait until a member accepts clients, which takes a leader; return False if it never does."""
-        with grpc.insecure_channel(address) as channel:
+        with self._channel(address) as channel:
             ready = grpc.channel_ready_future(channel)
             while self._processes[address].poll() is None and time.monotonic() < deadline_s:
                 try:
@@ -151,6 +168,14 @@ class EtcdServer:
                 return True
             ready.cancel()
         return False
+
+    def _channel(self, address: str) -> grpc.Channel:
+        if self._scheme == "http":
+            return grpc.insecure_channel(address)
+        files = (
+            Path(self._options[name]).read_bytes() for name in ("trusted-ca-file", "key-file", "cert-file")
+        )
+        return grpc.secure_channel(address, grpc.ssl_channel_credentials(*files))
 
     def _stop(self) -> None:
         for process in self._processes.values():
@@ -164,7 +189,7 @@ class EtcdServer:
         self._processes.clear()
 
     def _log_tail(self) -> str:
-        return "\n".join(self._log.read_text("utf-8", errors="replace").splitlines()[-15:])
+        return "\n".join(self.log.splitlines()[-15:])
 
 
 def _status(address: str) -> rpc_pb2.StatusResponse:

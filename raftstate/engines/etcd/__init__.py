@@ -8,6 +8,8 @@ The client library is unchanged. This package answers its messages with etcd's o
     watches     the stream of watches
     transport   dispatches the client's methods; reads
     calls       etcd's methods, and the connections to its members
+    clocks      the members' time of day
+    tasks       work at a member that many calls wait for
 
 Every etcd member that knows a leader accepts all requests. So to the client, each of them looks like a
 leader.

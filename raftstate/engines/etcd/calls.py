@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from raftstate.client.connection.channels import Channels
 from raftstate.client.connection.errors import RpcFailure, StatusCode
 from raftstate.client.connection.transport import Method, Request, Response
+from raftstate.engines.etcd.tasks import no_answer
 from raftstate.pb.etcd import rpc_pb2 as etcd
 
 
@@ -63,8 +64,7 @@ async def renew(members: Members, address: str, lease_id: int, timeout_s: float)
             await stream.write(etcd.KeepAliveRequest(id=lease_id))
             renewed = await stream.read()
     except TimeoutError:
-        status = StatusCode.DEADLINE_EXCEEDED
-        raise RpcFailure(address, status, f"no answer within {round(timeout_s, 3):g} s", None) from None
+        raise no_answer(address, timeout_s) from None
     finally:
         stream.cancel()
     if renewed is None:

@@ -11,6 +11,7 @@ from raftstate.client.connection import methods
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.transport import Method, Request, Response, Stream
 from raftstate.engines.etcd.calls import LEASES, RANGE, STATUS, TIME_TO_LIVE, Members
+from raftstate.engines.etcd.clocks import MemberClocks
 from raftstate.engines.etcd.commands import no_lease
 from raftstate.engines.etcd.messages import KEYS_END, REPLY_TOO_LARGE, header, number, pair, range_request
 from raftstate.engines.etcd.sessions import Sessions
@@ -25,6 +26,8 @@ PAIRS_PER_PAGE = 1_000
 """The maximum for a page with values. An etcd puts everything into one answer, whatever its size."""
 LEASES_PER_PAGE = CALLS_MAX
 """An etcd reports each lease in a separate call."""
+CLOCK_WAIT_S = 0.1
+"""A status waits for the member's time this long, plus twice as long as the status itself took."""
 
 _Handler = Callable[[str, Any, float], Awaitable[Any]]
 
@@ -34,6 +37,7 @@ class EtcdTransport:
 
     def __init__(self, certificates: Certificates | None = None) -> None:
         self._members = Members(certificates)
+        self._clocks = MemberClocks(certificates)
         self._sessions = Sessions(self._members)
         self._turns = asyncio.Semaphore(CALLS_MAX)
         self._handlers: dict[str, _Handler] = {
@@ -76,6 +80,7 @@ class EtcdTransport:
     async def close(self) -> None:
         """See `connection.transport.Transport.close`."""
         await self._members.close()
+        await self._clocks.close()
 
     async def _status(
         self, address: str, request: cluster_pb2.StatusRequest, timeout_s: float
@@ -83,13 +88,22 @@ class EtcdTransport:
         """Return a member's status. It counts as a leader if it knows one, because it accepts all
         requests.
         """
-        found = await self._members.unary(address, STATUS, etcd.StatusRequest(), timeout_s)
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        try:
+            found = await self._members.unary(address, STATUS, etcd.StatusRequest(), timeout_s)
+        except RpcFailure:
+            self._clocks.forget(address)
+            raise
+        took_s = loop.time() - began_s
+        wait_s = min(CLOCK_WAIT_S + 2 * took_s, timeout_s - took_s)
         serves = found.leader and not found.is_learner
         return cluster_pb2.StatusResponse(
             header=header(found.header),
             version=found.version,
             role=cluster_pb2.ROLE_LEADER if serves else cluster_pb2.ROLE_FOLLOWER,
             leader_id=found.leader,
+            wall_clock_ms=await self._clocks.time_ms(address, wait_s),
         )
 
     # ---- reads

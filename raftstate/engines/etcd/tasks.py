@@ -1,0 +1,51 @@
+"""Work at a member that many calls wait for."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from raftstate.client.connection.errors import RpcFailure, StatusCode
+from raftstate.errors import ClosedError
+
+
+def no_answer(address: str, timeout_s: float) -> RpcFailure:
+    """Return the failure for a member that has not answered in time."""
+    text = f"no answer within {round(timeout_s, 3):g} s"
+    return RpcFailure(address, StatusCode.DEADLINE_EXCEEDED, text, None)
+
+
+class SharedTasks:
+    """Runs `work` for one address at most once at a time. It goes on when its callers give up, so it must
+    have a time limit of its own.
+    """
+
+    def __init__(self, work: Callable[[str], Coroutine[Any, Any, None]]) -> None:
+        self._work = work
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+
+    def is_running(self, address: str) -> bool:
+        """Return whether the work for an address is under way."""
+        return address in self._tasks and not self._tasks[address].done()
+
+    async def run(self, address: str, timeout_s: float) -> None:
+        """Begin or join the work, and wait for it. Raises its errors, or `RpcFailure` after the timeout."""
+        if not self.is_running(address):
+            self._tasks[address] = asyncio.create_task(self._work(address), name="raftstate-etcd")
+            # Mark its error as seen, because every caller may be gone by then.
+            self._tasks[address].add_done_callback(lambda task: task.cancelled() or task.exception())
+        task = self._tasks[address]
+        await asyncio.wait([task], timeout=timeout_s)
+        if not task.done():
+            raise no_answer(address, timeout_s)
+        if task.cancelled():
+            raise ClosedError("the client was closed")
+        task.result()
+
+    async def close(self) -> None:
+        """End all work. Tasks of another event loop have ended with it."""
+        loop = asyncio.get_running_loop()
+        running = [task for task in self._tasks.values() if task.get_loop() is loop and task.cancel()]
+        if running:
+            await asyncio.wait(running)
