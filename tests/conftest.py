@@ -19,6 +19,7 @@ from tests.support.ports import keep_to_own_ports
 from tests.support.postgres_server import postgres  # noqa: F401 (a fixture)
 
 pytest_plugins = [
+    "tests.support.clocks",
     "tests.support.results",
     "tests.support.samples",
     "tests.support.skips",

@@ -140,6 +140,11 @@ class Clocks:
         self.is_compared = True
 
     @property
+    def is_known(self) -> bool:
+        """Whether the store has ever told its time."""
+        return self._store is not None
+
+    @property
     def is_stale(self) -> bool:
         """Whether the comparison is old, or this machine's clock has jumped since."""
         now_s = boot_s()
@@ -166,7 +171,9 @@ class Clocks:
         """Return the difference as a sentence."""
         offset_s = self.offset_s
         direction = "behind" if offset_s > 0 else "ahead of"
-        return f"this machine's clock is {timedelta(seconds=round(abs(offset_s)))} {direction} the store's"
+        step_s = 60 if abs(offset_s) > 2 * APART_S else 1
+        amount = timedelta(seconds=step_s * round(abs(offset_s) / step_s))
+        return f"this machine's clock is {amount} {direction} the store's"
 
     def refusal(self) -> ClockOffsetError:
         """Return the error for a write while the clocks are over the limit."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstate._connect import connect
-from raftstate.admin.doctor import access, jobs, postgres, progress, sqlite
+from raftstate.admin.doctor import access, clocks, jobs, postgres, progress, sqlite
 from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note, ok, warning
 from raftstate.admin.looking import allow_making, missing_store
 from raftstate.client import AsyncClient, Client, KeyValue, NodeStatus
@@ -28,8 +28,6 @@ from raftstate.protocol.backup_note import (
     decode,
 )
 
-CLOCK_MS_MAX = 500
-"""The wall clock only matters for times shown to people, and for restoring as of a time."""
 CHECKPOINT_AGE_MS_MAX = 60_000
 MAP_PART_MAX = 0.8
 
@@ -56,6 +54,8 @@ def diagnose(
         if findings[0].check not in ("postgres", "sqlite"):  # it has a store
             with connect(url, timeout=timeout_s, keys=False) as client:
                 allow_making(client._async, False)
+                if parsed.postgres:
+                    yield clocks.check_server(client)
                 yield _check_backup(client)
             yield from jobs.diagnose(url, timeout_s, tls)
         return
@@ -63,6 +63,13 @@ def diagnose(
         yield failed("cluster", f"there is no store in {place}", "check the URL and the working directory")
         return
     with connect(url, timeout=timeout_s, tls=tls, keys=False) as client:
+        if not engine_of(client.endpoints).has("history"):
+            yield note(
+                "cluster", "an etcd's members are not checked", "ask etcdctl endpoint health --cluster"
+            )
+            yield clocks.check_server(client)
+            yield from jobs.diagnose(url, timeout_s, tls)
+            return
         if engine_of(client.endpoints).has("folder"):
             # Its node may have just started. A read waits for its election.
             with suppress(RaftstateError):  # the findings below say more
@@ -175,7 +182,7 @@ def judge(answers: Look) -> Iterator[Finding]:
     yield from _judge_members(answers.nodes, nodes_up)
     yield _judge_leader(nodes_up)
     yield _judge_versions(nodes_up)
-    yield _judge_clocks(nodes_up, answers)
+    yield clocks.judge_nodes(nodes_up, answers.asked_ms, answers.answered_ms)
     if any(node.restricted for node in nodes_up):
         yield note("health", "withheld: this user lacks the right status", "ask as a user who has it")
         return
@@ -304,22 +311,3 @@ def _judge_disks(nodes_up: Sequence[NodeStatus]) -> Iterator[Finding]:
         )
     else:
         yield ok("checkpoints", "recent")
-
-
-def _judge_clocks(nodes_up: Sequence[NodeStatus], answers: Look) -> Finding:
-    """Check that each node's time lies between our request and its response. If not, a clock is wrong."""
-    skews_ms = {
-        node.name: max(answers.asked_ms - node.wall_clock_ms, node.wall_clock_ms - answers.answered_ms, 0)
-        for node in nodes_up
-        if node.wall_clock_ms
-    }
-    skewed = {name: skew_ms for name, skew_ms in skews_ms.items() if skew_ms > CLOCK_MS_MAX}
-    if skewed:
-        details = ", ".join(f"{name} by at least {skew_ms:,} ms" for name, skew_ms in skewed.items())
-        return warning(
-            "wall clocks", f"off from this machine's: {details}", "run a time service (chrony) everywhere"
-        )
-    round_trip_ms = answers.answered_ms - answers.asked_ms
-    return ok(
-        "wall clocks", f"within {max(skews_ms.values(), default=0) + round_trip_ms:,} ms of this machine's"
-    )

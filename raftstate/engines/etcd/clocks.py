@@ -10,10 +10,10 @@ from typing import NamedTuple
 from raftstate._util.address import split_address
 from raftstate._util.logs import get_logger
 from raftstate._util.tls import Certificates
-from raftstate.client.connection.channels import _system_time_s
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.engines.etcd.tasks import SharedTasks
 from raftstate.errors import ConfigError
+from raftstate.protocol.clocks import system_time_s
 
 FRESH_S = 30.0
 """How long a reading is used. Each one takes a connection, and clients ask for the status far more often."""
@@ -72,7 +72,7 @@ class MemberClocks:
             return 0
         age_s = asyncio.get_running_loop().time() - reading.loop_s
         # The loop's clock stands still while this machine sleeps. Then the reading's age is unknown.
-        has_jumped = abs(_system_time_s() - reading.system_s - age_s) > 1
+        has_jumped = abs(system_time_s() - reading.system_s - age_s) > 1
         return 0 if has_jumped or age_s > FRESH_S else int(1_000 * (reading.member_s + age_s))
 
     async def _read(self, address: str) -> None:
@@ -87,7 +87,7 @@ class MemberClocks:
                 self._unserved_until_s[address] = loop.time() + UNSERVED_S
         else:
             # `Date` is rounded down to a second.
-            self._readings[address] = _Reading(date_s + 0.5, loop.time(), _system_time_s())
+            self._readings[address] = _Reading(date_s + 0.5, loop.time(), system_time_s())
 
     async def _date_s(self, host_and_port: str) -> int:
         context = None if self._certificates is None else self._certificates.http1_client()

@@ -1,0 +1,41 @@
+"""Compares this machine's clock with the store's."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raftstate.admin.doctor.finding import Finding, note, ok, warning
+from raftstate.client import Client, NodeStatus
+from raftstate.protocol.clocks import OFFSET_VARIABLE
+
+CLOCK_MS_MAX = 500
+"""Timers, schedules and restores as of a time are off by as much as the clocks."""
+_CHECK = "wall clocks"
+_ADVICE = f"run a time service (chrony) everywhere, and give your programs {OFFSET_VARIABLE}=300"
+
+
+def judge_nodes(nodes_up: Sequence[NodeStatus], asked_ms: int, answered_ms: int) -> Finding:
+    """Check that each node's time lies between our request and its response. If not, a clock is wrong."""
+    skews_ms = {
+        node.name: max(asked_ms - node.wall_clock_ms, node.wall_clock_ms - answered_ms, 0)
+        for node in nodes_up
+        if node.wall_clock_ms
+    }
+    skewed = {name: skew_ms for name, skew_ms in skews_ms.items() if skew_ms > CLOCK_MS_MAX}
+    if skewed:
+        details = ", ".join(f"{name} by at least {skew_ms:,} ms" for name, skew_ms in skewed.items())
+        return warning(_CHECK, f"off from this machine's: {details}", _ADVICE)
+    within_ms = max(skews_ms.values(), default=0) + answered_ms - asked_ms
+    return ok(_CHECK, f"within {within_ms:,} ms of this machine's")
+
+
+def check_server(client: Client) -> Finding:
+    """Check the clock of a PostgreSQL or an etcd, as their clients do. Raises the errors of a read."""
+    clocks = client._async._clocks
+    client._run(client._async._compare_clocks_once(None))
+    if not clocks.is_known:
+        advice = "programs can't notice a wrong clock here; run a time service (chrony) everywhere"
+        return note(_CHECK, "the store does not tell its time", advice)
+    if 1_000 * abs(clocks.offset_s) > CLOCK_MS_MAX:
+        return warning(_CHECK, clocks.describe(), _ADVICE)
+    return ok(_CHECK, "within two seconds of this machine's")
