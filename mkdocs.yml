@@ -82,6 +82,7 @@ nav:
       - operations/cluster.md
       - operations/sizing.md
       - operations/disks.md
+      - operations/clocks.md
       - operations/distance.md
       - operations/docker.md
       - operations/kubernetes.md

@@ -115,7 +115,8 @@ def connect_async(
             backup does.
 
     Raises:
-        ConfigError: the URL is malformed, or a certificate, key or token file can't be used.
+        ConfigError: the URL or RAFTSTATE_MAX_CLOCK_OFFSET is malformed, or a certificate, key or token file
+            can't be used.
         InvalidArgumentError: the URL is not a str; the timeout is not above 0 and at most a day; or `cluster`
             is not an id, contradicts the URL, or was given for an embedded store, as was `tls`.
     """

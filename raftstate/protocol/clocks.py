@@ -14,6 +14,7 @@ import os
 import sys
 import time
 from collections.abc import Sequence
+from contextvars import ContextVar
 from datetime import timedelta
 from functools import cache
 from typing import Any, NamedTuple
@@ -25,6 +26,9 @@ APART_S = 300.0
 """Clocks that differ by more than this are *apart*: the client warns, and keeps data by both of them."""
 VALID_S = 60.0
 """After this time, a client that is in use compares the clocks again."""
+
+sets_no_deadline: ContextVar[bool] = ContextVar("raftstate_sets_no_deadline", default=False)
+"""While this is true, no write is refused. A step's result must be stored, or the step would run again."""
 
 _RESOLUTION_S = 1.0
 """An etcd tells whole seconds. A smaller change of this machine's clock is no jump, either."""

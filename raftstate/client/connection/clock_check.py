@@ -22,7 +22,7 @@ from raftstate.client.connection.transport import Transport
 from raftstate.client.txn import TxnCommand
 from raftstate.errors import RaftstateError
 from raftstate.pb.v1 import cluster_pb2
-from raftstate.protocol.clocks import APART_S, OFFSET_VARIABLE, Clocks, Sample, boot_s
+from raftstate.protocol.clocks import APART_S, OFFSET_VARIABLE, Clocks, Sample, boot_s, sets_no_deadline
 from raftstate.protocol.operations import Delete, Put
 
 log = hiding_logger("raftstate.client")
@@ -48,7 +48,7 @@ def may_refuse(clocks: Clocks, operation: object) -> bool:
     Deletes store no time, and a logout must work in any case. The models only delete a thing for its age if
     both clocks say so.
     """
-    return clocks.is_over_limit and Put in map(type, model_changes(operation))
+    return clocks.is_over_limit and not sets_no_deadline.get() and Put in map(type, model_changes(operation))
 
 
 def note_samples(clocks: Clocks, samples: Sequence[Sample]) -> None:

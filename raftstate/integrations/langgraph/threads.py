@@ -53,7 +53,7 @@ from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.delta import in_thread
 from raftstate.models.base.middleware import send
 from raftstate.models.base.ownership import OwnedThings, Prefix, hash_key
-from raftstate.models.base.store import Store
+from raftstate.models.base.store import Store, compare_clocks
 from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, ThreadExpiry, digest, run_keys
 
 _SHARED_PUTS_MAX = 100
@@ -427,6 +427,7 @@ class Threads(Reader):
     async def _put_writes(self, written: Written) -> None:
         place, checkpoint_id, within, _, new, worker, owner = written
         store = self._things.of(*self._thing_and_owner(place, owner))
+        await compare_clocks(store, None)  # for the stamp
         key = written.key
         ends = [outer.ended_key(each) for outer, each in ((place, checkpoint_id), *within)]
         checkpoint_key = place.checkpoint_key(checkpoint_id)

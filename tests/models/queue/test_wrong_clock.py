@@ -46,12 +46,16 @@ def mail():
     with raftstate.connect(url, timeout=60) as store:
         store.conversation("c").append("shipped", id="m")
 
+def ship():
+    note("ship")
+    jump("before a result")
+
 def order(job):
     try:
         job.step("charge", note, "charge")
         jump("between steps")
         job.step("mail", mail)
-        job.step("ship", jump, "before a result")
+        job.step("ship", ship)
         jump("before a wait")
         job.sleep("rest", 0.01)
         job.step("thank", note, "thank")
@@ -65,7 +69,7 @@ async def async_order(job):
         await job.step("charge", note, "charge")
         jump("between steps")
         await job.step("mail", asyncio.to_thread, mail)
-        await job.step("ship", jump, "before a result")
+        await job.step("ship", ship)
         jump("before a wait")
         await job.sleep("rest", 0.01)
         await job.step("thank", note, "thank")
@@ -121,6 +125,6 @@ def test_the_job_goes_on_once_the_clock_is_right(store, url, tmp_path: Path, poo
         worker.wait()
     job.refresh()
     assert (worker.returncode, job.status) == (0, "done"), log.read_text()
-    assert (tmp_path / "effects").read_text().splitlines() == ["charge", "thank"]
+    assert (tmp_path / "effects").read_text().splitlines() == ["charge", "ship", "thank"]
     assert "ahead of the store's" in log.read_text()
     assert "Traceback" not in log.read_text()

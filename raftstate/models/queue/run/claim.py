@@ -49,6 +49,7 @@ from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import JobKeys, StepRow, below
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.models.queue.timeline.notes import CallOrder
+from raftstate.protocol.clocks import sets_no_deadline
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Delete, Put
 
@@ -158,16 +159,16 @@ class JobClaim:
         self.is_stopped = self.knows_of_stop = self.has_wrong_clock = True
 
     def _note_outage(self, error: RaftstateError) -> None:
-        if isinstance(error, ClockOffsetError):
-            self.stop_for_clock()
-            raise Suspended from error
         if not self._has_met_outage:
             log.warning("%s waits for the store: %s", self.what, error)
         self._has_met_outage = True
 
     def leave_if_stopped(self, error: RaftstateError) -> None:
-        """Call this after each error of an outage. It raises once the run is stopped."""
-        self._note_outage(error)
+        """Call this after each error of an outage or a wrong clock. It raises once the run is stopped."""
+        if isinstance(error, ClockOffsetError):
+            self.stop_for_clock()
+        else:
+            self._note_outage(error)
         self.require_claim()
 
     def _fenced(self, change: Change) -> Change:
@@ -244,9 +245,17 @@ class JobClaim:
         """Store rows such as a step's result, however long an outage lasts. Return whether `hoping` held.
 
         This works even after the try has ended, until the next try begins, so that the step is not repeated.
+        A wrong clock doesn't refuse it either, so the rows must hold no deadline.
         """
         if not self.token:
             self.require_claim()
+        before = sets_no_deadline.set(True)
+        try:
+            return await self._write_lasting(puts, hoping)
+        finally:
+            sets_no_deadline.reset(before)
+
+    async def _write_lasting(self, puts: tuple[Put | Delete, ...], hoping: tuple[Compare, ...]) -> bool:
         claimed, commit = self.record, self._lasting_rows.commit
         has_held = bool(await commit(self._fenced(Change(hoping, puts))))
         if not has_held and not (hoping and await commit(self._fenced(Change((), puts)))):
@@ -273,7 +282,9 @@ class JobClaim:
         held = self._fenced(Change()).compares[0]
         for change in commits:
             if held in change.compares:  # a commit without the fence may not be safe to repeat
-                with suppress(InvalidArgumentError, Suspended):  # the child has got these refusals already
+                with suppress(
+                    InvalidArgumentError, ClockOffsetError
+                ):  # the child has got these refusals already
                     await self._lasting_rows.commit(change)
 
     def entry(self, entry: TimelineRow) -> Put:

@@ -156,13 +156,8 @@ async def close(run: JobRun) -> None:
 
 async def conclude(run: JobRun, result: bytes | Failure | Ending | None) -> bytes | Failure | Ending | None:
     """Return the outcome of a run that is closed; None: it has none. A failure prepares a retry."""
-    if not run.claim.has_wrong_clock:
-        with suppress(Suspended):  # the last writes were refused for the clock
-            return await _conclude(run, result)
-    return Requeued(())  # the store refuses that, too, and so the worker gives its lease up
-
-
-async def _conclude(run: JobRun, result: bytes | Failure | Ending | None) -> bytes | Failure | Ending | None:
+    if run.claim.has_wrong_clock:
+        return Requeued(())  # the store refuses that, too, and so the worker gives its lease up
     outcome = None if result is None else outcome_of(run, result)
     if not run.has_calls:
         return outcome

@@ -201,7 +201,8 @@ class AsyncWorker:
 
     async def _work(self, runners: Runners) -> None:
         while (error := await asyncio.shield(runners.over)) is not None:
-            await runners.end(0)
+            # With a wrong clock the lease still holds, so running steps can finish before others take over.
+            await runners.end(self._grace_s if isinstance(error, ClockOffsetError) else 0)
             if not _has_lost_lease(error):
                 log.error("queue %r: the worker has ended: %s", self._name, error)
                 raise error

@@ -48,7 +48,7 @@ from raftstate.models.queue.worker.pools.processes import (
     Setup,
     encode_message,
 )
-from raftstate.protocol.clocks import Clocks
+from raftstate.protocol.clocks import Clocks, sets_no_deadline
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 from raftstate.protocol.sealed import acting_for
 
@@ -134,7 +134,7 @@ class _ParentStore(MiddlewareStore):
         raise FailedPreconditionError("a job can't wait for itself, or follow itself")
 
     async def _send(self, change: Change, otherwise: Sequence[Any], timeout: Timeout) -> Any:
-        return await self._ask("send", change, timeout, otherwise)
+        return await self._ask("send", sets_no_deadline.get(), change, timeout, otherwise)
 
     async def has_stopped(self) -> bool:
         return bool(await self._ask("has_stopped"))

@@ -33,7 +33,7 @@ from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.worker.pools.pool import STOP_S, Calls, OnLateResult, Pool, TryEnd, cannot_start
-from raftstate.protocol.clocks import Clocks
+from raftstate.protocol.clocks import Clocks, sets_no_deadline
 
 LENGTH = struct.Struct("!I")
 """The length prefix of each pickle."""
@@ -214,7 +214,8 @@ class _Child:
             return await self._commit(store, *request.args)
         return await getattr(store, request.method)(*request.args, **request.named)
 
-    async def _commit(self, store: Store, change: Change, *others: Any) -> object:
+    async def _commit(self, store: Store, has_no_deadline: bool, change: Change, *others: Any) -> object:
+        sets_no_deadline.set(has_no_deadline)  # each request has a task of its own
         key = change.operations[0].key if change.operations else b""
         self.unconfirmed[key] = change
         done = await send(store, change, *others)
