@@ -19,6 +19,7 @@ from raftstate.errors import InvalidArgumentError, PermissionDeniedError
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.tuples import pack
 from tests.admin.export.conftest import Place
+from tests.models.memory_store import MemoryStore
 
 pytestmark = pytest.mark.gate
 
@@ -59,7 +60,7 @@ def test_a_huge_line_is_not_read_to_its_end(
     tracemalloc.start()
     try:
         with pytest.raises(InvalidArgumentError, match="line 2: this line is too large"):
-            next(entries_of(file, KINDS, renews=False))
+            next(entries_of(file, KINDS, MemoryStore(), renews=False))
         assert tracemalloc.get_traced_memory()[1] < 16 << 20
     finally:
         tracemalloc.stop()

@@ -13,7 +13,6 @@ import typer
 import raftstate
 from raftstate.cli.models import queue_retry
 from raftstate.models.base import records
-from raftstate.models.queue.stored import rows
 from tests.support.commands import Run
 from tests.ui.subscriptions import fire_now, renew
 
@@ -83,7 +82,7 @@ def test_a_worker_is_told_how_long_dead_jobs_stay(run: Run, monkeypatch: pytest.
     options = ("--retries", 0, "--keep-dead", 3_600, "--ttl", 60, "--until-empty")
     assert "--queue names another" in run("queue", "work", "senders:send", *options).err
     later_ms = records.now_ms() + 7_200_000
-    monkeypatch.setattr(rows, "now_ms", lambda: later_ms)
+    monkeypatch.setattr(records, "now_ms", lambda: later_ms)
     assert json.loads(run("upkeep", "--json").out)["jobs"] == 1
     assert lines(run, "show", "send", "--status", "dead") == []
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.client.fake_cluster import FakeCluster
 
 LIKE_WINDOWS = """
-import asyncio, importlib.abc, os, sys, time
+import asyncio, ctypes, importlib.abc, os, sys, time, types
 import google.protobuf.message, grpc.aio, msgspec, xxhash, zoneinfo  # they know their platforms themselves
 asyncio.new_event_loop().close()  # and asyncio learns its own here
 
@@ -28,6 +28,10 @@ for name in ("fork", "register_at_fork", "geteuid"):
     delattr(os, name)
 for name in ("clock_gettime", "CLOCK_REALTIME", "CLOCK_MONOTONIC"):
     delattr(time, name)
+ctypes.WinDLL = lambda name: types.SimpleNamespace(
+    GetTickCount64=lambda: time.monotonic_ns() // 10**6,
+    GetSystemTimeAsFileTime=lambda at: setattr(at._obj, "value", time.time_ns() // 100 + 116444736 * 10**9),
+)
 sys.platform = "win32"
 
 import raftstate

@@ -87,7 +87,9 @@ async def test_a_late_result_counts_unless_the_job_has_moved_on(
         if since == "retry by hand":
             await job.retry()
         if since == "failure":
-            await queue._rows.move(second, outcomes.after_try(queue._rules, second, outcomes.Failure("no")))
+            await queue._rows.move(
+                second, outcomes.after_try(store, queue._rules, second, outcomes.Failure("no"))
+            )
         recorder = Recorder(queue._rows, queue._rules, queue.worker(echo)._pool, Merger(queue._rows.commit))
         await recorder.record_late(mine, b"\x01", b"")
         await job.refresh()

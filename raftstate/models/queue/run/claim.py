@@ -282,9 +282,7 @@ class JobClaim:
         held = self._fenced(Change()).compares[0]
         for change in commits:
             if held in change.compares:  # a commit without the fence may not be safe to repeat
-                with suppress(
-                    InvalidArgumentError, ClockOffsetError
-                ):  # the child has got these refusals already
+                with suppress(InvalidArgumentError, ClockOffsetError):  # the child has been refused, too
                     await self._lasting_rows.commit(change)
 
     def entry(self, entry: TimelineRow) -> Put:
