@@ -35,16 +35,28 @@ with raftstate.connect(url, timeout=60) as store, store.queue("q").worker(lambda
         anew.queue("q").add("anew").result(timeout=60)
 print(*runs, sep=", ")
 """
+LOCKING = """
+import os, raftstate
+
+raftstate.connect(input(), timeout=60).lock("a", ttl=3).acquire()
+os._exit(0)
+"""
 
 
-@pytest.mark.parametrize(("commit", "version"), [("ef8d5cf5", 1), ("99c2b6cc", 2)])
+def python_of(commit: str, folder: Path) -> list[str]:
+    """Return the command that runs its next argument with a release."""
+    try:
+        env, path, python, *_ = released_command(folder / "released", commit)
+    except raftstate.FailedPreconditionError as error:
+        pytest.skip(error.message)  # a copy without the git history
+    return [env, path, python, "-P", "-c"]
+
+
+@pytest.mark.parametrize(("commit", "version"), [("ef8d5cf5", 1), ("99c2b6cc", 2), ("434de23a", 3)])
 def test_the_release_works_before_during_and_after_the_upgrade(
     run: Run, postgres: PostgresServer, tmp_path: Path, commit: str, version: int
 ) -> None:
-    try:
-        env, path, python, *_ = released_command(tmp_path / "released", commit)
-    except raftstate.FailedPreconditionError as error:
-        pytest.skip(error.message)  # a copy without the git history
+    command = [*python_of(commit, tmp_path), PROGRAM]
     url = postgres.new_url()
     schema = url.rpartition("=")[2]
 
@@ -59,7 +71,6 @@ def test_the_release_works_before_during_and_after_the_upgrade(
                 store.together(lambda t: t.get("only read"), connection=app)
             return schemas.version_of(app, schema)
 
-    command = [env, path, python, "-P", "-c", PROGRAM]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as released:
         try:
             print(url, file=released.stdin, flush=True)
@@ -74,8 +85,25 @@ def test_the_release_works_before_during_and_after_the_upgrade(
                     store.queue("q").add("refused")
                 postgres.sql(f"grant update on {schema}.flush to {schema}")
             assert add(of_guest, "guest") == version  # neither a look nor this role upgrades it
-            assert add(url, "owner") == schemas.VERSION
+            with psycopg.connect(postgres.database_url) as dump:  # pg_dump holds these locks
+                dump.execute(f"lock {schema}.leases, {schema}.log, {schema}.meta in access share mode")
+                assert add(url, "owner") == schemas.VERSION
+            with raftstate.connect(of_guest, timeout=60) as store, store.lock("a"):
+                pass  # the grants of the earlier version are enough
             assert released.communicate(timeout=120)[0] == "guest, owner, open, anew\n"
         finally:
             released.kill()
     assert released.returncode == 0
+
+
+@pytest.mark.parametrize("commit", ["ef8d5cf5", "99c2b6cc", "434de23a"])
+def test_a_release_gets_a_dead_holders_lock_after_the_clock_was_set_back(
+    postgres: PostgresServer, tmp_path: Path, commit: str
+) -> None:
+    url = postgres.new_url()
+    with raftstate.connect(url, timeout=60) as store:
+        store.get("a")
+    command = [*python_of(commit, tmp_path), LOCKING]
+    subprocess.run(command, input=url, text=True, check=True, timeout=60)
+    postgres.sql(f"update {url.rpartition('=')[2]}.leases set due = due + interval '2 hours'")
+    subprocess.run(command, input=url, text=True, check=True, timeout=60)

@@ -13,7 +13,7 @@ from typing import Any
 from raftstate.engines.postgres.statements import LONG_ANSWER_S, StatementError, select
 from raftstate.errors import ConfigError, FailedPreconditionError
 
-FILES = {"tables": 1, "reads": 2, "commands": 2, "writes": 2, "joining": 3, "triggers": 1}
+FILES = {"tables": 1, "cuts": 4, "reads": 4, "commands": 4, "writes": 4, "joining": 3, "triggers": 1}
 """The files of `sql/` in their order, each with the version that last changed it.
 
 To change tables, add a file. To change functions, edit their file, and give it the next version.
@@ -115,9 +115,10 @@ def missing_right(connection: Any, schema: str, version: int) -> str:
 
     A write has several transactions. If a later one were denied, it would fail and still be applied.
     """
+    tables = f"{_TABLES},cuts" if version >= FILES["cuts"] else _TABLES
     query = f"""
         select needed || ' on the table ' || name
-        from unnest('{{{_TABLES}}}'::text[]) name, unnest('{{SELECT,INSERT,UPDATE,DELETE}}'::text[]) needed
+        from unnest('{{{tables}}}'::text[]) name, unnest('{{SELECT,INSERT,UPDATE,DELETE}}'::text[]) needed
         where not has_table_privilege('"{schema}".' || name, needed)
         union all
         select 'EXECUTE on the routine ' || name

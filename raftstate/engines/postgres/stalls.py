@@ -30,7 +30,7 @@ _SLOW_WRITES = """
         state is null or state = 'disabled'
         or state = 'active' and wait_event_type is distinct from 'Client'
             and starts_with(query, 'call "{schema}".write')
-            and query_start < clock_timestamp() - make_interval(secs => {seconds})
+            and abs(extract(epoch from clock_timestamp() - query_start)) > {seconds}
     )
 """
 """A pooler hides which backend is ours, so any slow write counts. So does a backend whose state is hidden.
@@ -48,7 +48,8 @@ _END_PAUSED = """
                 perform pg_terminate_backend(pid) from pg_stat_activity
                 where datname = current_database() and state = 'active' and wait_event = 'ClientWrite'
                     and query ~ '^(call|select [*] from) "{schema}"[.](changes|read|write)[(]'
-                    and now() - query_start > case client_port when -1 then interval '{s} s' else '2 min' end;
+                    and abs(extract(epoch from now() - query_start))
+                        > case client_port when -1 then {s} else 120 end;
             exception when insufficient_privilege then
                 null;  -- `doctor` names the backend
             end;

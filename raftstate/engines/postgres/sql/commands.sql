@@ -200,6 +200,7 @@ begin
         doomed := doomed[1:keys_max];
     else
         delete from raftstate.leases where id = lease_id returning ttl_ms = 0 into was_ending;
+        delete from raftstate.cuts where lease = lease_id;
     end if;
     perform raftstate.delete_keys(doomed, revision << 24);
     if was_ending then

@@ -45,7 +45,7 @@ if installed < {version} then
     grant execute on function
         raftstate.store_version, raftstate.is_lease_ending, raftstate.work_deadline, raftstate.write_wal,
         raftstate.end_paused_listeners, raftstate.joined_read, raftstate.lock_pending, raftstate.warm_up,
-        raftstate.run_commands
+        raftstate.run_commands, raftstate.leases_ahead, raftstate.cut_leases, raftstate.undo_cut, raftstate.made_by
     to public;
     update raftstate.meta set version = {oldest_client} where version < {oldest_client};
 end if;

@@ -17,10 +17,17 @@ begin
     return exists (select from raftstate.leases where due = 'epoch');
 end $$;
 
+-- Returns the leases whose last renewal seems to come after `moment`. The index `leases_renewed` finds them.
+create or replace function raftstate.leases_ahead(moment timestamptz) returns setof raftstate.leases
+language sql stable as $$
+    select * from raftstate.leases where timezone('UTC', due) - ttl_ms * interval '1 ms' > timezone('UTC', moment)
+$$;
+
 -- Returns the state of the store. Raises RS001 if the store lacks a revision that the client has seen.
 create or replace function raftstate.head(seen raftstate.seen) returns raftstate.head language plpgsql stable as $$
 declare
     head raftstate.head;
+    moment timestamptz := clock_timestamp();
 begin
     select store, epoch,
         case when confirmed >= erased and is_same_server then confirmed else 0 end,
@@ -40,6 +47,11 @@ begin
     if head.lease_due_ms < 0 then
         if raftstate.is_lease_ending() then
             head.needed := 1::int8 << 38;  -- REVISION_MAX: the revision of its last part is not known yet
+        end if;
+    elsif exists (select from raftstate.leases_ahead(moment)) then
+        -- The clock was set back. This makes readers and watches of every release write, and that cuts the leases.
+        if has_table_privilege('raftstate.leases', 'update') then
+            head.lease_due_ms := 0;
         end if;
     end if;
     if seen.revision = 0 or seen.epoch = head.epoch and seen.revision <= head.last then
@@ -116,7 +128,11 @@ create or replace function raftstate.ids_of(op raftstate.operation, revision int
 language plpgsql stable as $$
 declare
     bound int8 := (revision + 1) << 24;
+    rows_max int8 := 2 * op.row_limit + 200;
+    is_recent bool;
+    window_end bytea;
     stop bytea;
+    ids int8[];
 begin
     if op.sort_by is not null then
         return array(
@@ -134,13 +150,25 @@ begin
             select id from raftstate.keys where key >= op.key and key < op.range_end order by key limit op.row_limit + 1
         );
     end if;
-    -- A page can't reach further than its number of unchanged keys. So it need not look at the rest of the range.
-    select key || decode('00', 'hex') into stop from raftstate.keys
-    where key >= op.key and key < op.range_end and id < bound order by key offset op.row_limit limit 1;
-    return array(
-        select id from raftstate.as_of(op.key, coalesce(stop, op.range_end), bound, last - revision < 200)
-        order by key limit op.row_limit + 1
-    );
+    -- Either the later changes or the range's history may be huge. So it reads only `rows_max` rows of each, and raises
+    -- that limit until one of them gives a page. Otherwise a scan's time would grow with the square of its keys.
+    loop
+        is_recent := (select id from raftstate.log where id >= bound order by id offset rows_max limit 1) is null;
+        select key into window_end from raftstate.log
+        where not is_recent and key >= op.key and key < op.range_end order by key offset rows_max limit 1;
+        -- A page can't reach further than its number of unchanged keys.
+        select key || decode('00', 'hex') into stop from raftstate.keys
+        where key >= op.key and key < coalesce(window_end, op.range_end) and id < bound
+        order by key offset op.row_limit limit 1;
+        ids := array(
+            select id from raftstate.as_of(op.key, coalesce(stop, window_end, op.range_end), bound, is_recent)
+            order by key limit op.row_limit + 1
+        );
+        if window_end is null or cardinality(ids) > op.row_limit then
+            return ids;
+        end if;
+        rows_max := 4 * rows_max;
+    end loop;
 end $$;
 
 -- Reads a key or a range at a revision. `last`: the newest revision in the tables.
@@ -246,6 +274,34 @@ begin
     reply := to_json(row(head, next_id, ids)::raftstate.watch_reply);
 end $$;
 
+-- Returns a time by which a revision was made. That is its own time, unless a clock that was ahead has put it into the
+-- future. Then it is the time of the next revision that is not in the future, or else the present.
+create or replace function raftstate.made_by(revision int8) returns timestamptz language plpgsql stable as $$
+declare
+    present timestamptz := clock_timestamp();
+    made timestamptz := (select at from raftstate.log where id = revision << 24);
+    low int8 := revision + 1;
+    high int8;
+    middle int8;
+    stamp timestamptz;
+begin
+    if made > present then
+        made := present;
+        high := (select max(id) from raftstate.log) >> 24;
+        while low <= high loop
+            middle := (low + high) / 2;
+            stamp := (select at from raftstate.log where id = middle << 24);
+            if stamp > present then
+                low := middle + 1;
+            else
+                made := stamp;
+                high := middle - 1;
+            end if;
+        end loop;
+    end if;
+    return made;
+end $$;
+
 -- Returns the last revision from `low` to `high` that was made at or before a time; `low` - 1 if there is none.
 create or replace function raftstate.revision_at(moment timestamptz, low int8, high int8) returns int8
 language plpgsql stable as $$
@@ -254,7 +310,7 @@ declare
 begin
     while low <= high loop
         middle := (low + high) / 2;
-        if (select at from raftstate.log where id = middle << 24) <= moment then
+        if raftstate.made_by(middle) <= moment then
             low := middle + 1;
         else
             high := middle - 1;
@@ -275,9 +331,9 @@ declare
 begin
     pairs := '';
     reply := json_build_object('head', head, 'points', (
-        select coalesce(json_object_agg(name, json_build_object('revision', revision, 'time_ms', (
-            select floor(1000 * extract(epoch from at))::int8 from raftstate.log where id = revision << 24
-        ))), '{}')
+        select coalesce(json_object_agg(name, json_build_object('revision', revision, 'time_ms',
+            floor(1000 * extract(epoch from raftstate.made_by(revision)))::int8
+        )), '{}')
         from (
             values ('found', found_revision), ('next', found_revision + 1), ('oldest', oldest), ('newest', head.revision)
         ) points (name, revision)

@@ -32,7 +32,8 @@ create type raftstate.watch_request as (seen raftstate.seen, since int8, bounds 
 -- ---- Replies. They leave as JSON, and name pairs by their ids in `log`. The pairs follow in a string of bytes.
 
 -- `revision`: the newest one that may be shown; 0: a write must confirm the state first. `last`: the newest one in the
--- tables. `lease_due_ms`: the time until the next lease ends. `is_restarted`: a new epoch must begin.
+-- tables. `lease_due_ms`: the time until the next lease ends, or must be cut.
+-- `is_restarted`: a new epoch must begin.
 -- `needed`: a read that begins now must wait until `revision` is at least this; see the table `unconfirmed`.
 create type raftstate.head as (
     store int8, epoch int8, revision int8, last int8, compacted int8, swept int8, lease_due_ms int8,

@@ -43,6 +43,30 @@ create or replace function raftstate.work_deadline() returns timestamptz languag
     select clock_timestamp() + nullif(current_setting('statement_timeout'), '0')::interval / 10
 $$;
 
+-- After the clock was set back, cuts leases to their time to live. They were renewed before now, so none ends early.
+-- Each call cuts a batch, and `head` asks for the next call.
+create or replace function raftstate.cut_leases() returns void language plpgsql as $$
+declare
+    moment timestamptz := clock_timestamp();
+    ahead raftstate.leases;
+    deadline timestamptz := raftstate.work_deadline();
+begin
+    for ahead in select * from raftstate.leases_ahead(moment) limit 1000 loop
+        update raftstate.leases set due = moment + ttl_ms * interval '1 ms' where id = ahead.id;
+        insert into raftstate.cuts values (ahead.id, ahead.due, moment + ahead.ttl_ms * interval '1 ms');
+        exit when clock_timestamp() > deadline;
+    end loop;
+end $$;
+
+-- Gives a lease the time that it had before its cut, if the clock has reached its last renewal again. Returns whether
+-- it did. Otherwise a clock that is behind for just a moment would end all leases when it is set right.
+create or replace function raftstate.undo_cut(lease_id int8) returns bool language plpgsql as $$
+begin
+    update raftstate.leases set due = old_due from raftstate.cuts
+    where id = lease_id and lease = lease_id and due = new_due and old_due - ttl_ms * interval '1 ms' <= clock_timestamp();
+    return found;
+end $$;
+
 -- Ends leases that are due. There is no daemon, so every writer does this. Returns the newest revision afterwards.
 create or replace function raftstate.end_due_leases(last int8) returns int8 language plpgsql as $$
 declare
@@ -51,7 +75,9 @@ declare
     total int8 := 0;
     deadline timestamptz := raftstate.work_deadline();
 begin
+    perform raftstate.cut_leases();
     for lease_id in select id from raftstate.leases where due <= (select clock_timestamp()) order by due limit 200 loop
+        continue when raftstate.undo_cut(lease_id);
         deleted := raftstate.end_lease(lease_id, last + 1);
         last := last + least(deleted, 1);
         total := total + deleted;
@@ -217,7 +243,7 @@ begin
         begin
             perform pg_terminate_backend(pid) from pg_stat_activity
             where datname = current_database() and query = 'select * from raftstate.changes($1)' and state = 'idle'
-                and wait_event = 'ClientWrite' and state_change < now() - interval '5 s';
+                and wait_event = 'ClientWrite' and state_change not between now() - interval '5 s' and now() + interval '5 s';
         exception when insufficient_privilege then
             null;  -- the listener's own tcp_user_timeout remains
         end;
@@ -269,6 +295,10 @@ begin
         state.swept_at := now();
         delete from raftstate.sessions where id = any(array(
             select id from raftstate.sessions where used_at < now() - interval '10 min' limit 1000 for update skip locked
+        ));
+        -- After the clock was set back, a session's ten minutes count from now.
+        update raftstate.sessions set used_at = now() where id = any(array(
+            select id from raftstate.sessions where used_at > now() + interval '10 min' limit 1000 for update skip locked
         ));
         perform raftstate.end_paused_listeners();
     end if;
