@@ -35,6 +35,7 @@ from raftstate.errors import NotFoundError
 from raftstate.models import Job, Queue, QueueLimits, Wait
 from raftstate.models.queue.diagnosis.held import answer_commands, hold_reason
 from raftstate.models.queue.diagnosis.hints import hints_for_job
+from raftstate.models.queue.stored.limits import cut_starts
 from raftstate.models.queue.stored.wait_record import HELD
 from raftstate.models.queue.timeline.dialogue import ModelTurn
 
@@ -379,6 +380,8 @@ def wake(
 ) -> None:
     """End the delay of jobs, their sleep, the timeout of their wait, or their wait for a retry.
 
+    If a clock that was ahead has made a schedule due too late, this sets it to its next time.
+
     Args:
         ids: The ids of the jobs.
     """
@@ -414,6 +417,7 @@ def limits(
     rate_per_key: Annotated[str | None, typer.Option(metavar="COUNT/SECONDS")] = None,
     fair: bool = False,
     clear: bool = False,
+    repair_rate: bool = False,
 ) -> None:
     """Show the limits of a queue, or change them for all its workers.
 
@@ -424,9 +428,10 @@ def limits(
         rate_per_key: A rate for each key or owner.
         fair: Let keys and owners take turns.
         clear: Remove the limits that are not given.
+        repair_rate: Let the jobs that have begun count for one more period at most, after a clock was ahead.
     """
     changes = limit or rate or limit_per_key or rate_per_key or fair or clear
-    with options.client() if changes else options.reader() as client:
+    with options.client() if changes or repair_rate else options.reader() as client:
         queue = client.queue(name)
         old = QueueLimits() if clear else queue.limits()
         if changes:
@@ -437,6 +442,8 @@ def limits(
                 rate_per_key=_parse_rate(rate_per_key) or old.rate_per_key,
                 fair=fair or old.fair,
             )
+        if repair_rate:
+            client._run(cut_starts(queue._async._rows))
         fields = msgspec.structs.asdict(queue.limits())
     options.report(fields, "\n".join(f"{field:<14} {json_text(value)}" for field, value in fields.items()))
 

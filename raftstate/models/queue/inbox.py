@@ -37,6 +37,7 @@ from raftstate.models.queue.definition import Topic
 from raftstate.models.queue.stored.adding import encode_data
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows, log
+from raftstate.models.queue.stored.schedules import corrected_due_ms
 from raftstate.models.queue.stored.wait_keys import JobKeys, StepRow, below, check_name
 from raftstate.models.queue.stored.wait_record import HELD, NEVER_MS, Sent, WaitRecord, answers_to
 from raftstate.protocol.compare import where
@@ -182,10 +183,13 @@ def number_of(message: Row) -> int:
 
 
 async def wake(rows: JobRows, job: JobRecord, timeout: Timeout) -> JobRecord | bool:
-    """End a job's delay or its first timed wait.
+    """End a job's delay or its first timed wait. Set a schedule that is due too late to its next time.
 
     Return the job as it is then. True: it has moved, so read it again. False: there is nothing to end.
     """
+    if (next_ms := corrected_due_ms(job)) is not None:
+        right = replace(job, due_ms=next_ms)
+        return right if await rows.move(job, right, None, timeout) else True
     if job.timed_wait is not None:  # it is being replayed, and parks only if this row has not changed
         key = rows.keys_of(job).named(StepRow.WAIT, job.timed_wait)
         row = await rows.store.get(key, timeout=timeout)

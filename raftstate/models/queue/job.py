@@ -430,6 +430,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
     async def wake(self, *, timeout: Timeout = None) -> bool:
         """End a job's delay, its sleep, the timeout of its wait, or its wait for a retry. Return False if it
         has none.
+
+        If a clock that was ahead has made a schedule due too late, this sets it to its next time.
         """
         while woken := await inbox.wake(self._rows, await self._read(timeout), timeout):
             if isinstance(woken, JobRecord):

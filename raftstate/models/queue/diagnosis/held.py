@@ -24,11 +24,15 @@ def hold_reason(job: JobRecord) -> str | None:
         return "The reason can't be read."
 
 
+def command(words: str, *arguments: str) -> str:
+    """Return a command for a shell."""
+    end_of_options = ["--"] if any(each.startswith("-") for each in arguments) else []
+    return f"raftstate {words} {shlex.join((*end_of_options, *arguments))}"
+
+
 def answer_commands(queue: str, id: str, wait_name: str) -> list[str]:
     """Return a command for each answer that lets a held job go on with the present code."""
-    end_of_options = ["--"] if queue.startswith("-") or id.startswith("-") else []
-    command = shlex.join(("raftstate", "queue", "send", *end_of_options, queue, id, HELD))
-    return [f"{command} {str(answer).lower()}" for answer in answers_to(wait_name)]
+    return [command("queue send", queue, id, HELD, str(answer).lower()) for answer in answers_to(wait_name)]
 
 
 async def oldest_held(rows: JobRows) -> list[JobRecord]:

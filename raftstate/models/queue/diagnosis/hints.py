@@ -1,5 +1,5 @@
-"""Finds out why jobs make no progress: they are on hold, their queue has no worker or is paused, or nobody
-reads their messages.
+"""Finds out why jobs make no progress: they are on hold, their queue has no worker or is paused, a wrong
+clock has delayed them, or nobody reads their messages.
 
 A search reads only a sample of a large tree or queue, so it may miss something. It never raises: after a
 missing permission, an outage or its time limit, it returns the hints that it has found so far.
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Iterable, Sequence
 from contextlib import suppress
 from typing import Literal, get_args
 
@@ -18,16 +18,18 @@ import msgspec
 from raftstate.errors import RaftstateError
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import has_keys, read_keys
+from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import Element
+from raftstate.models.queue.diagnosis import pushed
 from raftstate.models.queue.diagnosis.held import answer_commands, hold_reason, oldest_held
 from raftstate.models.queue.stored.parents import link_in
-from raftstate.models.queue.stored.record import ENDED, JobRecord
+from raftstate.models.queue.stored.record import ENDED, WHOLE_QUEUE, JobRecord
 from raftstate.models.queue.stored.rows import WAITING, JobRows
 from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import SET_ASIDE, JobLink, Parent
 
 Stall = Literal["no worker", "paused"]
-Kind = Literal["held", Stall, "unread", "never read"]
+Kind = Literal["held", Stall, "clock", "unread", "never read"]
 _KINDS = get_args(Kind)
 
 _JOBS_MAX = 20
@@ -36,6 +38,8 @@ _LINKS_MAX, _CHILDREN_PER_QUEUE = 100, 2
 _MESSAGES_MAX, _TOPICS_MAX = 1_000, 5
 _PARENTS_MAX = 2
 """How many trees the search of a queue looks into."""
+_DELAYED_PAGE = 20
+"""The sample of delayed jobs in which a job's search looks for the first job of its group."""
 _STALLS: dict[Stall, tuple[str, str]] = {
     "no worker": ("has no worker", "start a worker for it (raftstate queue work)"),
     "paused": ("is paused", "resume it (raftstate queue resume)"),
@@ -45,8 +49,8 @@ _STALLS: dict[Stall, tuple[str, str]] = {
 class Hint(msgspec.Struct, frozen=True):
     """Why work does not move.
 
-    `kind`: "held" if a job is on hold after a deploy, "unread" if a job that waits has unread messages, and
-    "never read" if it has ended with them.
+    `kind`: "held" if a job is on hold after a deploy, "clock" if a clock that was ahead has delayed it,
+    "unread" if a job that waits has unread messages, and "never read" if it has ended with them.
     `queue`, `id`: where the cause is; without an id, it is the whole queue. `found`, `advice`: for people.
     `topics`: the unread messages, counted by topic.
     """
@@ -74,7 +78,7 @@ def hints_for_hold(rows: JobRows, job: JobRecord, subject: str) -> list[Hint]:
 
 
 async def hints_for_job(rows: JobRows, job: JobRecord, limit_s: float) -> list[Hint]:
-    """Return hints about a job and its descendants: holds, stalls and unread messages. Ends in `limit_s`."""
+    """Return hints about a job and its descendants: see `Hint.kind`. Ends in `limit_s`."""
     search = _Search()
     return await search.run(limit_s, search.tree(rows, job, "it"))
 
@@ -83,7 +87,7 @@ async def hints_for_queue(rows: JobRows, sample: int, limit_s: float) -> list[Hi
     """Return hints about the jobs of a queue. Takes `limit_s` at most.
 
     `sample`: how many jobs to search for unread messages: of those that have waited longest for a message,
-    and of those that were done last.
+    and of those that were done last. It is also the size of the pages of `pushed.sample_ahead`.
     """
     search = _Search()
     return await search.run(limit_s, search.queue(rows, sample))
@@ -117,7 +121,8 @@ class _Search:
         await _run_all([self._check_held_jobs(rows), self._check_due_jobs(rows)])
         spans = rows.span("parked", "message"), rows.kept("done")
         inboxes = [self._check_inboxes(rows, span, sample) for span in spans]
-        await _run_all([*inboxes, self._check_parents(rows)])
+        clocks = self._check_times(rows, "cron", sample), self._check_times(rows, "later", sample)
+        await _run_all([*inboxes, *clocks, self._check_rates(rows, sample), self._check_parents(rows)])
 
     async def _check_held_jobs(self, rows: JobRows) -> None:
         """Add one hint for the oldest. A deploy may hold thousands of jobs for the same reason."""
@@ -161,7 +166,7 @@ class _Search:
     async def tree(self, rows: JobRows, job: JobRecord, subject: str) -> None:
         """Check a job and its descendants. `subject`: the job's name in the hints."""
         self._hints += hints_for_hold(rows, job, subject)
-        checks = self._check_due_job, self._check_unread, self._check_children
+        checks = self._check_due_job, self._check_time, self._check_unread, self._check_children
         await _run_all(check(rows, job, subject) for check in checks)
 
     async def _check_due_job(self, rows: JobRows, job: JobRecord, subject: str) -> None:
@@ -217,6 +222,39 @@ class _Search:
             advice = "they had a wrong type. See why (raftstate queue timeline), and send corrected ones"
         kind: Kind = "unread" if wanted else "never read"
         self._hints.append(Hint(kind, str(rows.name), job.id, found, advice, dict(topics)))
+
+    # ---- wrong clocks
+
+    async def _check_times(self, rows: JobRows, section: Literal["cron", "later"], sample: int) -> None:
+        """Add one hint for each cause. A worker with a wrong clock may have delayed thousands of jobs."""
+        found = await pushed.pushed_jobs(rows, section, sample)
+        for cause in dict.fromkeys(each.cause for each in found):
+            alike = [each for each in found if each.cause == cause]
+            self._add_pushed(rows, alike, rows.name_of(alike[0].job.id))
+
+    async def _check_rates(self, rows: JobRows, sample: int) -> None:
+        page = await rows.store.range(*rows.span("starts"), limit=sample, skip_count=True)
+        await self._check_starts(rows, page.kvs)
+
+    async def _check_time(self, rows: JobRows, job: JobRecord, subject: str) -> None:
+        if (own := pushed.as_pushed(job)) is not None:
+            self._add_pushed(rows, [own], subject)
+        elif job.status == "waiting" and job.turn:  # no row names the first job of a group
+            for each in await pushed.pushed_jobs(rows, "later", _DELAYED_PAGE):
+                if each.job.group == job.group:
+                    self._add_pushed(rows, [each], rows.name_of(each.job.id))
+        elif job.status == "waiting" and job.due_ms <= now_ms():
+            starts = [await rows.store.get(rows.key("starts", each)) for each in {WHOLE_QUEUE, job.key_hash}]
+            await self._check_starts(rows, list(filter(None, starts)))
+
+    async def _check_starts(self, rows: JobRows, starts: Sequence[Row]) -> None:
+        texts = pushed.explain_rate(rows, await rows.read_limits(), starts) if starts else None
+        if texts is not None:
+            self._hints.append(Hint("clock", str(rows.name), None, *texts))
+
+    def _add_pushed(self, rows: JobRows, alike: list[pushed.Pushed], subject: str) -> None:
+        texts = pushed.explain_jobs(rows, alike, subject)
+        self._hints.append(Hint("clock", str(rows.name), alike[0].job.id, *texts))
 
     # ---- stalls
 

@@ -9,6 +9,7 @@ A `rate` has one row with the recent starts, which each claim compares and write
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterator
 from itertools import count, islice
 from typing import TYPE_CHECKING
@@ -24,6 +25,7 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.stored.record import WHOLE_QUEUE, JobRecord
+from raftstate.models.queue.stored.wait_record import NEVER_MS
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
 
@@ -82,9 +84,8 @@ class Usage:
     def __init__(self, rows: JobRows, limits: QueueLimits, key_hash: bytes) -> None:
         self._rows = rows
         self._key_hash = key_hash
-        is_whole = key_hash == WHOLE_QUEUE
-        self._limit = limits.limit if is_whole else limits.limit_per_key
-        self._rate = limits.rate if is_whole else limits.rate_per_key
+        self._limit = limits.limit if key_hash == WHOLE_QUEUE else limits.limit_per_key
+        self._rate = rate_of(limits, key_hash)
         self._held: set[object] = set()
         self._rate_row: Row | None = None
         self._starts: Starts = []
@@ -130,9 +131,19 @@ class Usage:
         return slot, change
 
 
-def _with_start(starts: Starts, period_s: float) -> Starts:
+def latest_until_ms(period_s: float) -> int:
+    """Return until when a start counts that happens now."""
     bucket_ms = max(1, int(period_s * 1_000 / _BUCKETS))
-    until_ms = math.ceil((now_ms() + period_s * 1_000 * _MARGIN) / bucket_ms) * bucket_ms
+    return math.ceil((now_ms() + period_s * 1_000 * _MARGIN) / bucket_ms) * bucket_ms
+
+
+def rate_of(limits: QueueLimits, key_hash: object) -> tuple[int, float] | None:
+    """Return the rate of a key, or of `WHOLE_QUEUE`."""
+    return limits.rate if key_hash == WHOLE_QUEUE else limits.rate_per_key
+
+
+def _with_start(starts: Starts, period_s: float) -> Starts:
+    until_ms = latest_until_ms(period_s)
     counts = dict(starts)
     counts[until_ms] = counts.get(until_ms, 0) + 1
     return list(counts.items())
@@ -140,13 +151,32 @@ def _with_start(starts: Starts, period_s: float) -> Starts:
 
 async def age_starts(rows: JobRows, by_ms: int) -> None:
     """Let all rates of a queue count as if this much time had passed. Only `JobDriver` does this."""
-    async for listed in scan(rows.store, *rows.span("starts")):
-        row: Row | None = listed
-        while starts := starts_in(row):
-            put = Put(listed.key, msgspec.msgpack.encode([(until_ms - by_ms, n) for until_ms, n in starts]))
-            if await rows.commit(Change((unmoved(listed.key, row),), (put,))):
-                break
-            row = await rows.store.get(listed.key)
+    async for row in scan(rows.store, *rows.span("starts")):
+        await _move_starts(rows, row, by_ms=by_ms)
+
+
+async def cut_starts(rows: JobRows) -> None:
+    """Let no start of a queue count for longer than one that happens now.
+
+    Workers don't do this by themselves: one whose clock is behind would end the starts of all others.
+    """
+    limits = await rows.read_limits()
+    async for row in scan(rows.store, *rows.span("starts")):
+        if (rate := rate_of(limits, rows.elements(row.key)[1])) is not None:
+            await _move_starts(rows, row, latest_ms=latest_until_ms(rate[1]))
+
+
+async def _move_starts(rows: JobRows, listed: Row, by_ms: int = 0, latest_ms: int = NEVER_MS) -> None:
+    """Let the starts in a row end `by_ms` earlier, and at `latest_ms` at the latest."""
+    row: Row | None = listed
+    while starts := starts_in(row):
+        moved = Counter[int]()
+        for until_ms, number in starts:
+            moved[min(until_ms - by_ms, latest_ms)] += number
+        put = Put(listed.key, msgspec.msgpack.encode(list(moved.items())))
+        if await rows.commit(Change((unmoved(listed.key, row),), (put,))):
+            return
+        row = await rows.store.get(listed.key)
 
 
 async def admit(rows: JobRows, limits: QueueLimits, job: JobRecord) -> tuple[JobRecord, Change] | None:

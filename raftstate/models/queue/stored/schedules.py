@@ -36,6 +36,8 @@ from raftstate.models.queue.stored.record import JobRecord, Overlap, Status, gro
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.protocol.operations import Put
 
+AHEAD_MS = 300_000
+"""A stored time counts as that of a wrong clock only if it is further ahead than this."""
 _TIMES_KEPT = 10
 _POSTPONE_MS = 5_000
 """How often a run looks whether the strays have ended. Their ends wake nobody."""
@@ -70,6 +72,15 @@ def as_schedule(job: JobRecord, expression: str, zone: str, overlap: Overlap) ->
         )
     due_ms = cron.next_ms(expression, zone, job.created_ms)
     return replace(job, status="scheduled", cron=expression, zone=zone, due_ms=due_ms, overlap=overlap)
+
+
+def corrected_due_ms(job: JobRecord) -> int | None:
+    """Return the next time of a schedule that a wrong clock has made due too late; None: it is not one."""
+    if job.status == "scheduled" and job.cron is not None:
+        with suppress(InvalidArgumentError):  # this machine doesn't know the zone
+            if job.due_ms > cron.next_ms(job.cron, job.zone, now_ms() + AHEAD_MS):
+                return cron.next_ms(job.cron, job.zone, now_ms())
+    return None
 
 
 async def fire(rows: JobRows, schedule: JobRecord) -> bool:
