@@ -125,9 +125,9 @@ def test_a_repaired_rate_lets_jobs_begin_again(
         with queue.worker(lambda job: None):
             first.result(timeout=60)
     second = queue.add(id="second", key="k")
+    assert hints_of(run, url, "second") == [("clock", None)]
+    follow_advice(run, url, "counts starts until")
     with queue.worker(lambda job: None):
-        assert hints_of(run, url, "second") == [("clock", None)]
-        follow_advice(run, url, "counts starts until")
         second.result(timeout=60)
 
 
