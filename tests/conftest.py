@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, is_hypothesis_test, settings
 from raftstate._util.permissions import is_root
 from raftstate.encryption.keyring import KEYS_FILE_VARIABLE, KEYS_VARIABLE, new_master_key
 from raftstate.models.base import sigterm
+from tests.support.clouds import keep_clouds_away
 from tests.support.commands import run  # noqa: F401 (a fixture)
 from tests.support.ports import keep_to_own_ports
 from tests.support.postgres_server import postgres  # noqa: F401 (a fixture)
@@ -43,13 +44,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Keep the developer's master keys away from the tests. Give each worker its own range of ports, so that
-    two workers never choose the same free port.
+    """Keep the developer's master keys and clouds away from the tests. Give each worker its own range of
+    ports, so that two workers never choose the same free port.
     """
     os.environ.pop(KEYS_FILE_VARIABLE, None)
     os.environ.pop(KEYS_VARIABLE, None)
     if config.getoption("with_keys"):
         os.environ[KEYS_VARIABLE] = new_master_key("tests")
+    keep_clouds_away()
     keep_to_own_ports()
 
 

@@ -3,21 +3,31 @@
 The library `obstore` sends the requests. It reads its settings from the environment, as the clouds' own tools
 do. If it finds no credentials there, it asks the metadata service of the machine's cloud for some. That must
 not happen unless the user wants it. So this module first checks that the environment has credentials.
+
+Buckets differ. A backup needs only put, get, list and delete, and learns from a bucket's answers whether it
+wants checksums, and whether it has conditional writes.
 """
 
 from __future__ import annotations
 
+import random
 import re
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple
+from functools import partial
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
-from raftstate.errors import ConfigError, StorageError
+from raftstate.admin.backup.locations import ArchivedError, RefusedError, pause_before_retry
+from raftstate.errors import ConfigError, DataLossError, StorageError
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore
+
+T = TypeVar("T")
 
 
 class _Kind(NamedTuple):
@@ -78,9 +88,14 @@ _ENDPOINTS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _REQUEST_S = 300
 """How long a request may take. A file of a backup can have 24 MiB, which takes 200 seconds at 1 Mbit/s."""
 _RETRY_S = _REQUEST_S + 60
-"""Failed requests are sent again until then, so also once after a time-out. It must be less than the quarter
-of an hour for which a signature is valid.
+"""A request that was throttled or timed out is sent again until then. It must be less than the quarter of an
+hour for which a signature is valid. Other failures end within seconds, at obstore's tenth retry.
 """
+_PAUSE_S_FIRST, _PAUSE_S_MAX = 1.0, 15.0
+_THROTTLED = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
+_REFUSED = (HTTPStatus.FORBIDDEN, HTTPStatus.CONFLICT, HTTPStatus.PRECONDITION_FAILED)
+_ARCHIVED = re.compile("<Code>(InvalidObjectState|BlobArchived|BlobBeingRehydrated)</Code>")
+"""The codes of S3 and Azure. Google's archive can be read at once."""
 
 
 def open_bucket(url: str, environment: Mapping[str, str], *, machine_identity: bool) -> Bucket:
@@ -118,16 +133,18 @@ def open_bucket(url: str, environment: Mapping[str, str], *, machine_identity: b
         options["endpoint"] = endpoint
         if endpoint.startswith("http://"):
             options["allow_http"] = "true"
+    open_store = partial(
+        getattr(store, kind.store),
+        parts.netloc,
+        prefix=parts.path.strip("/") or None,
+        retry_config={"retry_timeout": timedelta(seconds=_RETRY_S)},
+        **options,
+    )
+    with_checksums = partial(open_store, checksum_algorithm="SHA256") if parts.scheme == "s3" else None
     try:
-        bucket_store = getattr(store, kind.store)(
-            parts.netloc,
-            prefix=parts.path.strip("/") or None,
-            retry_config={"retry_timeout": timedelta(seconds=_RETRY_S)},
-            **options,
-        )
+        return Bucket(url, open_store(), with_checksums)
     except (exceptions.BaseError, ValueError) as error:
         raise ConfigError(f"{url} can't be used: {_message(error)}") from error
-    return Bucket(url, bucket_store)
 
 
 def _require_credentials(url: str, kind: _Kind, environment: Mapping[str, str]) -> None:
@@ -147,37 +164,99 @@ def _without_secrets(url: str) -> str:
 
 
 class Bucket:
-    """A folder in a bucket. Implements `locations.Files`."""
+    """A folder in a bucket. Implements `locations.Files`.
 
-    def __init__(self, name: str, store: ObjectStore) -> None:
+    `with_checksums` opens the same store, but with a checksum on each upload. S3's Object Lock requires that,
+    and some other services refuse it.
+    """
+
+    def __init__(
+        self, name: str, store: ObjectStore, with_checksums: Callable[[], ObjectStore] | None
+    ) -> None:
         import obstore  # `open_bucket` has found that it is installed
 
         self.name = name
         self._store = store
+        self._with_checksums = with_checksums
         self._api = obstore
+        self._errors = (obstore.exceptions.BaseError, OSError, ValueError, NotImplementedError)
 
     def read(self, path: str) -> bytes | None:
         """See `Files.read`."""
-        with self._storage_errors("read", path), suppress(FileNotFoundError):
-            return bytes(self._api.get(self._store, path).bytes())
-        return None
+
+        def get() -> bytes | None:
+            with suppress(FileNotFoundError):
+                return bytes(self._api.get(self._store, path).bytes())
+            return None
+
+        return self._send("read", path, get)
+
+    def probe(self, path: str) -> bool:
+        """See `Files.probe`. A listing or a HEAD request would succeed for an archived file, too."""
+
+        def get_first_byte() -> bool:
+            try:
+                self._api.get_range(self._store, path, start=0, end=1)
+            except FileNotFoundError:
+                return False
+            except self._errors as error:
+                if "non-partial response" not in str(error):  # a service without ranges sends the whole file
+                    raise
+            return True
+
+        try:
+            return self._send("read", path, get_first_byte)
+        except RefusedError as error:
+            raise DataLossError(error.message) from error
 
     def write(self, path: str, content: bytes) -> None:
         """See `Files.write`."""
-        with self._storage_errors("write", path):
-            self._api.put(self._store, path, content, use_multipart=False)
+        self._send("write", path, lambda: self._put(path, content, only_new=False))
 
     def create(self, path: str, content: bytes) -> bool:
         """See `Files.create`."""
-        with self._storage_errors("write", path), suppress(self._api.exceptions.AlreadyExistsError):
-            self._api.put(self._store, path, content, mode="create", use_multipart=False)
+
+        def put_if_new() -> bool | None:
+            try:
+                self._put(path, content, only_new=True)
+            except self._api.exceptions.AlreadyExistsError:
+                return False
+            except self._errors as error:
+                if _status(error) in (HTTPStatus.NOT_IMPLEMENTED, HTTPStatus.BAD_REQUEST):
+                    return None  # the service has no conditional writes
+                raise
             return True
-        return False
+
+        is_written = self._send("write", path, put_if_new)
+        if is_written is None:
+            is_written = self.read(path) is None
+            if is_written:
+                self.write(path, content)
+        return is_written
+
+    def _put(self, path: str, content: bytes, *, only_new: bool) -> None:
+        """Upload a file. If the bucket takes it only with a checksum, send one from now on."""
+
+        def put(store: ObjectStore) -> None:
+            self._api.put(store, path, content, mode="create" if only_new else None, use_multipart=False)
+
+        try:
+            put(self._store)
+        except self._errors as error:
+            if _status(error) != HTTPStatus.BAD_REQUEST or self._with_checksums is None:
+                raise
+            store = self._with_checksums()
+            put(store)
+            self._store = store
 
     def remove(self, path: str) -> None:
         """See `Files.remove`."""
-        with self._storage_errors("remove", path), suppress(FileNotFoundError):
-            self._api.delete(self._store, path)
+
+        def delete() -> None:
+            with suppress(FileNotFoundError):
+                self._api.delete(self._store, path)
+
+        self._send("remove", path, delete)
 
     def list(self, folder: str = "") -> list[str]:
         """See `Files.list`."""
@@ -185,17 +264,52 @@ class Bucket:
 
     def sizes(self, folder: str) -> dict[str, int]:
         """See `Files.sizes`."""
-        with self._storage_errors("list", folder):
+
+        def list_pages() -> dict[str, int]:
             pages = self._api.list(self._store, folder or None)
             return {item["path"]: item["size"] for page in pages for item in page}
 
-    @contextmanager
-    def _storage_errors(self, what: str, path: str) -> Iterator[None]:
-        """Turn the errors of obstore into `StorageError`."""
-        try:
-            yield
-        except (self._api.exceptions.BaseError, OSError, ValueError, NotImplementedError) as error:
-            raise StorageError(f"can't {what} {self.name}/{path}: {_message(error)}") from error
+        return self._send("list", folder, list_pages)
+
+    def _send(self, action: str, path: str, request: Callable[[], T]) -> T:
+        """Make a request, again and again while the bucket throttles it. Turn obstore's errors into ours.
+
+        obstore has one limit of retries for all failures. If that was higher, a wrong address would take
+        minutes to fail.
+        """
+        end_at, pause_s = time.monotonic() + _RETRY_S, _PAUSE_S_FIRST
+        while True:
+            try:
+                return request()
+            except self._errors as error:
+                left_s = end_at - time.monotonic()
+                may_retry = _status(error) in _THROTTLED and left_s > 0
+                if not may_retry or not pause_before_retry(min(left_s, random.uniform(pause_s / 2, pause_s))):
+                    raise self._failure(action, path, error) from error
+            pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+
+    def _failure(self, action: str, path: str, error: Exception) -> StorageError | ArchivedError:
+        if action == "read" and _ARCHIVED.search(str(error)):
+            return ArchivedError(
+                f"{self.name}/{path} is archived, and can't be read until you bring it back with the bucket's"
+                " own tools"
+            )
+        message, status = f"can't {action} {self.name}/{path}: {_message(error).rstrip('.')}", _status(error)
+        if status in _THROTTLED:
+            return StorageError(f"{message}. The bucket was busy for {_RETRY_S} s; try again later")
+        if status not in _REFUSED:
+            return StorageError(message)
+        if action in ("write", "remove"):
+            message += ". The bucket must let a backup write, replace and delete its files"
+        return RefusedError(message)
+
+
+def _status(error: BaseException) -> int:
+    """Return the HTTP status of a failed request; 0: there was no answer. obstore has it only in its text."""
+    if isinstance(error, NotImplementedError):  # obstore's own settings forbid the request
+        return HTTPStatus.NOT_IMPLEMENTED
+    found = re.search(r"status code: (\d{3})", str(error))
+    return int(found[1]) if found else 0
 
 
 def _message(error: BaseException) -> str:

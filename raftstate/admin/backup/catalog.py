@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Collection, Iterator
-from concurrent.futures import wait
+from collections.abc import Callable, Collection, Iterable, Iterator
+from concurrent.futures import FIRST_EXCEPTION, wait
 from contextlib import contextmanager, suppress
 from operator import attrgetter
+from typing import TypeVar
 
 from raftstate._util.threads import Workers
+from raftstate.admin.backup.claims import only_claim
+from raftstate.admin.backup.key_file import is_key_file
 from raftstate.admin.backup.layout import (
     PLACE_FILE,
     Chain,
@@ -22,13 +25,18 @@ from raftstate.admin.backup.layout import (
     PartNote,
     PlaceNote,
     is_chain_folder,
+    is_part,
     kind_of,
     seal,
     unpack,
     unseal,
 )
-from raftstate.admin.backup.locations import Files
+from raftstate.admin.backup.locations import ArchivedError, Files, RefusedError
+from raftstate.admin.backup.proof import place_id_of
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError, WrongClusterError
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 PLACE_LOST = "The backups there can be restored, but new backups need another place"
 _READING = "reading"
@@ -37,27 +45,58 @@ with the time in ms at which the reader began.
 """
 _READING_MS_MAX = 24 * 3_600_000
 """An older mark is ignored, because its reader must have died."""
-_removers = Workers("raftstate-remove", 16)
-"""Remove many files at a time. In a bucket, removing those of a large chain one by one would take minutes, in
-which no changes are stored.
+_workers = Workers("raftstate-files", 16)
+"""Probe or remove many files at a time. In a bucket, doing that one by one for a large chain would take
+minutes, in which no changes are stored.
 """
+
+
+class MissingPartError(DataLossError):
+    """A chain's list names a part that doesn't exist. If the list is outdated, the part may be merged."""
 
 
 def _folder_of(path: str) -> str:
     return path.partition("/")[0]
 
 
+def _written_order(path: str) -> tuple[str, str]:
+    """Sort `chain` files by their writers' tokens, and those of one writer by their bases."""
+    folder, _, name = path.partition("/")
+    return name, folder
+
+
+def _is_leftover(path: str) -> bool:
+    """Return whether a backup wrote a file. It is of no use once all lists have expired."""
+    return path.startswith(PLACE_FILE) or is_part(path) or is_key_file(path)
+
+
+def _map(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    """Call a function for many items at a time. After a failure, begin no more, and wait for the others."""
+    calls = [_workers.submit(function, item) for item in items]
+    try:
+        wait(calls, return_when=FIRST_EXCEPTION)
+    finally:
+        begun = [call for call in calls if not call.cancel()]
+    wait(begun)
+    return [call.result() for call in begun]
+
+
 class Catalog:
     """The chains in a place.
 
+    A chain whose `chain` file is damaged or archived is skipped, and its files stay.
+
     Args:
         files: the files of the place.
-        warn: called once for each chain whose `chain` file is damaged. That chain is then skipped, and its
-            files stay. None: a damaged file raises `DataLossError`, because the user may want that chain.
+        warn: called once for each such chain. None: if it may be the newest chain, `DataLossError` is raised.
+
+    Attributes:
+        skipped: why the last call of `chains` skipped a chain, by the chain's folder.
     """
 
     def __init__(self, files: Files, warn: Callable[[str], None] | None = None) -> None:
         self.files = files
+        self.skipped: dict[str, str] = {}
         self._warn = warn
         self._warned: set[str] = set()
 
@@ -68,7 +107,7 @@ class Catalog:
 
         Raises:
             FailedPreconditionError: there are no backups, or a newer raftstate wrote them.
-            DataLossError: `backup.json` is damaged or missing.
+            DataLossError: `backup.json` is damaged, archived or missing.
         """
         file = self.files.read(PLACE_FILE)
         if file is None:
@@ -97,31 +136,80 @@ class Catalog:
         Raises:
             WrongClusterError: the place holds backups of another cluster.
             FailedPreconditionError: the place holds other files, or backups of a newer raftstate.
-            DataLossError: `backup.json` is damaged or missing. The lock on the place is named after the id in
-                that file, so another backup may be writing there.
+            DataLossError: `backup.json` is lost, and no chain has its ids. The lock on the place is named
+                after the id in that file, so another backup may be writing there.
         """
-        if self.files.read(PLACE_FILE) is None:
-            # Services for buckets store an empty file for a folder that was made in their web console.
-            sizes = self.files.sizes("")
-            others = [path for path in sizes if sizes[path] and not path.startswith(PLACE_FILE)]
-            if others and not any(map(kind_of, others)):
-                raise FailedPreconditionError(
-                    f"{self.files.name} holds other files ({', '.join(others[:3])}); give an empty"
-                    " place, or one that does not exist yet"
-                )
-            if not others:
-                new = PlaceNote(id=secrets.token_hex(8), cluster_id=cluster_id)
-                self.files.create(PLACE_FILE, seal(new))
+        if self._is_empty():
+            with only_claim(self.files):
+                if self._is_empty():
+                    new = PlaceNote(id=secrets.token_hex(8), cluster_id=cluster_id)
+                    self.files.create(PLACE_FILE, seal(new))
         try:
             place = self.place()  # another process may have created the file first
         except DataLossError as error:
-            raise DataLossError(f"{error.message}. {PLACE_LOST}") from error
+            recovered = self.recovered_place()
+            if recovered is None:
+                raise DataLossError(f"{error.message}. {PLACE_LOST}") from error
+            place = recovered
+        self._require_cluster(place, cluster_id)
+        return place
+
+    def _is_empty(self) -> bool:
+        """Return whether the place has neither `backup.json` nor a chain. Raises if it has foreign files."""
+        try:
+            if self.files.read(PLACE_FILE) is not None:
+                return False
+        except ArchivedError:
+            return False
+        sizes = self.files.sizes("")
+        if any(map(kind_of, sizes)):
+            return False
+        # Services for buckets store an empty file for a folder that was made in their web console.
+        others = [path for path in sizes if sizes[path] and not _is_leftover(path)]
+        if others:
+            raise FailedPreconditionError(
+                f"{self.files.name} holds other files ({', '.join(others[:3])}); give an empty place, or one"
+                " that does not exist yet"
+            )
+        return True
+
+    def recovered_place(self) -> PlaceNote | None:
+        """Return what `backup.json` had, from the newest chain with a mark. None: there is no such chain."""
+        for chain in (*reversed(self.chains()), self.begun()):
+            if chain is not None and chain.mark is not None:
+                return PlaceNote(id=place_id_of(chain.mark), cluster_id=chain.cluster_id)
+        return None
+
+    def _require_cluster(self, place: PlaceNote, cluster_id: int) -> None:
         if place.cluster_id != cluster_id:
             raise WrongClusterError(
                 f"{self.files.name} holds backups of cluster {place.cluster_id:016x}, and this is cluster"
                 f" {cluster_id:016x}; give another place. A cluster made by restore or recover is a new one"
             )
-        return place
+
+    def confirm(self, place: PlaceNote) -> None:
+        """Check that nobody else has claimed the place since `claim`, as after all its files expired.
+
+        Raises `WrongClusterError`, or `FailedPreconditionError` if it was a backup of the same cluster.
+        """
+        try:
+            file = self.files.read(PLACE_FILE)
+            found = place if file is None else unseal(f"{self.files.name}/{PLACE_FILE}", file, PlaceNote)
+        except DataLossError:  # `renew` mends that
+            return
+        self._require_cluster(found, place.cluster_id)
+        if found.id != place.id:
+            raise FailedPreconditionError(
+                f"another backup has begun anew in {self.files.name}; run only one backup into a place"
+            )
+
+    def renew(self, place: PlaceNote, warn: Callable[[str], None]) -> None:
+        """Write `backup.json` again, so that a bucket doesn't expire or archive it. Raises as `confirm`."""
+        self.confirm(place)
+        try:
+            self.files.write(PLACE_FILE, seal(place))
+        except RefusedError as error:
+            warn(f"{error.message}. Until then, keep {PLACE_FILE} out of rules that expire or archive files")
 
     # ---- chains
 
@@ -135,42 +223,53 @@ class Catalog:
             unreadable: a file that the previous attempt found in the listing, but could not read.
 
         Raises:
-            DataLossError: a `chain` file is damaged, and there is no `warn`.
+            DataLossError: the `chain` file that was written last can't be read, and there is no `warn`.
             StorageError: the place failed, or lists the file `unreadable` again.
         """
-        found = []
-        for path in self._newest_files("chain"):
-            file = self.files.read(path)
-            if file is None:  # removed meanwhile, or replaced by the next holder of the lock: list again
+        paths = self._newest_files("chain")
+        found, skipped = [], {}
+        for path in paths:
+            try:
+                chain = self._read_list(path)
+            except DataLossError as error:
+                advice = f"Move {_folder_of(path)} away to go on with the other backups in this place"
+                message = f"{error.message}. {advice}"
+                if self._warn is None and path == max(paths, key=_written_order):
+                    raise DataLossError(message) from error
+                skipped[_folder_of(path)] = message
+                continue
+            if chain is None:  # removed meanwhile, or replaced by the next holder of the lock: list again
                 if path == unreadable:
                     raise StorageError(
                         f"{self.files.name} lists {path}, but does not have it: its listing is out of date."
                         " Try again in a minute"
                     )
                 return self.chains(unreadable=path)
-            try:
-                found.append(unseal(f"{self.files.name}/{path}", file, Chain))
-            except DataLossError as error:
-                advice = f"Move {_folder_of(path)} away to go on with the other backups in this place"
-                message = f"{error.message}. {advice}"
-                if self._warn is None:
-                    raise DataLossError(message) from error
-                if path not in self._warned:
-                    self._warned.add(path)
-                    self._warn(message)
+            found.append(chain)
+        self.skipped = skipped
+        for folder, message in skipped.items():
+            if self._warn is not None and folder not in self._warned:
+                self._warned.add(folder)
+                self._warn(message)
         return sorted(found, key=attrgetter("last"))
+
+    def current(self, chain: Chain) -> Chain | None:
+        """Return the list that a chain has now; None: the chain was removed. Raises as `chains`."""
+        return next((each for each in self.chains() if each.folder == chain.folder), None)
 
     def begun(self) -> Chain | None:
         """Return the newest unfinished copy that can be continued, because all its stored parts are there."""
         finished = set(map(_folder_of, self._newest_files("chain")))
         for path in reversed(self._newest_files("begun")):
-            file = None if _folder_of(path) in finished else self.files.read(path)
-            if file is not None:
-                with suppress(DataLossError):  # a damaged one can't be continued
-                    chain = unseal(path, file, Chain)
-                    if not self.incomplete_parts(chain):
-                        return chain
+            with suppress(DataLossError):  # a damaged one can't be continued
+                chain = None if _folder_of(path) in finished else self._read_list(path)
+                if chain is not None and not self.incomplete_parts(chain):
+                    return chain
         return None
+
+    def _read_list(self, path: str) -> Chain | None:
+        file = self.files.read(path)
+        return None if file is None else unseal(f"{self.files.name}/{path}", file, Chain)
 
     def _newest_files(self, kind: str) -> list[str]:
         """Return the valid `chain` or `begun` file of each folder, sorted by folder.
@@ -189,17 +288,33 @@ class Catalog:
         self.files.write(chain.file("begun"), seal(chain))
 
     def read(self, chain: Chain, note: PartNote) -> Part:
-        """Return the content of a part. Raises `DataLossError` if the part is missing or damaged."""
+        """Return the content of a part. Raises `DataLossError` if it is missing, archived or damaged."""
         path = chain.path(note)
         file = self.files.read(path)
         if file is None:
-            raise DataLossError(f"{self.files.name}/{path} is missing")
+            raise MissingPartError(f"{self.files.name}/{path} is missing")
         return unpack(f"{self.files.name}/{path}", note, file)
 
     def incomplete_parts(self, chain: Chain) -> list[str]:
         """Return the paths of a chain's parts that are missing or have the wrong size. This reads no part."""
         sizes = self.files.sizes(chain.folder)
         return [chain.path(part) for part in chain.parts if sizes.get(chain.path(part)) != part.bytes]
+
+    def why_unreadable(self, chain: Chain) -> str:
+        """Probe each part of a chain, and return why one can't be read now. Empty: all can be read."""
+
+        def probe(part: PartNote) -> str:
+            path = chain.path(part)
+            try:
+                return "" if self.files.probe(path) else f"{self.files.name}/{path} is missing"
+            except DataLossError as error:
+                return error.message
+
+        problems = {part: why for part, why in zip(chain.parts, _map(probe, chain.parts), strict=True) if why}
+        if not problems:
+            return ""
+        listed = set((self.current(chain) or chain).parts)  # a running backup may have merged some
+        return next((why for part, why in problems.items() if part in listed), "")
 
     # ---- removal
 
@@ -223,7 +338,7 @@ class Catalog:
         seen here.
         """
         if paths and not self._has_readers():
-            self._remove_all(paths)
+            _map(self.files.remove, paths)
 
     def prune(self, keep: int, warn: Callable[[str], None]) -> list[Chain]:
         """Remove the chains that the newest restore points don't need, and return them.
@@ -264,14 +379,8 @@ class Catalog:
         if self._has_readers():
             self.save(chain)
             return False
-        self._remove_all(self.files.list(chain.folder))
+        _map(self.files.remove, self.files.list(chain.folder))
         return True
-
-    def _remove_all(self, paths: Collection[str]) -> None:
-        removing = [_removers.submit(self.files.remove, path) for path in paths]
-        wait(removing)  # so that no removal is still running if another one has failed
-        for each in removing:
-            each.result()
 
     def _has_readers(self) -> bool:
         now_ms = time.time_ns() // 1_000_000

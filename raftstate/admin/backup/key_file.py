@@ -22,7 +22,7 @@ from operator import attrgetter
 import msgspec
 
 from raftstate.admin.backup.layout import BackupRecord, Chain
-from raftstate.admin.backup.locations import Files
+from raftstate.admin.backup.locations import ArchivedError, Files
 from raftstate.errors import DataLossError
 
 FOLDER = "keys"
@@ -58,9 +58,25 @@ def has_key_file(files: Files) -> bool:
     return bool(_list_files(files, temporary=True))
 
 
+def is_key_file(path: str) -> bool:
+    """Return whether a path is that of a copy, or of a part of one."""
+    return _PATH.fullmatch(path) is not None
+
+
+def last_writer(files: Files) -> int:
+    """Return the highest token that a copy has; 0: there is none."""
+    return max(_list_files(files, temporary=False).values(), default=0)
+
+
 def newest_key_file(files: Files, cluster_id: int) -> KeyFile | None:
-    """Return the newest undamaged copy, however old it is; None: there is none."""
+    """Return the newest undamaged copy, however old it is; None: there is none.
+
+    Raises `ArchivedError` if there is none but an archived one, which may well be undamaged.
+    """
     copies, _ = _read_copies(files, cluster_id)
+    if not copies:
+        for path in _list_files(files, temporary=False):
+            files.read(path)
     return _newest(copies)
 
 
@@ -112,16 +128,18 @@ def _outdated_messages(files: Files, copies: dict[str, KeyFile], revision: int) 
 def _read_copies(files: Files, cluster_id: int) -> tuple[dict[str, KeyFile], list[str]]:
     """Return the undamaged copies by path, and a message for each of the others."""
     listed: dict[str, int] = {}
-    found: dict[str, bytes | None] = {}
+    copies: dict[str, KeyFile] = {}
+    problems: list[str] = []
     # A backup that begins meanwhile writes files with other names, and removes these.
     while (paths := _list_files(files, temporary=False)) != listed:
-        listed, found = paths, {path: files.read(path) for path in paths}
-    copies, problems = {}, []
-    for path, file in found.items():
-        try:
-            copies[path] = _decode(file, cluster_id)
-        except DataLossError as error:
-            problems.append(f"{files.name}/{path} {error.message}")
+        listed, copies, problems = paths, {}, []
+        for path in paths:
+            try:
+                copies[path] = _decode(files.read(path), cluster_id)
+            except ArchivedError as error:
+                problems.append(error.message)
+            except DataLossError as error:
+                problems.append(f"{files.name}/{path} {error.message}")
     return copies, problems
 
 

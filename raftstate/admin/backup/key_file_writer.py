@@ -9,9 +9,15 @@ from dataclasses import dataclass, field
 import msgspec
 
 from raftstate._util.threads import to_thread
-from raftstate.admin.backup.key_file import KeyFile, has_key_file, newest_key_file, write_key_file
+from raftstate.admin.backup.key_file import (
+    KeyFile,
+    has_key_file,
+    last_writer,
+    newest_key_file,
+    write_key_file,
+)
 from raftstate.admin.backup.layout import FORMAT_WITH_KEYS, BackupRecord, Chain, PlaceNote
-from raftstate.admin.backup.locations import Files, run_to_end
+from raftstate.admin.backup.locations import ArchivedError, Files, run_to_end
 from raftstate.admin.backup.pending import to_record
 from raftstate.admin.backup.proof import require_all_keys
 from raftstate.client import AsyncClient
@@ -30,7 +36,7 @@ class KeyFileWriter:
     _writer: int
     """The lock's fencing token."""
     _confirm_lock: Callable[[], Awaitable[object]]
-    """Raises if the lock is no longer held."""
+    """Raises if the lock is no longer held, or the place belongs to another backup."""
     _revision: int = 0
     """The revision of the file that was written last; 0: the place has none."""
     _first_created: int | None = None
@@ -66,7 +72,13 @@ class KeyFileWriter:
         """Refuse to overwrite keys that the cluster has lost, rather than deleted."""
         if self._revision and await has_had_keys(self._client, self._place.id, self._revision):
             return
-        old = await to_thread(newest_key_file, self._files, self._place.cluster_id)
+        try:
+            old = await to_thread(newest_key_file, self._files, self._place.cluster_id)
+        except ArchivedError:
+            # Only its name is known. If the cluster has no note of that writer, it may have lost these keys.
+            if await has_had_keys(self._client, self._place.id, await to_thread(last_writer, self._files)):
+                return
+            raise
         if old is None or await has_had_keys(self._client, self._place.id, old.revision):
             return
         present = {record.key: record for record in records}

@@ -3,6 +3,7 @@
 A *place*, the folder or bucket with the backups of one cluster, contains:
 
     backup.json                 the id of the place, and the id of the cluster that it belongs to
+    backup.json.<random>.claim  exists for a moment, while an empty place is assigned: see `claims`
     <base revision>/            a chain: a full copy as of one revision, and the changes after it
         base-00000-W            the first part of the copy, sorted by key; then base-00001-W, ...
         changes-<last>-W        all changes after the previous part up to revision `last`, in their order
@@ -44,6 +45,7 @@ PLACE_FILE = "backup.json"
 _PACK_LEVEL = 3
 _REVISION_DIGITS = 20
 _CHAIN_FILE = re.compile(rf"\d{{{_REVISION_DIGITS}}}/(chain|begun)-\d{{{_REVISION_DIGITS}}}\.json", re.ASCII)
+_PART_FILE = re.compile(rf"\d{{{_REVISION_DIGITS}}}/(base|changes)-\d+-\d{{{_REVISION_DIGITS}}}", re.ASCII)
 
 T = TypeVar("T")
 
@@ -204,6 +206,11 @@ def kind_of(path: str) -> str:
     """Return `chain` or `begun` if a path is that of such a file, else an empty string."""
     found = _CHAIN_FILE.fullmatch(path)
     return found[1] if found else ""
+
+
+def is_part(path: str) -> bool:
+    """Return whether a path is that of a part."""
+    return _PART_FILE.fullmatch(path) is not None
 
 
 def base_name(number: int, writer: int) -> str:

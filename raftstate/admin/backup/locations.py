@@ -7,11 +7,14 @@ An interrupted write never leaves a partial file under the file's name.
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import re
 import secrets
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -19,17 +22,27 @@ from raftstate._util.fsync import sync_file, sync_folder
 from raftstate._util.permissions import is_root, make_folder, opener, require_access
 from raftstate._util.shortages import FULL
 from raftstate._util.threads import to_thread
-from raftstate.errors import ConfigError, FailedPreconditionError, StorageError
+from raftstate.errors import ConfigError, DataLossError, FailedPreconditionError, StorageError
 
 T = TypeVar("T")
 
 _TEMPORARY = ".new"
 """The suffix of a file that is still being written. It is renamed when it is complete."""
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+://")
+_cancelled: ContextVar[threading.Event] = ContextVar("cancelled")
+"""In a thread of `run_to_end`: set once its caller is cancelled."""
 
 
 class NoRoomError(StorageError):
     """The disk or the quota is full."""
+
+
+class RefusedError(StorageError):
+    """The place works, but its rights or rules forbid a request."""
+
+
+class ArchivedError(DataLossError):
+    """A bucket has moved a file to its archive. Nobody can read it until its owner brings it back."""
 
 
 class Files(Protocol):
@@ -40,13 +53,22 @@ class Files(Protocol):
         """The path or URL, for messages. It contains no secrets."""
 
     def read(self, path: str) -> bytes | None:
-        """Return a file's content, or None if the file doesn't exist."""
+        """Return a file's content, or None if the file doesn't exist. Raises `ArchivedError`, too."""
+
+    def probe(self, path: str) -> bool:
+        """Read the first byte of a file that is not empty; return whether the file exists.
+
+        Raises `DataLossError` if the place works, but can't or won't hand out this file.
+        """
 
     def write(self, path: str, content: bytes) -> None:
         """Write or replace a file atomically and durably."""
 
     def create(self, path: str, content: bytes) -> bool:
-        """Write a file if it doesn't exist yet; return whether it was written."""
+        """Write a file if it doesn't exist yet; return whether it was written.
+
+        Not every place can check and write in one step. `claims` keeps two processes apart there.
+        """
 
     def remove(self, path: str) -> None:
         """Remove a file if it exists."""
@@ -92,12 +114,28 @@ async def run_to_end(function: Callable[..., T], *args: Any) -> T:
 
     A cancelled backup releases its lock. No write may still be running then.
     """
-    writing = to_thread(function, *args)
+    cancelled = threading.Event()
+
+    def call() -> T:
+        token = _cancelled.set(cancelled)
+        try:
+            return function(*args)
+        finally:
+            _cancelled.reset(token)
+
+    writing = to_thread(call)
     try:
         return await asyncio.shield(writing)
     except asyncio.CancelledError:
+        cancelled.set()
+        writing.add_done_callback(lambda done: done.cancelled() or done.exception())  # nobody needs its error
         await asyncio.wait([writing])
         raise
+
+
+def pause_before_retry(seconds: float) -> bool:
+    """Wait, and return True. Return False as soon as the caller of `run_to_end` is cancelled."""
+    return not _cancelled.get(threading.Event()).wait(seconds)
 
 
 class Folder:
@@ -121,6 +159,20 @@ class Folder:
             return None
         except OSError as error:
             raise _failure("read", self._path / path, error) from error
+
+    def probe(self, path: str) -> bool:
+        """See `Files.probe`."""
+        try:
+            with open(self._path / path, "rb") as file:
+                file.read(1)
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        except OSError as error:
+            failure = _failure("read", self._path / path, error)
+            if isinstance(failure, RefusedError) or error.errno == errno.EIO:
+                raise DataLossError(failure.message) from error
+            raise failure from error
+        return True
 
     def write(self, path: str, content: bytes) -> None:
         """See `Files.write`."""
@@ -233,8 +285,15 @@ def _raise_unless_gone(error: OSError) -> None:
 
 def _link(temporary: Path, target: Path) -> None:
     """Rename a file, but raise `FileExistsError` if the target exists. `os.replace` would overwrite it."""
-    os.link(temporary, target)
-    temporary.unlink()
+    try:
+        os.link(temporary, target)
+    except OSError:
+        # File systems without hard links say so in many ways. If the disk has failed, so does the rename.
+        if target.exists():
+            raise FileExistsError(target) from None
+        os.replace(temporary, target)
+    else:
+        temporary.unlink()
 
 
 def _missing_folders(folder: Path) -> list[Path]:
@@ -243,5 +302,7 @@ def _missing_folders(folder: Path) -> list[Path]:
 
 
 def _failure(action: str, path: Path | str, error: OSError) -> StorageError:
-    kind = NoRoomError if error.errno in FULL else StorageError
-    return kind(f"can't {action} {path}: {error.strerror or error}")
+    message = f"can't {action} {path}: {error.strerror or error}"
+    if error.errno in FULL:
+        return NoRoomError(message)
+    return RefusedError(message) if isinstance(error, PermissionError) else StorageError(message)

@@ -87,6 +87,11 @@ class Marks:
         )
 
 
+def place_id_of(mark: Mark) -> str:
+    """Return the id of the place for which a mark was put. The lock is named after it."""
+    return mark.key.removeprefix(LOCKS_PREFIX.decode()).partition("/")[0]
+
+
 async def count_keys(client: AsyncClient, revision: int) -> int:
     """Return the store's own count of the keys that a chain must have at a revision: all but wrapped keys."""
     start, end = interval_to_read(None, None, wrapped_keys.PREFIX)

@@ -6,6 +6,7 @@ the changes after it, stored in files called *parts*. `layout` has the format.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -14,7 +15,7 @@ from operator import attrgetter
 
 import msgspec
 
-from raftstate.admin.backup.catalog import PLACE_LOST, Catalog
+from raftstate.admin.backup.catalog import PLACE_LOST, Catalog, MissingPartError
 from raftstate.admin.backup.key_file import KeyFile, check_key_file, read_key_file
 from raftstate.admin.backup.layout import BackupRecord, Chain, Moment, Part, PartNote
 from raftstate.errors import DataLossError, OutOfRangeError
@@ -121,6 +122,11 @@ def _select_time(catalog: Catalog, chains: Sequence[Chain], time_ms: int) -> Sel
             f" {time_text(time_ms)}"
         )
     moment = max(found, key=attrgetter("time_ms", "revision"))
+    # If the moment ends a chain, a later chain that was skipped may come closer to the time.
+    ended = [chain.folder for chain in chains if chain.last == moment.revision]
+    for folder, why in catalog.skipped.items():
+        if ended and folder > max(ended):
+            raise DataLossError(why)
     return _select_revision(catalog, chains, moment.revision, moment.time_ms)
 
 
@@ -137,9 +143,11 @@ def _moments_near(catalog: Catalog, chain: Chain, time_ms: int) -> Iterator[Mome
         # Skip a part that lies completely before or after the time. If a part seems to end before it begins,
         # a clock was wrong, and the part is read.
         if not (before.time_ms <= end.time_ms <= time_ms or time_ms < before.time_ms <= end.time_ms):
-            times = catalog.read(chain, part).times
-            # After a wrong clock was corrected, the times may include revisions from before the base.
-            yield from (moment for moment in times if moment.revision >= chain.base_revision)
+            for _, content in _read_changes(catalog, chain, part.first - 1, part.last):
+                # After a wrong clock was corrected, the times may include revisions from before the base.
+                yield from (
+                    each for each in content.times if chain.base_revision <= each.revision <= part.last
+                )
         yield end
         before = end
 
@@ -161,23 +169,48 @@ def read_parts(
 
     Raises `DataLossError` if a part is missing or damaged, or doesn't follow the previous part.
     """
-    chain, previous = selection.chain, b""
-    done = chain.base_revision
-    for number, note in enumerate(selection.parts):
-        part = catalog.read(chain, note)
-        if number < len(chain.base):
-            previous = _check_base(chain, note, part.records, previous)
-        else:
-            _check_changes(chain, note, part.records, done)
-            done = note.last
+    for note, part in _read_checked(catalog, selection):
         read(note.bytes)
         records = part.records
         if note.last > selection.revision:
             records = [record for record in records if record.mod_revision <= selection.revision]
-        if selection.keys is not None and not chain.keys_revision:
+        if selection.keys is not None and not selection.chain.keys_revision:
             # An earlier release has copied keys like other rows. They may be forgotten by now.
             records = [record for record in records if not record.key.startswith(PREFIX)]
         yield Part(records, part.leases, part.times)
+
+
+def _read_checked(catalog: Catalog, selection: Selection) -> Iterator[tuple[PartNote, Part]]:
+    chain, previous = selection.chain, b""
+    for note in chain.base:
+        part = catalog.read(chain, note)
+        previous = _check_base(chain, note, part.records, previous)
+        yield note, part
+    yield from _read_changes(catalog, chain, chain.base_revision, selection.revision)
+
+
+def _read_changes(catalog: Catalog, chain: Chain, done: int, last: int) -> Iterator[tuple[PartNote, Part]]:
+    """Yield the parts with the changes after revision `done`, until one has revision `last`.
+
+    A reader that can't write to the place can't keep a running backup from merging parts. Then the chain's
+    new list names a part with the same changes, and with earlier ones, which are left out.
+    """
+    notes, is_merged = deque(note for note in chain.changes if note.last > done), False
+    while done < last:
+        note = notes.popleft()
+        try:
+            part = catalog.read(chain, note)
+        except MissingPartError:
+            current = catalog.current(chain)
+            if current is None or current.last < last or note in current.changes:
+                raise
+            notes, is_merged = deque(each for each in current.changes if each.last > done), True
+            continue
+        _check_changes(chain, note, part.records, min(done, note.first - 1) if is_merged else done)
+        if note.first <= done:
+            part = Part([each for each in part.records if each.mod_revision > done], part.leases, part.times)
+        yield note, part
+        done, is_merged = note.last, False
 
 
 def _check_base(chain: Chain, note: PartNote, records: Sequence[BackupRecord], previous: bytes) -> bytes:
@@ -213,22 +246,34 @@ def verify(catalog: Catalog) -> tuple[list[Chain], list[str]]:
     try:
         catalog.place()  # if there is no backup, raise before `reading` writes to the place
     except DataLossError as error:
-        problems.append(f"{error.message}. {PLACE_LOST}")
+        outlook = "The next backup writes it again" if catalog.recovered_place() else PLACE_LOST
+        problems.append(f"{error.message}. {outlook}")
     with catalog.reading():
         chains = catalog.chains()
         if not chains and not problems:
             raise _nothing_finished(catalog)
-        for chain in chains:
-            good_parts = 0
-            try:
-                for _ in read_parts(catalog, Selection(chain, chain.last)):
-                    good_parts += 1
-            except DataLossError as error:
-                last_good = chain.parts[good_parts - 1].last if good_parts >= len(chain.base) else 0
-                restorable = f"{chain.base_revision:,} to {last_good:,}" if last_good else "none"
-                problems.append(
-                    f"{error.message}. Of revisions {chain.base_revision:,} to {chain.last:,} these can be"
-                    f" restored: {restorable}"
-                )
+        for chain in tuple(chains):
+            problem = _find_problem(catalog, chain)
+            if problem and catalog.current(chain) is None:  # removed meanwhile, as by --keep
+                chains.remove(chain)
+            elif problem:
+                problems.append(problem)
+        if not chains and not problems:
+            return verify(catalog)  # newer chains have replaced all of them
         problems += check_key_file(catalog.files, chains)
     return chains, problems
+
+
+def _find_problem(catalog: Catalog, chain: Chain) -> str:
+    """Read a whole chain. Return what is wrong, and what can still be restored. Empty: all is well."""
+    last_good = 0
+    try:
+        for count, (note, _) in enumerate(_read_checked(catalog, Selection(chain, chain.last)), 1):
+            last_good = note.last if count >= len(chain.base) else 0
+    except DataLossError as error:
+        restorable = f"{chain.base_revision:,} to {last_good:,}" if last_good else "none"
+        return (
+            f"{error.message}. Of revisions {chain.base_revision:,} to {chain.last:,} these can be restored:"
+            f" {restorable}"
+        )
+    return ""

@@ -7,6 +7,9 @@ The first backup copies the base: all pairs as of one revision, read page by pag
 delivers the changes after it. After an interruption, the next backup continues after the last part that a
 JSON file lists. It does so only if `proof` shows that the chain is of this store's past.
 
+A bucket may archive or expire any file. So each backup probes all parts of its chain, and copies a new base
+if one can't be read.
+
 Copying a new base can take hours. Meanwhile the old chain still gets all changes.
 """
 
@@ -69,6 +72,8 @@ STORE_S = 300.0
 """By default, changes are stored after this time at the latest. It must be shorter than the cluster keeps its
 history.
 """
+PROBE_S = 3_600.0
+"""Between two backups, the parts are probed this often."""
 LOCK_TTL_S = 10.0
 """When a backup is killed, its place stays locked for this time."""
 LOCK_WAIT_S = 3 * LOCK_TTL_S
@@ -85,10 +90,11 @@ class PlaceInUseError(FailedPreconditionError):
 
 
 class Progress(NamedTuple):
-    """The progress of a full copy: the number of pairs so far, and the size of their keys and values."""
+    """The progress of a full copy: the number of pairs so far, their size, and the number of all."""
 
     keys: int
     bytes: int
+    keys_total: int
 
 
 class _Target(NamedTuple):
@@ -119,14 +125,17 @@ class Backup:
         files = self._catalog.files
         self._parts = PartWriter(self._client, files, self._lock)
         self._marks = Marks(self._client, self._lock, files.name)
-        self._keys = KeyFileWriter(self._client, files, self._place, self._lock.token, self._marks.confirm)
+        self._keys = KeyFileWriter(self._client, files, self._place, self._lock.token, self._confirm)
 
-    async def take(self, *, full: bool = False, store_s: float = STORE_S) -> Chain:
+    async def take(
+        self, *, full: bool = False, store_s: float = STORE_S, base_age_s_max: float = inf
+    ) -> Chain:
         """Store everything up to now, and add a restore point.
 
         Args:
             full: copy a new base, even if storing the changes would be enough.
             store_s: how long a change may wait to be stored while a new base is copied, in seconds.
+            base_age_s_max: a base of this age, in seconds, has the effect of `full`.
 
         Returns:
             The chain with the new restore point. It has every write that was acknowledged before the call.
@@ -135,7 +144,7 @@ class Backup:
             StorageError: the place failed.
             FailedPreconditionError: the place holds later revisions than the cluster, or keys that it lost.
             LockLostError: the cluster was unreachable for so long that the lock expired, or it went back.
-            DataLossError: the store is damaged, so that a copy would lack keys.
+            DataLossError: the store is damaged, so that a copy would lack keys. Or a new copy can't be read.
             OutOfRangeError: the cluster's history was compacted before everything was copied.
             RaftstateError: the cluster did not answer.
         """
@@ -151,6 +160,9 @@ class Backup:
             chain = await self._update_newest(target)
         await require_all_keys(self._client)
         await require_all_changes(self._client)
+        # `abs`, because a base from a clock that was ahead would otherwise never grow old.
+        full = full or (chain is not None and abs(time_ms - chain.base_time_ms) >= base_age_s_max * 1_000)
+        probed = chain
         try:
             if chain is None:
                 chain = await self._store_up_to(await self._take_base(target), mark)
@@ -165,6 +177,8 @@ class Backup:
             self._warn(f"{why}. Until a new full copy succeeds, changes are added to the old one")
             await self._make_room()
             chain = (await to_thread(self._catalog.chains))[-1]  # read again, because it has got more changes
+        if chain is not probed:
+            await self._probe(chain)
         return await self._add_restore_point(chain)
 
     async def follow(self, chain: Chain, *, for_s: float, store_s: float) -> Chain:
@@ -178,10 +192,12 @@ class Backup:
         Returns the extended chain.
 
         Raises as `take`. `OutOfRangeError` means here that changes were compacted before they were stored.
-        Then the next `take` copies everything again.
+        `DataLossError` may mean that a part can't be read any more. Then the next `take` copies everything
+        again.
         """
         loop = asyncio.get_running_loop()
         end_at, overdue_at = loop.time() + for_s, loop.time() + STORE_S
+        probe_at = loop.time() + PROBE_S
         async with PendingChanges(self._client) as pending:
             await pending.read_after(chain.last)
             while True:
@@ -199,6 +215,9 @@ class Backup:
                     await self._marks.confirm()  # the watch of a store that went back is silent
                 if is_last:
                     return chain
+                if loop.time() >= probe_at:
+                    await self._probe(chain)
+                    probe_at = loop.time() + PROBE_S
 
     async def prune(self, keep: int) -> list[Chain]:
         """See `Catalog.prune`."""
@@ -210,6 +229,7 @@ class Backup:
 
         None: there is no chain that can be extended, so everything must be copied.
         """
+        await run_to_end(self._catalog.renew, self._place, self._warn)
         chain = await self._take_over(target.mark.revision)
         await self._keys.store()
         if chain is None:
@@ -226,6 +246,7 @@ class Backup:
                 chain = await self._store_up_to(chain, target.mark)
                 keys = chain.base_keys + chain.added_keys
                 if keys == target.keys:
+                    await self._probe(chain)
                     return chain
                 why = f"has {keys:,} keys, and the store counts {target.keys:,}"
             self._warn(f"the last backup in {self._catalog.files.name} {why}; everything is copied again")
@@ -235,7 +256,7 @@ class Backup:
                 " everything is copied again. Back up more often, with --every or --follow, or raise"
                 " history_retention_s"
             )
-        except DataLossError as error:  # in the history, or in the part that the changes were to join
+        except DataLossError as error:  # in the history, or in a part
             self._warn(f"{error.message}; everything is copied again")
         return None
 
@@ -286,12 +307,23 @@ class Backup:
         await note_success(self._client, point, self._catalog.files.name, self._place.cluster_id)
         return chain
 
-    async def _save(self, chain: Chain) -> None:
+    async def _probe(self, chain: Chain) -> None:
+        """Raise `DataLossError` if a part of a chain can't be read now."""
+        why = await to_thread(self._catalog.why_unreadable, chain)
+        if why:
+            raise DataLossError(why)
+
+    async def _confirm(self) -> None:
+        """Raise unless the place still belongs to this cluster, and its lock to this process."""
+        await to_thread(self._catalog.confirm, self._place)
         await self._marks.confirm()
+
+    async def _save(self, chain: Chain) -> None:
+        await self._confirm()
         await run_to_end(self._catalog.save_begun if self._is_provisional else self._catalog.save, chain)
 
     async def _save_begun(self, chain: Chain) -> None:
-        await self._marks.confirm()
+        await self._confirm()
         await run_to_end(self._catalog.save_begun, chain)
 
     async def _remove(self, paths: Collection[str]) -> None:
@@ -354,6 +386,8 @@ class Backup:
         if begun is not None:
             try:
                 why = await self._marks.why_unproven(begun)
+                if not why and await to_thread(self._catalog.why_unreadable, begun):
+                    why = "can't be read"
                 if not why:
                     # Read its changes again, because a part of them may be damaged. If the cluster still has
                     # the base's revision, it also has all changes after it.
@@ -389,7 +423,8 @@ class Backup:
                     break
                 await self._save_begun(chain)
                 pair_count = sum(part.records for part in chain.base)
-                self._progress(Progress(pair_count, sum(part.content_bytes for part in chain.base)))
+                size = sum(part.content_bytes for part in chain.base)
+                self._progress(Progress(pair_count, size, chain.base_keys))
         copied = sum(part.records for part in chain.base)
         # Count again, because an erase removes a key from the past, too.
         if copied != chain.base_keys and copied != await count_keys(self._client, chain.base_revision):

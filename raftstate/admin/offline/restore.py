@@ -38,14 +38,14 @@ from raftstate.config.folder import (
     write_node_file,
 )
 from raftstate.config.settings import ClusterConfig, NodeSettings
-from raftstate.errors import FailedPreconditionError
+from raftstate.errors import FailedPreconditionError, StorageError
 from raftstate.server.app.parameters import initial_members
 from raftstate.server.machine.bulk_load import BulkLoad
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.new_cluster import REVISION_STEP
 from raftstate.server.machine.rows.tables import Table, WriteTables
 from raftstate.server.storage.directory import FORMAT_VERSION, DataDirectory, Identity
-from raftstate.server.storage.files import disk_errors, fsync_directory
+from raftstate.server.storage.files import disk_errors, fsync_directory, is_full
 from raftstate.server.storage.state.state import StateStore
 
 RESTORING = "restoring"
@@ -141,7 +141,7 @@ def restore(
         make_log(data / LOG_FOLDER, LOG_MAP_BYTES, _FIRST_INDEX, _FIRST_TERM)
         _make_state(data, config, catalog, selection, done)
 
-    with disk_errors("restoring", folder):
+    with _restore_errors(folder):
         make_folder(folder)
         make_folder(home)
         with locked_folder(home):
@@ -163,6 +163,22 @@ def restore(
             os.rename(staging / "node.toml", home / "node.toml")
             staging.rmdir()
             fsync_directory(home)
+
+
+@contextmanager
+def _restore_errors(folder: Path) -> Iterator[None]:
+    """Raise errors of the disk as `StorageError`. A node waits for room, but a restore ends."""
+    try:
+        with disk_errors("restoring", folder):
+            yield
+    except StorageError as error:
+        if not is_full(error):
+            raise
+        raise StorageError(
+            f"can't restore into {folder}: {os.strerror(error.detail['errno'])}. Free or add space, and run"
+            " the restore again",
+            detail=error.detail,
+        ) from error
 
 
 def _last_given_out(last: int) -> int:

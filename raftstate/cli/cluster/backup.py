@@ -7,6 +7,7 @@ import signal
 import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
+from math import inf
 from typing import Annotated, Any
 
 import typer
@@ -59,6 +60,7 @@ def backup(
     follow: bool = False,
     keep: Annotated[int | None, typer.Option(min=1, show_default="all")] = None,
     full: bool = False,
+    full_every: Annotated[str | None, typer.Option(metavar="TIME", show_default="when needed")] = None,
     machine_identity: MachineIdentityOption = False,
 ) -> None:
     """Back up the whole cluster while it runs.
@@ -66,6 +68,10 @@ def backup(
     The first backup copies everything, and later ones only what has changed. If one is interrupted, the next
     one continues it. `list` shows what can be restored. `verify` reads everything, and exits with code 1 if
     something is damaged.
+
+    Each backup reads the first byte of each file that a restore needs. If one is missing or archived, it
+    copies everything again. So after exit code 0, the backup can be restored. --follow and --every check that
+    at least once an hour.
 
     During a new full copy, the old one keeps getting changes, and can be restored. The cluster records the
     outcome of each backup under raftstate/backup/. The alert about a failure ends when a backup into the same
@@ -101,6 +107,8 @@ def backup(
         follow: Keep running, and store each change within seconds of its commit.
         keep: Keep the newest N backups, and remove what they don't need.
         full: Copy everything again, not only what has changed.
+        full_every: Copy everything again once the full copy is this old, such as 7d. Give less than the age
+            at which the bucket archives or deletes files.
     """
     if place is None:
         if to in ("list", "verify"):
@@ -110,19 +118,33 @@ def backup(
             )
         every_s = EVERY_S_DEFAULT if follow else None
         if every:
-            every_s = _seconds(every)
+            every_s = _seconds(every, "every")
+        full_every_s = inf if full_every is None else _seconds(full_every, "full-every")
+        if every_s is not None:
+            every_s = min(every_s, full_every_s)
         require_store(options.url)
         # One event loop for both: gRPC prints a traceback if it meets a call of a loop that is closed.
         with runner_for(options.url) as runner, _recording_failure(to, options, runner):
             files = open_place(to, machine_identity=machine_identity)
-            _run_backups(files, options, every_s, follow=follow, keep=keep, full=full, run_on_loop=runner.run)
+            _run_backups(
+                files,
+                options,
+                every_s,
+                follow=follow,
+                keep=keep,
+                full=full,
+                full_every_s=full_every_s,
+                run_on_loop=runner.run,
+            )
         return
     if to not in ("list", "verify"):
         raise InvalidArgumentError(
             f"give one place, or `list` or `verify` and a place, not {to!r} and {place!r}"
         )
-    if every or follow or keep or full:
-        raise InvalidArgumentError(f"`backup {to}` does not take --every, --follow, --keep or --full")
+    if every or follow or keep or full or full_every:
+        raise InvalidArgumentError(
+            f"`backup {to}` does not take --every, --follow, --keep, --full or --full-every"
+        )
     catalog = Catalog(open_place(place, machine_identity=machine_identity))
     if to == "list":
         _list(catalog, json=options.json)
@@ -130,10 +152,12 @@ def backup(
         _verify(catalog, json=options.json)
 
 
-def _seconds(text: str) -> float:
+def _seconds(text: str, option: str) -> float:
     seconds = seconds_of(text)
     if not seconds:
-        raise InvalidArgumentError(f"--every takes a time such as 30m, 1h or 1d, not {text!r}", field="every")
+        raise InvalidArgumentError(
+            f"--{option} takes a time such as 30m, 1h or 1d, not {text!r}", field=option.replace("-", "_")
+        )
     return seconds
 
 
@@ -169,6 +193,7 @@ def _run_backups(
     follow: bool,
     keep: int | None,
     full: bool,
+    full_every_s: float = inf,
     run_on_loop: Callable[[Coroutine[Any, Any, None]], None] = asyncio.run,
 ) -> None:
     store_s = FOLLOW_S if follow else min(STORE_S, every_s or STORE_S)
@@ -176,7 +201,7 @@ def _run_backups(
     print_progress = ProgressPrinter()
 
     def progress(done: Progress) -> None:
-        print_progress(f"copied {done.keys:,} keys, {megabytes(done.bytes)}")
+        print_progress(f"copied {done.keys:,} of {done.keys_total:,} keys, {megabytes(done.bytes)}")
 
     async def run() -> None:
         task = asyncio.current_task()
@@ -188,7 +213,7 @@ def _run_backups(
             begin_backup(client, files, warn=_warn, progress=progress) as backup,
         ):
             removed = 0 if keep is None else len(await backup.prune(keep))  # make room first
-            chain = await backup.take(full=full, store_s=store_s)
+            chain = await backup.take(full=full, store_s=store_s, base_age_s_max=full_every_s)
             while True:
                 removed += 0 if keep is None else len(await backup.prune(keep))
                 _report(files, chain, removed, json=options.json)
@@ -200,9 +225,9 @@ def _run_backups(
                 except OutOfRangeError:
                     _warn("some changes were compacted before they could be stored")
                 except (DataLossError, NoRoomError) as error:
-                    # `take` copies everything again if the last part is damaged, and makes room.
+                    # `take` copies everything again if a part can't be read, and makes room.
                     _warn(error.message)
-                chain = await backup.take(store_s=store_s)
+                chain = await backup.take(store_s=store_s, base_age_s_max=full_every_s)
 
     try:
         run_on_loop(run())
@@ -242,10 +267,24 @@ def _fields(chain: Chain) -> dict[str, object]:
     }
 
 
+def warn_of_skipped(catalog: Catalog) -> None:
+    """Name the older chains that a catalog has left out, because it can't read their lists."""
+    for why in catalog.skipped.values():
+        _warn(f"an older backup is left out: {why}")
+
+
 def _list(catalog: Catalog, *, json: bool) -> None:
     cluster_id, chains = catalog.cluster_id(), catalog.chains()
+    warn_of_skipped(catalog)
+    problems = [catalog.why_unreadable(chain) for chain in chains]
+    for chain, why in zip(chains, problems, strict=True):
+        if why:
+            _warn(
+                f"not all of revisions {chain.base_revision:,} to {chain.last:,} can be restored now: {why}"
+            )
     if json:
-        print_json({"cluster_id": f"{cluster_id:016x}", "chains": [_fields(chain) for chain in chains]})
+        listed = [_fields(chain) | {"readable": not why} for chain, why in zip(chains, problems, strict=True)]
+        print_json({"cluster_id": f"{cluster_id:016x}", "chains": listed})
         return
     if not chains:
         typer.echo(f"no backup in {catalog.files.name} is finished yet")

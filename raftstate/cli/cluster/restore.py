@@ -26,7 +26,7 @@ from raftstate.admin.looking import missing_store
 from raftstate.admin.plural import counted
 from raftstate.cli._shared.common import JsonOption, interrupted_once, print_json, program, raw_argument
 from raftstate.cli._shared.remote import TimeoutOption
-from raftstate.cli.cluster.backup import MachineIdentityOption
+from raftstate.cli.cluster.backup import MachineIdentityOption, warn_of_skipped
 from raftstate.client.connection.url import endpoints_of
 from raftstate.client.runtime.event_loops import run_for
 from raftstate.config.folder import CLIENT_PORT_DEFAULT, HOST, NAME_DEFAULT, PEER_PORT_OFFSET, new_cluster_id
@@ -156,7 +156,10 @@ def restore(
                 " that it reads; don't run `raftstate backup` with --keep until it is done",
                 err=True,
             )
-        selection = select(catalog, revision, time_ms, with_keys=not without_keys)
+        try:
+            selection = select(catalog, revision, time_ms, with_keys=not without_keys)
+        finally:
+            warn_of_skipped(catalog)
         if time_ms is not None and selection.time_ms is not None:
             typer.echo(
                 f"raftstate: the last revision in the backup before {time_text(time_ms)} is"

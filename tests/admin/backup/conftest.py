@@ -18,6 +18,7 @@ from raftstate.admin.offline.check import check
 from raftstate.admin.offline.restore import check_target, restore
 from raftstate.client import AsyncClient, KeyValue
 from raftstate.config.settings import ClusterConfig, MemberConfig
+from tests.admin.backup.clouds import Cloud, serve
 
 KEYS = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test", "AWS_REGION": "us-east-1"}
 """Tests must always set these: without them, obstore asks the metadata service of the machine's cloud."""
@@ -33,6 +34,15 @@ def s3() -> Iterator[str]:
     host, port = server.get_host_and_port()
     yield f"http://{host}:{port}"
     server.stop()
+
+
+@pytest.fixture
+def cloud(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cloud]:
+    """The stand-in for buckets. All clients in this test reach it, with fake credentials."""
+    with serve() as cloud:
+        for name, value in cloud.environment.items():
+            monkeypatch.setenv(name, value)
+        yield cloud
 
 
 everywhere = pytest.mark.parametrize("place", ["folder", "bucket"], indirect=True)

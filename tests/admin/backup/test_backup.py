@@ -32,6 +32,7 @@ from raftstate.errors import (
 )
 from raftstate.protocol.backup_note import PREFIX
 from raftstate.server.node.clock import LoopClock
+from tests.admin.backup.clouds import PLACES, Cloud
 from tests.admin.backup.conftest import everywhere, pairs, restored, take
 from tests.support.seeds import seeds
 from tests.support.waiting import until_async
@@ -260,6 +261,8 @@ async def test_backups_continue_beside_a_chain_whose_list_is_damaged(
     chain = await take(client, files)
     content, left = files.read(chain.file("chain")), files.list(chain.folder)
     files.write(chain.file("chain"), content[:100])
+    with pytest.raises(DataLossError, match=f"Move {chain.folder} away"):
+        select(Catalog(files))
     told: list[str] = []
     async with begin_backup(client, files, warn=told.append) as backup:
         assert await backup.prune(1) == []
@@ -267,10 +270,9 @@ async def test_backups_continue_beside_a_chain_whose_list_is_damaged(
     assert len(told) == 1
     assert f"Move {chain.folder} away" in told[0]
     assert files.list(chain.folder) == left
-    with pytest.raises(DataLossError, match=f"Move {chain.folder} away"):
-        select(Catalog(files))
-    for path in left:
-        files.remove(path)
+    catalog = Catalog(files)
+    assert select(catalog).chain == new
+    assert catalog.skipped == {chain.folder: told[0]}
     assert restored(files, tmp_path / "restored") == await pairs(client, new.last)
 
 
@@ -291,6 +293,30 @@ async def test_a_chain_with_a_missing_or_truncated_part_is_not_extended(
     async with begin_backup(client, files, warn=told.append) as backup:
         chain = await backup.take()
     assert "is missing or truncated; everything is copied again" in told[0]
+    assert restored(files, tmp_path / "restored") == await pairs(client, chain.last)
+
+
+@pytest.mark.gate
+@pytest.mark.usefixtures("small_parts")
+async def test_progress_has_the_total_of_keys(client: AsyncClient, files: Files) -> None:
+    await client.put_many((f"k{number}", b"x" * 100) for number in range(20))
+    told: list[writer.Progress] = []
+    async with begin_backup(client, files, progress=told.append) as backup:
+        chain = await backup.take()
+    assert {each.keys_total for each in told} == {chain.base_keys}
+    assert told[0].keys < told[-1].keys == chain.base_keys
+
+
+@pytest.mark.gate
+@pytest.mark.usefixtures("small_parts")
+async def test_an_unfinished_copy_with_an_archived_part_is_not_continued(
+    client: AsyncClient, cloud: Cloud, tmp_path: Path
+) -> None:
+    files = open_place(PLACES["s3"])
+    await client.put_many((f"k{number}", b"x" * 100) for number in range(20))
+    await interrupt_backup(client, files, "/base-00002")
+    cloud.archive("/base-00000")
+    chain = await take(client, files)
     assert restored(files, tmp_path / "restored") == await pairs(client, chain.last)
 
 

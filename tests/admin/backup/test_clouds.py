@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from urllib.request import Request, urlopen
 
@@ -15,28 +14,14 @@ from raftstate.admin.backup.locations import open_place
 from raftstate.admin.backup.reader import read_parts, select, verify
 from raftstate.admin.backup.writer import begin_backup
 from raftstate.errors import StorageError
-from tests.admin.backup.clouds import PAGE, serve
-from tests.admin.backup.conftest import KEYS
+from tests.admin.backup.clouds import PAGE, Cloud
 
 
 @pytest.fixture(autouse=True)
-def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """Yield the server's URL. All credentials are set, so that obstore doesn't ask the machine's cloud."""
-    with serve() as url:
-        settings = {
-            "GOOGLE_BEARER_TOKEN": "token",
-            "GOOGLE_BASE_URL": url,
-            "GOOGLE_ALLOW_HTTP": "true",
-            "AZURE_STORAGE_ACCOUNT_NAME": "name",
-            "AZURE_STORAGE_ACCOUNT_KEY": "a2V5",
-            "AZURE_STORAGE_ENDPOINT": url,
-            "AZURE_ALLOW_HTTP": "true",
-            **KEYS,
-            "AWS_ENDPOINT_URL": url,
-        }
-        for name, value in settings.items():
-            monkeypatch.setenv(name, value)
-        yield url
+def server(cloud: Cloud) -> str:
+    """Return the URL of a server whose listings have several pages."""
+    cloud.page = PAGE
+    return cloud.url
 
 
 @pytest.mark.gate
@@ -75,7 +60,7 @@ def test_files_in_buckets_of_google_and_azure(place: str) -> None:
 
 def put_empty(url: str) -> None:
     """Store an empty file under a name that raftstate never uses."""
-    with urlopen(Request(url, b"", method="PUT")):
+    with urlopen(Request(url, b"", {"Authorization": "console"}, method="PUT")):
         pass
 
 
@@ -88,17 +73,22 @@ def test_a_folder_that_was_made_in_a_web_console_is_an_empty_place(server: str, 
 
 
 def test_errors_of_obstore_that_are_no_errors_of_a_service_are_reported(
-    server: str, monkeypatch: pytest.MonkeyPatch
+    server: str,
 ) -> None:
     put_empty(f"{server}/gs/a/place/x//y")
     with pytest.raises(StorageError, match=r"can't list gs://gs/a/place/: .*empty path segment"):
         open_place("gs://gs/a/place").list()
+
+
+def test_a_file_is_created_although_conditional_writes_are_switched_off(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("AWS_CONDITIONAL_PUT", "disabled")
-    with pytest.raises(StorageError, match=r"can't write s3://company/x/y: .*not yet implemented"):
-        open_place("s3://company/x").create("y", b"")
+    files = open_place("s3://s3/x")
+    assert [files.create("y", b"1"), files.create("y", b"2"), files.read("y")] == [True, False, b"1"]
 
 
-@pytest.mark.parametrize("place", ["s3://company/x", "gs://gs/x", "az://az/x"])
+@pytest.mark.parametrize("place", ["s3://s3/x", "gs://gs/x", "az://az/x"])
 def test_a_slow_connection_has_minutes_for_a_file(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Within obstore's default of 30 s, a file of 16 MiB needs 4.5 Mbit/s."""
     assert bucket._REQUEST_S >= 24 * 8

@@ -282,6 +282,11 @@ def test_verify_says_where_a_new_backup_can_go(tmp_path: Path, run: Run) -> None
     assert f"backup {place} --full" in done(run("backup", "verify", place), 1)
     (place / "backup.json").write_bytes(b"\xff")
     told = done(run("backup", "verify", place), 1)
+    assert "backup.json is damaged" in told
+    assert "The next backup writes it again" in told
+    (chain,) = place.glob("*/chain-*")
+    chain.write_bytes(b"")
+    told = done(run("backup", "verify", place), 1)
     assert "new backups need another place" in told
     assert "--full" not in told
 
@@ -334,6 +339,8 @@ def test_a_bucket_without_credentials_is_refused_before_anything_is_sent(
         ["backup", "list", "x", "--keep", "1"],
         ["backup", "verify", "--url", "embedded:store"],  # must not back up into a folder `verify`
         ["backup", "x", "y"],
+        ["backup", "x", "--full-every", "0d"],
+        ["backup", "list", "x", "--full-every", "7d"],
         ["backup", "x", "--every", "soon"],
         ["restore", "x"],
         ["restore", "x", "y", "--prefix", "z"],

@@ -10,11 +10,12 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import BackupRecord, Chain, Moment, Part, PartNote, PlaceNote, pack, unseal
 from raftstate.admin.backup.locations import open_place
-from raftstate.admin.backup.reader import Selection, select, verify
+from raftstate.admin.backup.reader import Selection, read_parts, select, verify
 from raftstate.admin.backup.restore_into import restore_into
 from raftstate.errors import DataLossError, OutOfRangeError, StorageError
 
@@ -236,3 +237,92 @@ async def test_copying_keys_into_a_cluster_needs_little_memory(catalog: Catalog)
         tracemalloc.stop()
     assert client.keys == parts * keys - 1
     assert peak_bytes < parts * keys * 50
+
+
+def test_a_time_that_a_skipped_chain_may_have_is_refused(
+    catalog: Catalog, overlapping: tuple[Chain, Chain]
+) -> None:
+    oldest, skipped = overlapping
+    base = stored(catalog, changes(50, 50), 50, 5_000, at=50)
+    newest = Chain(cluster_id=7, writer=1, base_revision=50, base_time_ms=5_000, base=(base,))
+    catalog.save(newest)
+    catalog.files.write(skipped.file("chain"), b"damaged")
+    assert select(catalog) == Selection(newest, 50)
+    assert select(catalog, time_ms=2_550) == Selection(oldest, 25, 2_500)
+    with pytest.raises(DataLossError, match=f"Move {skipped.folder} away"):
+        select(catalog, time_ms=3_550)
+
+
+@pytest.fixture
+def growing(catalog: Catalog) -> Chain:
+    """A chain with revisions 10 to 30, whose changes are in two parts. Revision N was made at N * 100 ms."""
+    base = stored(catalog, changes(10, 10), 10, 1_000)
+    parts = (changes_part(catalog, 11, 20), changes_part(catalog, 21, 30))
+    chain = Chain(cluster_id=7, writer=1, base_revision=10, base_time_ms=1_000, base=(base,), changes=parts)
+    catalog.save(chain)
+    return chain
+
+
+def changes_part(catalog: Catalog, first: int, last: int) -> PartNote:
+    times = [Moment(revision, revision * 100) for revision in range(first, last + 1)]
+    return stored(catalog, changes(first, last), last, last * 100, times)
+
+
+def merge_before_read(catalog: Catalog, monkeypatch: pytest.MonkeyPatch, *lasts: int) -> None:
+    """Just before the part that ends at one of `lasts` is read, merge all changes with ten new ones."""
+    read = catalog.files.read
+
+    def merge_and_read(path: str) -> bytes | None:
+        if any(path.endswith(f"/a-{last}") for last in lasts):
+            (chain,) = catalog.chains()
+            catalog.save(replace(chain, changes=(changes_part(catalog, 11, chain.last + 10),)))
+            for part in chain.changes:
+                catalog.files.remove(chain.path(part))
+        return read(path)
+
+    monkeypatch.setattr(catalog.files, "read", merge_and_read)
+
+
+@pytest.mark.parametrize("lasts", [(20,), (30,), (30, 40, 50)])
+@pytest.mark.parametrize("revision", [25, 30])
+def test_a_reader_gets_each_change_once_if_parts_are_merged_meanwhile(
+    catalog: Catalog, growing: Chain, monkeypatch: pytest.MonkeyPatch, lasts: tuple[int, ...], revision: int
+) -> None:
+    merge_before_read(catalog, monkeypatch, *lasts)
+    parts = read_parts(catalog, Selection(growing, revision))
+    assert [each.mod_revision for part in parts for each in part.records] == list(range(10, revision + 1))
+
+
+@pytest.mark.usefixtures("growing")
+def test_a_time_is_found_if_its_part_is_merged_meanwhile(
+    catalog: Catalog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    merge_before_read(catalog, monkeypatch, 30)
+    assert select(catalog, time_ms=2_550).revision == 25
+
+
+def test_verify_takes_no_merged_part_for_damage_but_a_missing_one(
+    catalog: Catalog, growing: Chain, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    merge_before_read(catalog, monkeypatch, 30)
+    assert verify(catalog) == ([growing], [])
+    assert catalog.why_unreadable(growing) == ""
+    catalog.files.remove(f"{growing.folder}/a-40")
+    _, (problem,) = verify(catalog)
+    assert "a-40 is missing. Of revisions 10 to 40 these can be restored: 10 to 10" in problem
+
+
+def test_verify_leaves_out_a_chain_that_is_removed_meanwhile(
+    catalog: Catalog, overlapping: tuple[Chain, Chain], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    removed, kept = overlapping
+    read = catalog.files.read
+
+    def remove_and_read(path: str) -> bytes | None:
+        if path == removed.path(removed.changes[0]):
+            for each in catalog.files.list(removed.folder):
+                catalog.files.remove(each)
+        return read(path)
+
+    monkeypatch.setattr(catalog.files, "read", remove_and_read)
+    assert verify(catalog) == ([kept], [])

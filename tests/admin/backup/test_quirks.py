@@ -1,0 +1,359 @@
+"""Each command on a bucket with quirks. After a backup has exited with 0, it can be restored."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from raftstate._connect import connect
+from raftstate.admin.backup import bucket, writer
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.locations import open_place
+from raftstate.client import Client
+from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
+from raftstate.errors import StorageError
+from tests.admin.backup.clouds import PLACES, READER, Cloud
+from tests.admin.backup.test_commands import done
+from tests.support.commands import Run
+
+
+@dataclass
+class Site:
+    """A store, and the commands for its backups."""
+
+    run: Run
+    folder: Path
+    store: Client
+    place: str = PLACES["s3"]
+    count: int = 0
+
+    @property
+    def url(self) -> str:
+        return f"sqlite:///{self.folder}/state.db"
+
+    def back_up(self, *options: object, code: int = 0) -> str:
+        """Write one more order, run a backup, and return what it printed."""
+        self.count += 1
+        self.store.put(f"order/{self.count}", b"paid")
+        return done(self.run("backup", self.place, "--url", self.url, *options), code)
+
+    def chains(self) -> list[dict]:
+        return json.loads(self.run("backup", "list", self.place, "--json").out)["chains"]
+
+    def verify(self, code: int = 0) -> str:
+        return done(self.run("backup", "verify", self.place), code)
+
+    def restore(self, *options: object, code: int = 0) -> str:
+        """Restore into a new file. If that succeeds, the file must have all orders."""
+        url = f"sqlite:///{self.folder}/copy-{len(os.listdir(self.folder))}.db"
+        told = done(self.run("restore", self.place, "--into", url, "--prefix", "", *options), code)
+        if not code:
+            with connect(url) as copy:
+                assert orders(copy) == orders(self.store)
+        return told
+
+
+def orders(store: Client) -> dict[bytes, bytes]:
+    return {pair.key: pair.value for pair in store.scan(prefix="order/")}
+
+
+@pytest.fixture
+def is_encrypted() -> bool:
+    return False
+
+
+@pytest.fixture
+def site(
+    cloud: Cloud, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_encrypted: bool
+) -> Iterator[Site]:
+    if is_encrypted:
+        monkeypatch.setenv(KEYS_VARIABLE, new_master_key("first"))
+    with connect(f"sqlite:///{tmp_path}/state.db") as store:
+        yield Site(run, tmp_path, store)
+
+
+with_and_without_keys = pytest.mark.parametrize("is_encrypted", [False, True])
+QUIRKS = {
+    "none": {},
+    "object lock": {"needs_checksum": True},
+    "no checksums": {"refuses_checksum": True},
+    "conditions refused": {"conditions": "refused"},
+    "conditions ignored": {"conditions": "ignored"},
+    "no ranges": {"has_ranges": False},
+    "all at once": {"needs_checksum": True, "conditions": "refused", "has_ranges": False, "page": 3},
+}
+
+
+@with_and_without_keys
+@pytest.mark.slow
+@pytest.mark.parametrize("quirks", QUIRKS)
+def test_each_command_works(site: Site, cloud: Cloud, quirks: str, is_encrypted: bool) -> None:
+    vars(cloud).update(QUIRKS[quirks])
+    told = site.back_up() + site.back_up() + site.back_up("--full")
+    assert "raftstate:" not in told
+    assert [len(chain["backups"]) for chain in site.chains()] == [2, 1]
+    stop_when(cloud, (lambda: sum(points(cloud)) > 4, lambda: None))
+    site.back_up("--follow", "--every", "0.1s")
+    site.restore()
+    site.back_up("--keep", 1)
+    assert [chain["readable"] for chain in site.chains()] == [True]
+    assert any("/keys/" in path for path in cloud.files) is is_encrypted
+    site.verify()
+    site.restore()
+    done(site.run("restore", site.place, site.folder / "node", "--port", 0))
+    with connect(f"embedded:{site.folder / 'node'}") as restored:
+        assert orders(restored) == orders(site.store)
+    assert not [path for path in cloud.files if "claim" in path or "/reading/" in path]
+
+
+def test_a_bucket_has_to_ask_for_a_checksum_only_once(cloud: Cloud) -> None:
+    cloud.needs_checksum = True
+    files = open_place(PLACES["s3"])
+    assert files.create("a", b"1")
+    files.write("b", b"2")
+    assert [status for _, _, status in cloud.requests] == [400, 201, 201]
+
+
+# ---- files that are archived or expire
+
+
+@pytest.mark.slow
+@with_and_without_keys
+@pytest.mark.parametrize(
+    ("kind", "loss"), [("s3", "archive"), ("az", "archive"), ("s3", "expire"), ("gs", "expire")]
+)
+@pytest.mark.parametrize("name", ["/base-", "/changes-", "/chain-", "/backup.json", "/0000"])
+def test_the_next_backup_can_be_restored_whichever_file_is_lost(
+    site: Site, cloud: Cloud, kind: str, loss: str, name: str
+) -> None:
+    site.place = PLACES[kind]
+    site.back_up()
+    site.store.put("large", os.urandom(50_000))  # so that no later backup merges this part, and reads it
+    site.back_up()
+    note = cloud.files[f"/{kind}/a/place/backup.json"]
+    getattr(cloud, loss)(name)
+    site.back_up()
+    site.restore()
+    assert site.chains()[-1]["readable"]
+    assert cloud.files[f"/{kind}/a/place/backup.json"] == note
+    assert len(site.chains()[-1]["backups"]) == (3 if name == "/backup.json" else 1)
+
+
+@pytest.mark.gate
+def test_an_archived_copy_is_named_and_replaced(site: Site, cloud: Cloud) -> None:
+    site.back_up()
+    cloud.archive("/base-")
+    assert "is archived" in site.restore(code=1)
+    assert "is archived" in site.verify(1)
+    assert "is archived" in done(site.run("backup", "list", site.place))
+    assert "is archived" in site.back_up()
+    assert [chain["readable"] for chain in site.chains()] == [False, True]
+    assert "raftstate:" not in site.back_up("--keep", 1)
+    site.verify()
+    site.restore()
+
+
+@pytest.mark.gate
+def test_a_backup_fails_if_its_new_copy_cant_be_read_either(site: Site, cloud: Cloud) -> None:
+    site.back_up()
+    cloud.before = lambda method, path: method == "GET" and "/base-" in path and cloud.forbidden.add(path)
+    told = site.back_up(code=1)
+    assert told.count("AccessDenied") == 2
+    assert "stored" not in told
+
+
+@pytest.mark.gate
+@with_and_without_keys
+def test_backups_begin_anew_after_everything_has_expired(site: Site, cloud: Cloud) -> None:
+    site.back_up()
+    cloud.expire(".json")  # a bucket deletes files in any order
+    site.back_up()
+    site.restore()
+    cloud.expire()
+    site.back_up()
+    site.restore()
+    site.verify()
+
+
+@pytest.mark.gate
+def test_a_place_in_which_everything_is_archived_is_not_taken_for_an_empty_one(
+    site: Site, cloud: Cloud
+) -> None:
+    site.back_up()
+    cloud.archive()
+    before = dict(cloud.files)
+    assert "backup.json is archived" in site.back_up(code=1)
+    assert cloud.files == before
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("is_encrypted", [True])
+@pytest.mark.parametrize("loss", ["archive", "expire"])
+def test_a_lost_key_file_is_written_again(site: Site, cloud: Cloud, loss: str) -> None:
+    site.back_up()
+    getattr(cloud, loss)("/keys/")
+    assert "no copy of the key file" in site.restore(code=1)
+    assert "No encrypted value can be restored" in site.verify(1)
+    site.back_up()
+    site.restore()
+    site.verify()
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("is_encrypted", [True])
+def test_an_archived_key_file_stays_unless_the_store_knows_that_it_wrote_it(site: Site, cloud: Cloud) -> None:
+    site.back_up()
+    cloud.archive("/keys/")
+    site.store.delete("raftstate/backup/keys/", prefix=True)
+    assert "is archived" in site.back_up(code=1)
+    assert cloud.paths("/keys/") == cloud.archived
+
+
+@pytest.mark.gate
+def test_each_backup_writes_backup_json_again_or_warns(site: Site, cloud: Cloud) -> None:
+    site.back_up()
+    cloud.requests.clear()
+    site.back_up()
+    assert cloud.requests.count(("PUT", "/s3/a/place/backup.json", 201)) == 1
+    cloud.is_fixed = lambda path: path.endswith("backup.json")
+    assert "keep backup.json out of rules that expire or archive files" in site.back_up()
+    site.restore()
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("kind", PLACES)
+def test_a_bucket_that_replaces_no_file_is_refused_with_the_reason(
+    site: Site, cloud: Cloud, kind: str
+) -> None:
+    site.place, cloud.is_fixed = PLACES[kind], lambda path: True
+    last_line = site.back_up(code=1).splitlines()[-1]
+    assert "must let a backup write, replace and delete its files" in last_line
+
+
+@pytest.mark.gate
+def test_a_full_copy_is_renewed_at_its_maximum_age(site: Site) -> None:
+    site.back_up()
+    site.back_up("--full-every", "7d")
+    assert len(site.chains()) == 1
+    site.back_up("--full-every", "0.001s")
+    assert len(site.chains()) == 2
+    site.restore()
+
+
+# ---- services
+
+
+def stop_when(cloud: Cloud, *steps: tuple[Callable[[], object], Callable[[], object]]) -> None:
+    """Do each step's action once its condition holds at a request. After the last one, stop the service."""
+    left, lock = [*steps, (lambda: True, partial(os.kill, os.getpid(), signal.SIGTERM))], threading.Lock()
+
+    def before(method: str, path: str) -> None:
+        with lock:
+            while left and left[0][0]():
+                left.pop(0)[1]()
+
+    cloud.before = before
+
+
+def points(cloud: Cloud) -> list[int]:
+    """Return the number of restore points of each chain."""
+    lists = [file for path, file in sorted(cloud.files.copy().items()) if "/chain-" in path]
+    return [len(json.loads(file)["content"]["points"]) for file in lists]
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("loss", ["archive", "expire"])
+def test_a_service_copies_everything_again_long_before_its_next_backup(
+    site: Site, cloud: Cloud, monkeypatch: pytest.MonkeyPatch, loss: str
+) -> None:
+    monkeypatch.setattr(writer, "PROBE_S", 0.0)
+    lose = partial(getattr(cloud, loss), "/base-")
+    renewed = threading.Event()
+    stop_when(cloud, (lambda: points(cloud) == [1], lose), (lambda: points(cloud) == [1, 1], renewed.set))
+    assert "everything is copied again" in site.back_up("--follow", "--every", "30d")
+    assert renewed.is_set()
+    site.restore()
+
+
+@pytest.mark.gate
+def test_a_service_renews_its_full_copy_although_its_next_backup_is_far_away(
+    site: Site, cloud: Cloud
+) -> None:
+    stop_when(cloud, (lambda: points(cloud) == [1, 1], lambda: None))
+    site.back_up("--follow", "--every", "30d", "--full-every", "0.1s")
+    site.restore()
+
+
+# ---- keys that may only read
+
+
+@pytest.mark.gate
+@with_and_without_keys
+def test_keys_that_may_only_read_list_verify_and_restore(
+    site: Site, cloud: Cloud, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.back_up()
+    before = dict(cloud.files)
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", READER)
+    assert len(site.chains()) == 1
+    site.verify()
+    assert "is not writable" in site.restore()
+    assert "AccessDenied" in site.back_up(code=1)
+    assert cloud.files == before
+
+
+# ---- throttling
+
+OBSTORE_ATTEMPTS = 11
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("status", [429, 503])
+@pytest.mark.parametrize("request_to", ["write", "read", "probe", "list", "remove"])
+def test_a_throttled_request_is_sent_until_it_succeeds(cloud: Cloud, status: int, request_to: str) -> None:
+    files = open_place(PLACES["s3"])
+    files.write("a", b"1")
+    cloud.throttled = [status] * (OBSTORE_ATTEMPTS + 1)
+    getattr(files, request_to)(*(("a", b"2") if request_to == "write" else ("a",)))
+    assert not cloud.throttled
+    assert cloud.requests[-1][2] < 300
+
+
+def test_throttling_fails_a_request_after_the_stated_time(
+    cloud: Cloud, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bucket, "_RETRY_S", 0)
+    cloud.throttled = [503] * 100
+    with pytest.raises(StorageError, match=r"SlowDown\. The bucket was busy for 0 s"):
+        open_place(PLACES["s3"]).read("a")
+
+
+@pytest.mark.slow
+def test_a_backup_that_waits_for_a_throttled_write_can_be_stopped(site: Site, cloud: Cloud) -> None:
+    def throttle_and_stop(method: str, path: str) -> None:
+        if "/base-" in path and not cloud.throttled:
+            cloud.throttled = [503] * 1_000
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    cloud.before = throttle_and_stop
+    site.back_up(code=130)
+    assert len(cloud.throttled) == 1_000 - OBSTORE_ATTEMPTS
+
+
+@pytest.mark.slow
+def test_a_refused_connection_is_not_waited_for(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bucket, "pause_before_retry", lambda seconds: pytest.fail("it waits"))
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{closed.getsockname()[1]}")
+        with pytest.raises(StorageError, match="error sending request"):
+            Catalog(open_place(PLACES["s3"])).place()
