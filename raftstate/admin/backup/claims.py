@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from raftstate.admin.backup.layout import PLACE_FILE
-from raftstate.admin.backup.locations import Files
+from raftstate.admin.backup.locations import Files, pause_before_retry
 from raftstate.errors import StorageError
 
 _PREFIX, _SUFFIX = f"{PLACE_FILE}.", ".claim"
@@ -42,7 +42,9 @@ def only_claim(files: Files) -> Iterator[None]:
                 return
         finally:
             files.remove(own)
-        time.sleep(random.uniform(0, _PAUSE_S_MAX))  # random, so that one of two processes comes first
+        # Random, so that one of two processes comes first.
+        if not pause_before_retry(random.uniform(0, _PAUSE_S_MAX)):
+            break
     raise StorageError(f"other backups keep claiming {files.name}; give each cluster a place of its own")
 
 

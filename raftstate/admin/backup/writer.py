@@ -386,8 +386,9 @@ class Backup:
         if begun is not None:
             try:
                 why = await self._marks.why_unproven(begun)
-                if not why and await to_thread(self._catalog.why_unreadable, begun):
-                    why = "can't be read"
+                unreadable = await to_thread(self._catalog.why_unreadable, begun)
+                if unreadable:
+                    why = f"is not whole: {unreadable}"
                 if not why:
                     # Read its changes again, because a part of them may be damaged. If the cluster still has
                     # the base's revision, it also has all changes after it.
@@ -533,7 +534,7 @@ async def begin_backup(
         with suppress(InvalidArgumentError):  # the node has just been removed; then any other node will do
             client.read_from(max(followers, key=lambda node: node.applied_index).endpoint)
     catalog = Catalog(files, warn)
-    place = await to_thread(catalog.claim, nodes[0].cluster_id)
+    place = await run_to_end(catalog.claim, nodes[0].cluster_id)
     lock = client.lock(LOCKS_PREFIX + place.id.encode(), ttl=LOCK_TTL_S)
     try:
         await lock.acquire(LOCK_WAIT_S)

@@ -174,9 +174,9 @@ def _restore_errors(folder: Path) -> Iterator[None]:
     except StorageError as error:
         if not is_full(error):
             raise
+        cause = error.__cause__ or error
         raise StorageError(
-            f"can't restore into {folder}: {os.strerror(error.detail['errno'])}. Free or add space, and run"
-            " the restore again",
+            f"can't restore into {folder}: {cause}. Free or add space, and run the restore again",
             detail=error.detail,
         ) from error
 

@@ -52,11 +52,12 @@ def test_the_claim_of_a_killed_process_is_waited_for_and_then_ignored(
     files, pauses = open_place(str(tmp_path)), []
     files.write("backup.json.dead.claim", b"")
 
-    def let_time_pass(seconds: float) -> None:
+    def let_time_pass(seconds: float) -> bool:
         pauses.append(seconds)
         monkeypatch.setattr(claims, "CLAIM_S", 0)
+        return True
 
-    monkeypatch.setattr(claims.time, "sleep", let_time_pass)
+    monkeypatch.setattr(claims, "pause_before_retry", let_time_pass)
     catalog = Catalog(files)
     assert catalog.claim(7).cluster_id == 7
     assert pauses

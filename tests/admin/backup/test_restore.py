@@ -286,6 +286,6 @@ async def test_a_restore_that_fills_the_disk_leaves_nothing_behind(
     assert restored(files, tmp_path / "with room") == await pairs(client, chain.last)
     for room in range(1_000 - writes_left):
         writes_left = room
-        with pytest.raises(StorageError, match="No space left"):
+        with pytest.raises(StorageError, match=r"No space left on device\. Free or add space, and run the"):
             restored(files, folder)
         assert list(folder.iterdir()) == []
