@@ -1,4 +1,5 @@
-"""The scenario `models`: jobs, chats, sessions and `forget` on an encrypted cluster, under kills.
+"""The scenario `models`: jobs, chats, sessions and `forget` with encryption, under kills and wrong clocks.
 
-`member` is the program under test, `play` does the faults, `verdict` judges, and `command` writes the report.
+`member` and `keeper` are the programs under test, and `clocks` shifts their time of day. `play` does the
+faults, `verdict` judges, and `command` writes the report.
 """

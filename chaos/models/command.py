@@ -12,7 +12,7 @@ from chaos.logs import keeping_logs
 from chaos.models.play import logs, play
 from chaos.models.verdict import Verdict, judge
 
-HELP = "kill leaders and programs that run jobs, chats, sessions and forgets on an encrypted store"
+HELP = "kill leaders and programs, and shift clocks, under jobs, chats, sessions and forgets with encryption"
 
 
 def run(out: Path, *, seed: int, seconds: float, tell: Callable[[str], None]) -> int:
@@ -23,8 +23,10 @@ def run(out: Path, *, seed: int, seconds: float, tell: Callable[[str], None]) ->
     ):
         found = play(Path(folder), seed=seed, seconds=seconds, tell=tell)
     verdict = judge(found)
-    notes = [*found.notes, *found.effects]
-    return write_results(out, "The models under kills", seconds, verdict, notes, summary(verdict))
+    notes = [*found.notes, *found.effects, *found.jumps]
+    return write_results(
+        out, "The models under kills and wrong clocks", seconds, verdict, notes, summary(verdict)
+    )
 
 
 def summary(verdict: Verdict) -> str:
@@ -39,5 +41,8 @@ def summary(verdict: Verdict) -> str:
         f"steps began {verdict.steps_begun:,} times and returned {verdict.steps_returned:,} times;"
         f" {verdict.steps_repeated} were repeats",
         f"{verdict.forgotten:,} people were forgotten",
+        f"clocks jumped {verdict.jumps['ahead'] + verdict.jumps['behind']} times: "
+        + ", ".join(f"{count} {kind}" for kind, count in verdict.jumps.items()),
+        f"{verdict.refused:,} calls were refused for a clock; the keeper wrote {verdict.kept:,} entries",
     ]
     return "\n  ".join(lines)

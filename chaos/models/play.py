@@ -1,15 +1,17 @@
-"""Runs the members on three nodes, kills both, and reads the store at the end."""
+"""Runs the programs on three nodes, makes the faults, and reads the store at the end."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 import random
 import subprocess
 import sys
 import time
 from collections import Counter
 from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TypeVar
 
@@ -17,27 +19,78 @@ import msgspec
 
 import raftstate
 from chaos.live.released import ROOT
-from chaos.models.member import GO, KEYS, TIMEOUT_S, TTL_S, Effect, Member, Note
-from chaos.models.verdict import Person, Run, StoredJob
+from chaos.models.clocks import JUMP_S
+from chaos.models.keeper import ARCHIVE
+from chaos.models.member import GO, KEYS, NOTES, TIMEOUT_S, TTL_S, Effect, Member, Note
+from chaos.models.verdict import Jump, Person, Run, StoredJob
+from cluster.shifted import CLOCK, shift
+from raftstate.protocol.clocks import OFFSET_VARIABLE
 from raftstate.supervisor import LocalCluster
 
 T = TypeVar("T")
 
 MEMBERS = 4
 _PAUSE_S = 2.0
+_LIMITS = {"member": "300", "keeper": ""}
+"""RAFTSTATE_MAX_CLOCK_OFFSET for each program."""
+_JUMP_CHANCES, _RETURN_CHANCES = {"member": 0.25, "keeper": 1.0}, {"member": 0.5, "keeper": 1.0}
+"""How likely a clock jumps in a turn, or is set right. Most members must be right, or no job would run."""
+
+
+class _Clocks:
+    """The clocks of the programs that run, by their numbers."""
+
+    def __init__(self, folder: Path, run: Run, draw: random.Random) -> None:
+        self._folder, self._run, self._draw = folder, run, draw
+        self.programs: dict[str, str] = {}
+        self._wrong: set[str] = set()
+        self._directions = {program: itertools.cycle((1, -1)) for program in _LIMITS}
+
+    def add(self, number: str, program: str, *, is_wrong: bool) -> None:
+        """Make the clock of a program that is about to start."""
+        self.programs[number] = program
+        (self._folder / number).mkdir()
+        (self._folder / number / CLOCK).touch()
+        shift(self._folder / number, 0)
+        if is_wrong:
+            self._jump(number, is_at_start=True)
+
+    def turn(self, *, is_last: bool = False) -> None:
+        """Set some wrong clocks right, and let some others jump. The last turn sets all right."""
+        for number, program in self.programs.items():
+            notes = self._folder / number / NOTES
+            if not is_last and not (notes.exists() and notes.stat().st_size):
+                continue  # it is still starting, so it would miss the jump
+            if number not in self._wrong:
+                if not is_last and self._draw.random() < _JUMP_CHANCES[program]:
+                    self._jump(number, is_at_start=False)
+            elif is_last or self._draw.random() < _RETURN_CHANCES[program]:
+                shift(self._folder / number, 0)
+                self._wrong.remove(number)
+                self._run.effects.append(Effect("set right", number))
+
+    def _jump(self, number: str, *, is_at_start: bool) -> None:
+        program = self.programs[number]
+        ahead_s = JUMP_S * next(self._directions[program])
+        shift(self._folder / number, ahead_s)
+        self._wrong.add(number)
+        self._run.jumps.append(Jump(number, ahead_s, bool(_LIMITS[program]), is_at_start))
 
 
 def play(folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None]) -> Run:
-    """Kill a member or the leader every two seconds, in turns, and replace it."""
+    """Kill a member or the leader every two seconds, in turns, and replace it. Clocks jump at those times."""
     draw, numbers, run = random.Random(seed), itertools.count(), Run(seed, Counter())
     members: dict[subprocess.Popen[bytes], str] = {}
+    clocks = _Clocks(folder, run, draw)
 
-    def start() -> None:
+    def start(program: str, *, is_wrong: bool) -> None:
         number = str(next(numbers))
-        arguments = cluster.url, number, str(seed), str(folder / f"{number}.jsonl")
+        clocks.add(number, program, is_wrong=is_wrong)
+        arguments = cluster.url, number, str(folder / number), str(seed)
+        env = os.environ | {OFFSET_VARIABLE: _LIMITS[program]}
         with (folder / "members.log").open("ab") as log:
-            command = [sys.executable, "-m", "chaos.models.member", *arguments]
-            members[subprocess.Popen(command, stdin=subprocess.PIPE, stderr=log, cwd=ROOT)] = number
+            command = [sys.executable, "-m", f"chaos.models.{program}", *arguments]
+            members[subprocess.Popen(command, stdin=subprocess.PIPE, stderr=log, cwd=ROOT, env=env)] = number
 
     def end(member: subprocess.Popen[bytes], expected: int) -> None:
         member.communicate(timeout=4 * TIMEOUT_S)
@@ -48,19 +101,25 @@ def play(folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None]
 
     with LocalCluster(folder / "nodes", port=0) as cluster:
         try:
-            for _ in range(MEMBERS):
-                start()
+            for count in range(MEMBERS):
+                start("member", is_wrong=count == 0)
+            start("keeper", is_wrong=True)
             end_s = time.monotonic() + seconds
             for fault in itertools.cycle(("kill a member", "kill the leader")):
                 time.sleep(_PAUSE_S)
-                if time.monotonic() > end_s:
+                is_over = time.monotonic() > end_s
+                clocks.turn(is_last=is_over)
+                if is_over:
                     break
                 if fault == "kill a member":
-                    victim = draw.choice(list(members))
+                    victim = draw.choice(
+                        [each for each in members if clocks.programs[members[each]] == "member"]
+                    )
                     run.effects.append(Effect("killed", members[victim]))
+                    del clocks.programs[members[victim]]
                     victim.kill()
                     end(victim, -9)
-                    start()
+                    start("member", is_wrong=draw.random() < 0.5)
                 else:
                     cluster.kill(leader := cluster.wait_for_leader())
                     cluster.restart(leader)
@@ -88,14 +147,15 @@ def logs(folder: Path) -> dict[str, str]:
 
 def _notes(folder: Path, kind: type[T]) -> list[T]:
     # The part after the last newline is empty, or was being written at a kill.
-    lines = (line for file in folder.glob("*.jsonl") for line in file.read_bytes().split(b"\n")[:-1])
+    lines = (line for file in folder.glob(f"*/{NOTES}") for line in file.read_bytes().split(b"\n")[:-1])
     notes = (msgspec.json.decode(line, type=Note | Effect) for line in lines)
     return [note for note in notes if isinstance(note, kind)]
 
 
 async def _read_store(url: str, folder: Path, run: Run) -> None:
     async with raftstate.connect_async(url, timeout=TIMEOUT_S, keys=KEYS) as store:
-        with (folder / "last.jsonl").open("ab", buffering=0) as notes:
+        (folder / "last").mkdir()
+        with (folder / "last" / NOTES).open("ab", buffering=0) as notes:
             last = Member(store, "last", notes, "last")
 
             async def work_off() -> None:
@@ -103,6 +163,11 @@ async def _read_store(url: str, folder: Path, run: Run) -> None:
                     await last.queue.work(last.answer, ttl=TTL_S, until_empty=True)
 
             async with asyncio.timeout(4 * TIMEOUT_S):
+                tomorrow = datetime.now(UTC) + timedelta(days=1)
+                async for job in last.queue.jobs():
+                    if job.status == "waiting" and job.due_at is not None and job.due_at > tomorrow:
+                        run.postponed.append(job.data)
+                        await job.wake()
                 await work_off()
                 # A visitor may have died before her go-ahead. If it was acknowledged, the job must not wait.
                 sent = {note.question for note in _notes(folder, Note) if note.kind == "sent"}
@@ -111,7 +176,9 @@ async def _read_store(url: str, folder: Path, run: Run) -> None:
                 await work_off()
         run.notes = _notes(folder, Note)
         run.effects += _notes(folder, Effect)
-        for name in {note.person for note in run.notes}:
+        run.archive = [str(each.content) for each in await store.conversation(ARCHIVE).messages()]
+        run.archived_jobs = {job.id: job.data async for job in store.queue(ARCHIVE).jobs()}
+        for name in {note.person for note in run.notes if note.kind != "kept"}:
             messages = await store.conversation(name).messages()
             jobs = [
                 StoredJob(

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from chaos.models import command
-from chaos.models.member import Effect, Note
-from chaos.models.verdict import Person, Run, StoredJob, judge
+from chaos.models.member import Effect, Note, sleep_s
+from chaos.models.verdict import Jump, Person, Run, StoredJob, judge
 
 NOTES = [
     Note("logged in", "ann"),
@@ -17,9 +18,17 @@ NOTES = [
     Note("stepped", "ann", "ann/0", "yes"),
     Note("forgetting", "bob"),
     Note("forgot", "bob"),
+    Note("kept", "", value="0"),
 ]
 ANN, NOBODY = Person(["ann/0", "yes"], [StoredJob("ann/0", "yes", 1)], ["ann"]), Person([], [], [])
 FIRST, AGAIN = Effect("began", "0", "ann/0", token=5, at_s=1), Effect("began", "1", "ann/0", token=9, at_s=3)
+ASLEEP, DUE_S = Effect("sleeping", "0", "ann/0", at_s=5), 5 + sleep_s("ann/0")
+
+
+def run_with(**changes: Any) -> Run:
+    """Return a valid run, with some of its fields changed."""
+    valid = {"notes": NOTES, "stored": {"ann": ANN, "bob": NOBODY}, "effects": [FIRST]}
+    return Run(1, Counter(), **valid | {"archive": ["0"], "archived_jobs": {"0": "0"}} | changes)
 
 
 @pytest.mark.parametrize(
@@ -40,7 +49,7 @@ FIRST, AGAIN = Effect("began", "0", "ann/0", token=5, at_s=1), Effect("began", "
     ],
 )
 def test_the_verdict(ann: Person, bob: Person, expected: tuple[bool, int, int, int]) -> None:
-    verdict = judge(Run(1, Counter(), NOTES, [], {"ann": ann, "bob": bob}, [FIRST]))
+    verdict = judge(run_with(stored={"ann": ann, "bob": bob}))
     assert (verdict.valid, verdict.lost, verdict.duplicated, verdict.violations) == expected
 
 
@@ -51,6 +60,9 @@ def test_the_verdict(ann: Person, bob: Person, expected: tuple[bool, int, int, i
         ([Effect("killed", "0", at_s=2)], True),
         ([Effect("leaving", "0", at_s=2)], True),
         ([Effect("lost its lease", "0", at_s=4)], True),
+        ([Effect("set right", "0", at_s=4)], True),
+        ([Effect("set right", "0", at_s=0)], False),
+        ([Effect("refused", "0", at_s=2)], False),
         ([Effect("killed", "0", at_s=4)], False),
         ([Effect("killed", "2", at_s=2)], False),
         ([Effect("lost its lease", "0", at_s=0)], False),
@@ -58,9 +70,45 @@ def test_the_verdict(ann: Person, bob: Person, expected: tuple[bool, int, int, i
     ],
 )
 def test_a_step_may_begin_again_only_if_its_member_lost_the_job(others: list[Effect], is_valid: bool) -> None:
-    verdict = judge(Run(1, Counter(), NOTES, [], {"ann": ANN, "bob": NOBODY}, [AGAIN, FIRST, *others]))
+    verdict = judge(run_with(effects=[AGAIN, FIRST, *others]))
     assert (verdict.valid, verdict.duplicated) == (is_valid, 0 if is_valid else 1)
     assert (verdict.steps_begun, verdict.steps_repeated) == (2, 1)
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"archive": []}, (False, 1, 0, 0)),
+        ({"archive": ["0", "0"]}, (False, 0, 1, 0)),
+        ({"archived_jobs": {}}, (False, 1, 0, 0)),
+        ({"archived_jobs": {"0": "overwritten"}}, (False, 1, 0, 0)),
+        ({"postponed": ["ann/0"]}, (False, 0, 0, 1)),
+        ({"notes": [*NOTES, Note("caught", "ann", "ann/0", "ClockOffsetError()")]}, (False, 0, 0, 1)),
+        ({"effects": [FIRST, ASLEEP, Effect("woke", "1", "ann/0", at_s=DUE_S - 0.02)]}, (False, 0, 0, 1)),
+        (  # a replay reaches the sleep again, shortly before it ends
+            {
+                "effects": [
+                    FIRST,
+                    *(Effect(kind, "1", "ann/0", at_s=DUE_S) for kind in ("sleeping", "woke")),
+                    ASLEEP,
+                ]
+            },
+            (True, 0, 0, 0),
+        ),
+        ({"notes": NOTES[:-1]}, (None, 0, 0, 0)),
+    ],
+)
+def test_the_verdict_on_wrong_clocks(
+    changes: dict[str, Any], expected: tuple[bool | None, int, int, int]
+) -> None:
+    verdict = judge(run_with(**changes))
+    assert (verdict.valid, verdict.lost, verdict.duplicated, verdict.violations) == expected
+
+
+def test_the_summary_counts_the_jumps() -> None:
+    jumps = [Jump("0", 9, True, True), Jump("0", -9, True, False), Jump("4", 9, False, False)]
+    text = command.summary(judge(run_with(jumps=jumps)))
+    assert "clocks jumped 3 times: 2 ahead, 1 behind, 2 with a limit, 1 without, 1 at a start" in text
 
 
 @pytest.mark.slow
