@@ -33,7 +33,7 @@ MEMBERS = 4
 _PAUSE_S = 2.0
 _LIMITS = {"member": "300", "keeper": ""}
 """RAFTSTATE_MAX_CLOCK_OFFSET for each program."""
-_JUMP_CHANCES, _RETURN_CHANCES = {"member": 0.25, "keeper": 1.0}, {"member": 0.5, "keeper": 1.0}
+_JUMP_CHANCES, _RETURN_CHANCES = {"member": 0.5, "keeper": 1.0}, {"member": 0.8, "keeper": 1.0}
 """How likely a clock jumps in a turn, or is set right. Most members must be right, or no job would run."""
 
 
@@ -78,7 +78,7 @@ class _Clocks:
 
 
 def play(folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None]) -> Run:
-    """Kill a member or the leader every two seconds, in turns, and replace it. Clocks jump at those times."""
+    """Kill a member or the leader every two seconds, in turns, and replace it. Then clocks jump."""
     draw, numbers, run = random.Random(seed), itertools.count(), Run(seed, Counter())
     members: dict[subprocess.Popen[bytes], str] = {}
     clocks = _Clocks(folder, run, draw)
@@ -107,9 +107,7 @@ def play(folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None]
             end_s = time.monotonic() + seconds
             for fault in itertools.cycle(("kill a member", "kill the leader")):
                 time.sleep(_PAUSE_S)
-                is_over = time.monotonic() > end_s
-                clocks.turn(is_last=is_over)
-                if is_over:
+                if time.monotonic() > end_s:
                     break
                 if fault == "kill a member":
                     victim = draw.choice(
@@ -125,6 +123,8 @@ def play(folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None]
                     cluster.restart(leader)
                 run.faults[fault] += 1
                 tell(fault)
+                clocks.turn()
+            clocks.turn(is_last=True)
             while members:
                 end(next(iter(members)), 0)
         finally:
