@@ -13,7 +13,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from datetime import timedelta
 from functools import cache
@@ -29,6 +29,9 @@ VALID_S = 60.0
 
 sets_no_deadline: ContextVar[bool] = ContextVar("raftstate_sets_no_deadline", default=False)
 """While this is true, no write is refused. A step's result must be stored, or the step would run again."""
+
+on_refusal: ContextVar[Callable[[], None] | None] = ContextVar("raftstate_on_refusal", default=None)
+"""Is called before a write is refused. In a job's function it raises, so that no `except` sees the error."""
 
 _RESOLUTION_S = 1.0
 """An etcd tells whole seconds. A smaller change of this machine's clock is no jump, either."""
@@ -50,6 +53,11 @@ def system_time_s() -> float:
     if sys.platform == "linux":
         return time.clock_gettime(_CLOCK_REALTIME_COARSE)
     return _time_from_library_s()
+
+
+def booted_at_s() -> float:
+    """Return the time of day at which `boot_s` was 0. It only changes when the system's clock is set."""
+    return system_time_s() - boot_s()
 
 
 def _time_from_library_s() -> float:
@@ -109,10 +117,11 @@ class Sample(NamedTuple):
             return None
         return cls(told_s - boot_s(), told_s + _RESOLUTION_S - asked_s)
 
-    @property
-    def offset_s(self) -> float:
-        """How far the other clock is certainly ahead of this machine's now; negative: behind."""
-        booted_s = system_time_s() - boot_s()
+    def offset_s(self, booted_s: float) -> float:
+        """Return how far the other clock is certainly ahead of this machine's; negative: behind.
+
+        `booted_s`: a result of `booted_at_s`, which says how this machine's clock was set.
+        """
         return max(self.low_s - booted_s, 0.0) + min(self.high_s - booted_s, 0.0)
 
 
@@ -139,8 +148,7 @@ class Clocks:
         if samples:
             lows, highs = (sorted(each) for each in zip(*samples, strict=True))
             self._store = Sample(lows[(len(lows) - 1) // 2], highs[len(highs) // 2])
-        self._compared_s = boot_s()
-        self._booted_s = system_time_s() - self._compared_s
+        self._compared_s, self._booted_s = boot_s(), booted_at_s()
         self.is_compared = True
 
     @property
@@ -151,14 +159,13 @@ class Clocks:
     @property
     def is_stale(self) -> bool:
         """Whether the comparison is old, or this machine's clock has jumped since."""
-        now_s = boot_s()
-        has_jumped = abs(system_time_s() - now_s - self._booted_s) > _RESOLUTION_S
-        return has_jumped or now_s - self._compared_s > VALID_S
+        has_jumped = abs(booted_at_s() - self._booted_s) > _RESOLUTION_S
+        return has_jumped or boot_s() - self._compared_s > VALID_S
 
     @property
     def offset_s(self) -> float:
         """How far the store's clock is ahead of this machine's; negative: behind; 0: unknown."""
-        return 0.0 if self._store is None else self._store.offset_s
+        return 0.0 if self._store is None else self._store.offset_s(booted_at_s())
 
     @property
     def apart_ms(self) -> int:
@@ -171,18 +178,26 @@ class Clocks:
         """Whether the models' writes must be refused."""
         return self.limit_s != math.inf and abs(self.offset_s) > self.limit_s
 
-    def describe(self) -> str:
-        """Return the difference as a sentence."""
-        offset_s = self.offset_s
-        direction = "behind" if offset_s > 0 else "ahead of"
-        step_s = 60 if abs(offset_s) > 2 * APART_S else 1
-        amount = timedelta(seconds=step_s * round(abs(offset_s) / step_s))
-        return f"this machine's clock is {amount} {direction} the store's"
+    def require_within_limit(self, booted_s: float) -> None:
+        """Raise `ClockOffsetError` if this machine's clock was over the limit when a write was made.
 
-    def refusal(self) -> ClockOffsetError:
-        """Return the error for a write while the clocks are over the limit."""
-        return ClockOffsetError(
-            f"{self.describe()}, and {OFFSET_VARIABLE} allows {self.limit_s:g} s; nothing was written."
-            " Set the wrong clock right",
-            detail={"offset_s": self.offset_s},
+        `booted_s`: `booted_at_s` of that moment. The write may hold a wrong time, even if the clock is right
+        by now.
+        """
+        offset_s = 0.0 if self._store is None else self._store.offset_s(booted_s)
+        if abs(offset_s) <= self.limit_s:
+            return
+        if (leave := on_refusal.get()) is not None:
+            leave()
+        raise ClockOffsetError(
+            f"{describe(offset_s)}, and {OFFSET_VARIABLE} allows {self.limit_s:g} s; nothing was written. Set"
+            " the wrong clock right",
+            detail={"offset_s": offset_s},
         )
+
+
+def describe(offset_s: float) -> str:
+    """Return a sentence for how far the store's clock is ahead."""
+    step_s = 60 if abs(offset_s) > 2 * APART_S else 1
+    amount = timedelta(seconds=step_s * round(abs(offset_s) / step_s))
+    return f"this machine's clock is {amount} {'behind' if offset_s > 0 else 'ahead of'} the store's"

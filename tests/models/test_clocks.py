@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import time
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
 import raftstate
 from raftstate import ClockOffsetError
+from raftstate.models.base import records
 from raftstate.protocol.clocks import OFFSET_VARIABLE
 from tests.models.test_engines import Engines, engines  # noqa: F401 - a fixture
 from tests.models.test_habits import MODELS, SECRET, Model
@@ -154,6 +155,27 @@ def test_a_fast_clock_leaves_the_marks_of_commits_in_flight(call):
     call(0, lambda store: store.together(lambda t: t.put("a", b"")))
     call(YEAR_S, lambda store: store.together(lambda t: t.put("b", b"")))
     assert call(0, lambda store: store.range(prefix=b"\x07together\x00").count) == 2
+
+
+def test_a_clock_that_is_set_right_between_two_readings_expires_nothing(sync_store, wrong_clock, monkeypatch):
+    def now_ms():
+        time_ms, wrong_clock.ahead_s = time.time_ns() // 1_000_000, 0
+        return time_ms
+
+    sync_store.upkeep()
+    wrong_clock.ahead_s = YEAR_S
+    monkeypatch.setattr(records, "now_ms", now_ms)
+    assert records.earlier_ms(sync_store._async) <= now_ms()
+
+
+def test_a_message_from_a_fast_clock_delays_no_job(call):
+    def work(store):
+        store.queue("q").work(lambda job: job.receive("renamed by a deploy"), until_empty=True)
+
+    call(0, lambda store: store.queue("q").add(id="j"))
+    call(0, work)
+    call(YEAR_S, lambda store: store.queue("q").job("j").send("go", 1))
+    assert call(0, lambda store: store.queue("q").job("j").due_at) <= datetime.now(UTC) + timedelta(minutes=1)
 
 
 def test_a_jump_of_the_clock_counts_at_once(sync_store, wrong_clock):

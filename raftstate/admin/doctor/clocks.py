@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from raftstate.admin.doctor.finding import Finding, note, ok, warning
 from raftstate.client import Client, NodeStatus
-from raftstate.protocol.clocks import OFFSET_VARIABLE
+from raftstate.protocol.clocks import OFFSET_VARIABLE, describe
 
 CLOCK_MS_MAX = 500
 """Timers, schedules and restores as of a time are off by as much as the clocks."""
@@ -37,5 +37,5 @@ def check_server(client: Client) -> Finding:
         advice = "programs can't notice a wrong clock here; run a time service (chrony) everywhere"
         return note(_CHECK, "the store does not tell its time", advice)
     if 1_000 * abs(clocks.offset_s) > CLOCK_MS_MAX:
-        return warning(_CHECK, clocks.describe(), _ADVICE)
+        return warning(_CHECK, describe(clocks.offset_s), _ADVICE)
     return ok(_CHECK, "within two seconds of this machine's")

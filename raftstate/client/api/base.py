@@ -10,7 +10,7 @@ from typing import Any, Protocol, Self, TypeVar, runtime_checkable
 from weakref import WeakSet
 
 from raftstate.client.batching.reads import ReadReply, ReadRequest
-from raftstate.client.connection.clock_check import is_of_model, may_refuse, model_changes
+from raftstate.client.connection.clock_check import is_of_model, may_hold_time, model_changes
 from raftstate.client.connection.connections import Connections, to_nodes
 from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.errors import RpcFailure
@@ -24,7 +24,7 @@ from raftstate.client.runtime.pickling import HoldsClient
 from raftstate.errors import ClosedError, WrongClusterError
 from raftstate.pb.v1 import cluster_pb2, kv_pb2
 from raftstate.protocol import limits
-from raftstate.protocol.clocks import Clocks, offset_limit_s
+from raftstate.protocol.clocks import Clocks, booted_at_s, offset_limit_s
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 from raftstate.protocol.operations import Operation
 from raftstate.protocol.types import Consistency, IfStale, Timeout
@@ -126,11 +126,12 @@ class BaseClient(HoldsClient):
         """Run a write and return its result. `first`: put it before the writes that already wait."""
         timeout_s = self._timeout_s(timeout)
         if self._has_two_clocks and model_changes(operation):
-            check = self._connected().clock_check
-            if not self._clocks.is_compared or may_refuse(self._clocks, operation):
+            check, clocks = self._connected().clock_check, self._clocks
+            if not clocks.is_compared or (clocks.is_over_limit and may_hold_time(operation)):
+                booted_s = booted_at_s()
                 timeout_s = await check.compare(timeout_s)
-                if may_refuse(self._clocks, operation):
-                    raise self._clocks.refusal()
+                if may_hold_time(operation):
+                    clocks.require_within_limit(booted_s)
             else:
                 check.refresh()
         pipeline = self._connected().pipeline

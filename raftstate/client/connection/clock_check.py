@@ -22,7 +22,16 @@ from raftstate.client.connection.transport import Transport
 from raftstate.client.txn import TxnCommand
 from raftstate.errors import RaftstateError
 from raftstate.pb.v1 import cluster_pb2
-from raftstate.protocol.clocks import APART_S, OFFSET_VARIABLE, Clocks, Sample, boot_s, sets_no_deadline
+from raftstate.protocol.clocks import (
+    APART_S,
+    OFFSET_VARIABLE,
+    Clocks,
+    Sample,
+    boot_s,
+    booted_at_s,
+    describe,
+    sets_no_deadline,
+)
 from raftstate.protocol.operations import Delete, Put
 
 log = hiding_logger("raftstate.client")
@@ -42,13 +51,13 @@ def model_changes(operation: object) -> list[Put | Delete]:
     return [each for each in parts if isinstance(each, Put | Delete) and is_of_model(each.key)]
 
 
-def may_refuse(clocks: Clocks, operation: object) -> bool:
-    """Return whether a write is refused, unless a new comparison clears the clock.
+def may_hold_time(operation: object) -> bool:
+    """Return whether a write is refused while the clocks are over the limit.
 
     Deletes store no time, and a logout must work in any case. The models only delete a thing for its age if
     both clocks say so.
     """
-    return clocks.is_over_limit and not sets_no_deadline.get() and Put in map(type, model_changes(operation))
+    return not sets_no_deadline.get() and Put in map(type, model_changes(operation))
 
 
 def note_samples(clocks: Clocks, samples: Sequence[Sample]) -> None:
@@ -59,7 +68,7 @@ def note_samples(clocks: Clocks, samples: Sequence[Sample]) -> None:
         log.warning(
             "%s. Data are kept as long as either clock says, but timers and schedules go by this machine's."
             " Set the wrong clock right. With %s=300, a program like this writes nothing",
-            clocks.describe(),
+            describe(clocks.offset_s),
             OFFSET_VARIABLE,
         )
     elif was_apart and not clocks.has_warned:
@@ -115,12 +124,11 @@ class ClockCheck:
         """Ask the nodes for their times. Return False if none can be reached."""
         samples: dict[int, Sample] = {}
         nodes, is_reached = len(self._tracker.endpoints), False
+        near_s = min(APART_S, self._clocks.limit_s)
         pending = {asyncio.create_task(self._ask(each)) for each in self._tracker.all_addresses}
         try:
             while pending:
-                far = sum(
-                    abs(each.offset_s) > min(APART_S, self._clocks.limit_s) for each in samples.values()
-                )
+                far = sum(abs(each.offset_s(booted_at_s())) > near_s for each in samples.values())
                 if 2 * max(far, len(samples) - far) > nodes:
                     break
                 # Members may be out of reach from here. They only hold a client up if a clock looks wrong.

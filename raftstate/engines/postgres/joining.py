@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from raftstate.client.connection.clock_check import may_refuse, note_samples
+from raftstate.client.connection.clock_check import may_hold_time, note_samples
 from raftstate.client.connection.errors import as_error
 from raftstate.client.connection.methods import GET
 from raftstate.client.runtime.borrowing import Blocking, Loan
@@ -46,7 +46,7 @@ from raftstate.errors import (
     WrongClusterError,
 )
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
-from raftstate.protocol.clocks import Clocks, Sample, boot_s
+from raftstate.protocol.clocks import Clocks, Sample, boot_s, booted_at_s
 
 if TYPE_CHECKING:
     from raftstate.client.async_client import AsyncClient
@@ -166,10 +166,10 @@ class Joined:
 
     async def add(self, command: TxnCommand, written: Written, *options: TxnCommand) -> None:
         """See `together.Transaction.add`."""
-        if may_refuse(self._clocks, command):
+        if self._clocks.is_over_limit and may_hold_time(command):
+            booted_s = booted_at_s()
             await self._compare_clocks()
-            if self._clocks.is_over_limit:
-                raise self._clocks.refusal()
+            self._clocks.require_within_limit(booted_s)
         commands = [_as_json(each) for each in (command, *options)]
         deadline = time.monotonic() + self._timeout_s
         while not await self._run_shielded(self._try_to_add(commands, written)):

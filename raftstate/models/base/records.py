@@ -69,12 +69,21 @@ def now_ms() -> int:
 
 def earlier_ms(store: Store) -> int:
     """Return the time by which things expire: `now_ms`, or the store's time if that is far behind it."""
-    return now_ms() + min(clocks_of(store).apart_ms, 0)
+    return min(_both_ms(store))
 
 
 def later_ms(store: Store) -> int:
     """Return the time from which a `keep` counts: `now_ms`, or the store's time if that is far ahead."""
-    return now_ms() + max(clocks_of(store).apart_ms, 0)
+    return max(_both_ms(store))
+
+
+def _both_ms(store: Store) -> tuple[int, int]:
+    """Return this machine's time and the store's. They are equal unless the clocks are far apart."""
+    clocks = clocks_of(store)
+    while True:
+        apart_ms, own_ms = clocks.apart_ms, now_ms()
+        if abs(clocks.apart_ms - apart_ms) < 1_000:  # else the clock was set between the two
+            return own_ms, own_ms + apart_ms
 
 
 def id_component(id: str, what: str, field: str = "id") -> Element:

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from raftstate.errors import ConflictError, DataLossError, FailedPreconditionError, NotFoundError
 from raftstate.models.base.arguments import plain_name
 from raftstate.models.base.change import Change, unmoved
-from raftstate.models.base.records import later_ms, now_ms
+from raftstate.models.base.records import earlier_ms, later_ms, now_ms
 from raftstate.models.base.scan import has_keys
 from raftstate.models.base.store import OneCommit, Row, Store, Timeout
 from raftstate.models.base.tuples import unpack
@@ -89,7 +89,7 @@ def prepare_delivery(rows: JobRows, job: JobRecord, count: Row | None, message: 
         return change + rows.change(job, job.as_ready())
     if job.hold is None and any(each.topic is not None for each in job.waits) and job.due_ms > now_ms():
         # A deploy may have changed the topic, and only a replay can tell. The job stays listed till then.
-        return change + rows.change(job, replace(job, due_ms=now_ms()))
+        return change + rows.change(job, replace(job, due_ms=earlier_ms(rows.store)))
     return change + Change((rows.unmoved(job),))
 
 

@@ -120,6 +120,21 @@ async def test_a_pause_of_this_machine_refuses_nothing(cluster, nodes, monkeypat
         assert not await is_refused(store)
 
 
+async def test_a_write_with_a_wrong_time_is_refused_even_if_the_clock_is_right_by_then(
+    cluster, nodes, wrong_clock
+):
+    async with client_of(nodes, *cluster.endpoints) as store:
+        queue = store.queue("q")
+        await queue.add(delay=1)
+        nodes.silent, before = set(cluster.endpoints), nodes.asked
+        with wrong_clock.shifted(YEAR_S):
+            adding = asyncio.create_task(queue.add(delay=1))
+            await until_async(lambda: nodes.asked > before + 6)
+        nodes.silent = set()
+        with pytest.raises(raftstate.ClockOffsetError):
+            await adding
+
+
 @pytest.mark.parametrize("reason", ["a minute", "a new leader"])
 async def test_a_change_of_the_store_s_clock_is_noticed(cluster, nodes, monkeypatch, reason):
     async with client_of(nodes, *cluster.endpoints) as store:

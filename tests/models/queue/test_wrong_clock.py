@@ -41,10 +41,10 @@ def jump(at):
         (folder / "next").write_text("+30d")
         (folder / "next").rename(folder / "clock")
 
-def mail():
-    jump("in a step")
+def mail(at="in a step"):
+    jump(at)
     with raftstate.connect(url, timeout=60) as store:
-        store.conversation("c").append("shipped", id="m")
+        store.conversation("c").append("shipped")
 
 def ship():
     note("ship")
@@ -55,6 +55,7 @@ def order(job):
         job.step("charge", note, "charge")
         jump("between steps")
         job.step("mail", mail)
+        mail("outside a step")
         job.step("ship", ship)
         jump("before a wait")
         job.sleep("rest", 0.01)
@@ -69,6 +70,7 @@ async def async_order(job):
         await job.step("charge", note, "charge")
         jump("between steps")
         await job.step("mail", asyncio.to_thread, mail)
+        await asyncio.to_thread(mail, "outside a step")
         await job.step("ship", ship)
         jump("before a wait")
         await job.sleep("rest", 0.01)
@@ -99,7 +101,8 @@ def url(engines):  # noqa: F811
 
 @pytest.mark.parametrize("pool", ["threads", "tasks", "processes"])
 @pytest.mark.parametrize(
-    "moment", ["between steps", "in a step", "before a result", "before a wait", "at the end"]
+    "moment",
+    ["between steps", "in a step", "outside a step", "before a result", "before a wait", "at the end"],
 )
 def test_the_job_goes_on_once_the_clock_is_right(store, url, tmp_path: Path, pool, moment):
     job, log = store.queue("q").add(), tmp_path / "log"

@@ -158,6 +158,11 @@ class JobClaim:
         """Stop the run, because this machine's clock is over the limit."""
         self.is_stopped = self.knows_of_stop = self.has_wrong_clock = True
 
+    def leave_for_clock(self) -> None:
+        """Stop the run for a wrong clock, and raise `Suspended`."""
+        self.stop_for_clock()
+        raise Suspended
+
     def _note_outage(self, error: RaftstateError) -> None:
         if not self._has_met_outage:
             log.warning("%s waits for the store: %s", self.what, error)
@@ -166,9 +171,8 @@ class JobClaim:
     def leave_if_stopped(self, error: RaftstateError) -> None:
         """Call this after each error of an outage or a wrong clock. It raises once the run is stopped."""
         if isinstance(error, ClockOffsetError):
-            self.stop_for_clock()
-        else:
-            self._note_outage(error)
+            self.leave_for_clock()
+        self._note_outage(error)
         self.require_claim()
 
     def _fenced(self, change: Change) -> Change:

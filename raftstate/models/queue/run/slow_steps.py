@@ -20,7 +20,7 @@ import msgspec
 from raftstate.errors import RaftstateError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.records import now_ms
-from raftstate.models.queue.run.claim import JobClaim
+from raftstate.models.queue.run.claim import JobClaim, Suspended
 from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX, StepRow
 from raftstate.models.queue.stored.wait_record import RUNNING_MAX, RunningRecord
 from raftstate.protocol.operations import Delete, Put
@@ -106,7 +106,7 @@ class SlowSteps:
             since_ms = now_ms() - int((time.monotonic() - each.begun_s) * 1_000)
             row = msgspec.msgpack.encode(RunningRecord(each.name[:NAME_LENGTH_MAX], since_ms))
             change += Change((unmoved(keys.named(StepRow.RESULT, each.name), None),), (Put(each.key, row),))
-        with suppress(RaftstateError):  # the job's own writes report an outage
+        with suppress(RaftstateError, Suspended):  # the job's own writes report an outage or a wrong clock
             if await self._claim.commit_once(change):
                 for each in unstored:
                     each.is_stored = True

@@ -10,13 +10,13 @@ import inspect
 import signal
 import traceback
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
-from contextlib import nullcontext
+from collections.abc import Callable, Coroutine, Generator
 from typing import Any, NamedTuple
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models.base import telemetry
 from raftstate.models.base.failures import Failure
+from raftstate.models.base.steps.blocks import block
 from raftstate.models.queue.definition import Definition
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.run import ending
@@ -25,6 +25,7 @@ from raftstate.models.queue.stored.failures import encode_error, encode_result
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_record import Ending
 from raftstate.models.queue.worker.pools.forks import ForksEnd
+from raftstate.protocol.clocks import on_refusal
 from raftstate.protocol.sealed import acting_for
 
 STOP_S = 5.0
@@ -158,11 +159,22 @@ class Pool(ABC):
         self.on_change()
 
 
-def observe_call(job: AsyncJob, has_ended: bool) -> telemetry.Block:
-    """Return the tracing context for `Calls.for_job`. Enter it in the task, thread or process of the call."""
+@block
+def observe_call(job: AsyncJob, has_ended: bool) -> Generator[None]:
+    """Wrap `Calls.for_job`, in the task, thread or process of the call.
+
+    It traces the function. If the store refuses one of its writes for a wrong clock, the function is left as
+    after a lost lease.
+    """
     if has_ended:
-        return nullcontext()
-    return telemetry.trace_job(job.queue, job.id, job.tries, job._record.trace)
+        yield
+        return
+    before = on_refusal.set(job._run.claim.leave_for_clock)
+    try:
+        with telemetry.trace_job(job.queue, job.id, job.tries, job._record.trace):
+            yield
+    finally:
+        on_refusal.reset(before)
 
 
 def cannot_start(what: str, failure: Failure) -> FailedPreconditionError:
