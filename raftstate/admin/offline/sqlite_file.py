@@ -25,9 +25,8 @@ from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.offline.salvage import keys, report
 from raftstate.admin.offline.salvage.repair import NO_LOSS, UNNAMED, Losses
 from raftstate.admin.offline.salvage.sqlite_rows import Found, read_file
-from raftstate.admin.offline.salvage.sqlite_wal import has_lost_commits
 from raftstate.engines.sql.changes import signed
-from raftstate.engines.sqlite import schema
+from raftstate.engines.sqlite import schema, wal
 from raftstate.engines.sqlite.commands import Machine, clock_ms
 from raftstate.errors import FailedPreconditionError, RaftstateError, WrongClusterError
 from raftstate.server.machine.bulk_load import LEASE_TTL_MS_UNKNOWN
@@ -69,7 +68,7 @@ def recover_file(path: Path, backup: Catalog | None, *, accepts_loss: bool) -> l
             with TemporaryDirectory(prefix=f"{path.name}-recovering-", dir=path.parent) as scratch:
                 found = read_file(_copy(file, path, Path(scratch)))
                 losses = _gather(found, backup)
-                if has_lost_commits(_wal_of(path)):
+                if wal.has_lost_commits(str(path)):
                     losses.sentences.append(_LOST_COMMITS)
                     losses.lacks_writes = True
                 if not accepts_loss:
@@ -93,14 +92,10 @@ def _copy(file: BinaryIO, path: Path, folder: Path) -> Path:
     """Copy the open file and its WAL into a folder. Return the file's copy."""
     file.seek(0)
     durable_write(folder / path.name, file.read())
-    if wal := _wal_of(path):
-        durable_write(folder / f"{path.name}-wal", wal)
+    wal_file = Path(f"{path}-wal")
+    if wal_file.exists() and wal_file.stat().st_size:
+        durable_write(folder / wal_file.name, wal_file.read_bytes())
     return folder / path.name
-
-
-def _wal_of(path: Path) -> bytes:
-    wal = Path(f"{path}-wal")
-    return wal.read_bytes() if wal.exists() else b""
 
 
 def _gather(found: Found, backup: Catalog | None) -> Losses:

@@ -6,6 +6,7 @@ The client library is unchanged. This package answers its messages within the sa
     place       refuses network file systems
     connection  opens the file; errors; forks
     pins        keeps the file in use although this process reads it
+    wal         notices a WAL whose damage has cut off commits
     overwrites  notices a file that was overwritten in place
     litestream  refuses writes that are unsafe beside it
     lock        the writers' lock

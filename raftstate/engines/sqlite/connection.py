@@ -13,10 +13,11 @@ import sys
 import threading
 from contextlib import ExitStack
 from pathlib import Path
+from typing import BinaryIO
 from weakref import WeakSet
 
 from raftstate._util.shortages import FULL, SHORTAGES
-from raftstate.engines.sqlite import pins, schema
+from raftstate.engines.sqlite import pins, schema, wal
 from raftstate.engines.sqlite.place import check_place
 from raftstate.errors import (
     ConfigError,
@@ -68,6 +69,7 @@ class Connection:
         self._db: sqlite3.Connection | None = None
         self._inodes: list[tuple[str, int]] = []
         self.pin: pins.Pin | None = None
+        self._held_wal: BinaryIO | None = None
         self._stays_open = True
         with _listing:
             # All connections of a process to one file share the WAL's index, even if the WAL is gone.
@@ -144,6 +146,9 @@ class Connection:
         with self.mutex:
             db, self._db, self._inodes = self._db, None, []
             pin, self.pin = self.pin, None
+            held_wal, self._held_wal = self._held_wal, None
+            if held_wal is not None:
+                held_wal.close()
             if pin is not None:
                 pin.release()
             if db is not None:
@@ -153,6 +158,11 @@ class Connection:
         if os.path.exists(self.path) and not _may_write(self.path):
             # SQLite would open it for reading, and leave a -shm file that the owner can't write.
             raise PermissionError("it is read-only for this user")
+        if wal.has_lost_commits(self.path):
+            raise DataLossError(
+                f"{self.path}-wal is damaged, and the commits behind the damage can't be read, so finished"
+                f" jobs could run again; keep that file, stop all programs, and {RESTORE}"
+            )
         try:
             return self._connect(_PRAGMAS + _WRITER_PRAGMAS if self._writes else _PRAGMAS)
         except sqlite3.OperationalError as error:
@@ -176,11 +186,13 @@ class Connection:
             if sys.platform != "win32":  # there, nobody can delete an open file
                 names = filter(os.path.exists, (self.path, f"{self.path}-wal"))
                 self._inodes = [(name, os.stat(name).st_ino) for name in names]
+            self._held_wal = wal.hold(self.path, syncs=self._writes)
             self.pin = pins.pin(self.path) if self._stays_open else None
         except UnicodeDecodeError as error:  # SQLite's message quotes the damaged bytes
             db.close()
             raise DataLossError(f"the schema of {self.path} is damaged; {RESTORE}") from error
         except BaseException:
+            self.close()
             db.close()
             raise
         self._db = db

@@ -5,7 +5,7 @@ process would then take itself for the only user, and delete the WAL or truncate
 on an open file description (an OFD lock), which survives that.
 
 Pins use SQLite's own descriptors, because closing one of ours would drop locks, too. SQLite keeps them open
-while any connection of this process uses the WAL. Each function here needs such a connection.
+while any connection of this process uses the WAL. So `pin` needs such a connection.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from raftstate.engines.sqlite.overwrites import OverwriteCheck
 if sys.platform != "win32":
     import fcntl
 
-_F_OFD_SETLK = 37
-"""From Linux's fcntl.h. Some builds of Python lack this name."""
+_F_OFD_GETLK, _F_OFD_SETLK = 36, 37
+"""From Linux's fcntl.h. Some builds of Python lack these names."""
 _FLOCK = struct.Struct("hhqqi0q")
 _SHARED_RANGE, _INDEX_IN_USE = (0x4000_0002, 510), (128, 1)
 """The start and length of the bytes that each of SQLite's users locks, in the database and in `-shm`."""
@@ -77,6 +77,29 @@ def pin(path: str) -> Pin | None:
         made = Pin(overwrites)
         _pins[made] = inode
         return made
+
+
+def lock_shared(descriptor: int) -> bool:
+    """Lock a whole file for reading until the descriptor is closed. False: this system has no such locks."""
+    return _control(descriptor, _F_OFD_SETLK, writes=False) is not None
+
+
+def is_locked(descriptor: int) -> bool:
+    """Return whether `lock_shared` has locked a file through another descriptor. This takes no lock."""
+    kind = _control(descriptor, _F_OFD_GETLK, writes=True)
+    return kind is not None and kind != fcntl.F_UNLCK
+
+
+def _control(descriptor: int, command: int, *, writes: bool) -> int | None:
+    """Run a command for a lock on a whole file. Return the kind of lock in the answer, if there is one."""
+    if sys.platform == "linux":
+        wanted = _FLOCK.pack(fcntl.F_WRLCK if writes else fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0)
+        try:
+            return int(_FLOCK.unpack(fcntl.fcntl(descriptor, command, wanted))[0])
+        except OSError as error:
+            if error.errno != errno.EINVAL:  # some sandboxes lack them
+                raise
+    return None
 
 
 def _lock(descriptor: int, kind: int, start: int, length: int) -> None:

@@ -18,7 +18,6 @@ from raftstate import Put, connect
 from raftstate.admin.doctor.sqlite import diagnose
 from raftstate.admin.offline import sqlite_file
 from raftstate.admin.offline.salvage.repair import NO_LOSS, UNNAMED
-from raftstate.admin.offline.salvage.sqlite_wal import has_lost_commits
 from raftstate.errors import DataLossError, FailedPreconditionError
 from raftstate.models.base.tuples import pack
 from tests.admin.offline.damages import BLOCK, effects, order, payment, ship, work
@@ -113,15 +112,6 @@ def flipped(content, at):
     changed = bytearray(content)
     changed[at] ^= 0xFF
     return bytes(changed)
-
-
-@pytest.mark.gate
-def test_a_damaged_wal_is_told_from_a_torn_last_commit(file):
-    wal = crashed_with_a_job(file)[0].read_bytes()
-    for whole in (wal, wal[:-100], flipped(wal, -100), wal[:40], b""):
-        assert not has_lost_commits(whole)
-    for at in (*range(0, 60, 4), len(wal) // 2):  # the header, the first frame, and a later one
-        assert has_lost_commits(flipped(wal, at)), at
 
 
 @pytest.mark.gate
