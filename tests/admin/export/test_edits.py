@@ -168,7 +168,7 @@ MISTAKES = {
     b'{"type": "store item", "namespace": ["a"], "name": "k", "value": 1}': "must be a JSON object",
     b'{"type": "mesage"}': 'line 3: "type" must be one of',
     b"[1]": "line 3: each line must hold a JSON object",
-    b"[" * 100_000: "line 3: this is nested too deeply",
+    b"[" * 2_000_000: "line 3: this is nested too deeply",
     CHAT: "line 3: conversation 'c' is in line 1, too",
     b'{"type": "conversation", "name": "empty"}': "line 3: conversation 'empty': it has no message",
     b'{"type": "export", "format": 1}': "line 3: the export that begins here has no line",

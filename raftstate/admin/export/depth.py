@@ -1,0 +1,32 @@
+"""Gives an export or an import the stack that deeply nested values need.
+
+A model accepts a value as deep as its program's stack allows, and a program may raise Python's limit. These
+commands need several times more: JSON takes up to three levels for one, and a line adds its own. All models
+convert values by recursion, so the commands raise the limit for all of them.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from raftstate.client.runtime.cluster_thread import retire_thread
+
+_CALLS_MAX = 100_000
+_STACK_BYTES = 128 << 20
+"""On Python 3.11, only the limit keeps C code from overflowing the stack. Unused pages take no memory."""
+
+
+@contextmanager
+def deep_stack() -> Iterator[None]:
+    """Let the clients that connect within the block recurse deeply. This affects the whole process."""
+    calls_max, stack_bytes = sys.getrecursionlimit(), threading.stack_size(_STACK_BYTES)
+    retire_thread()  # its stack is too small
+    sys.setrecursionlimit(max(calls_max, _CALLS_MAX))
+    try:
+        yield
+    finally:
+        sys.setrecursionlimit(calls_max)
+        threading.stack_size(stack_bytes)

@@ -1,0 +1,171 @@
+"""Whatever a model has accepted can be exported and imported, however deeply it is nested."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from contextlib import suppress
+from dataclasses import dataclass
+
+import pytest
+
+import raftstate
+from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
+from tests.admin.export.things import STATES
+
+pytestmark = [pytest.mark.sqlite]
+
+
+@dataclass
+class Reply:
+    to: Reply | bytes
+
+
+LEVELS = {
+    "dict": lambda inner: {"a": inner},
+    "list": lambda inner: [inner],
+    "numbered dict": lambda inner: {1: inner},  # JSON takes three levels for it
+    "dataclass": Reply,
+}
+
+
+def in_a_job(use):
+    def save(store, name, value):
+        raised = []
+
+        def function(job):
+            try:
+                return use(job, value)
+            except (raftstate.InvalidArgumentError, RecursionError) as error:
+                raised.append(error)
+
+        job = store.queue(name, retries=0).add()
+        store.queue(name, retries=0).work(function, until_empty=True)
+        if raised or store.queue(name).job(job.id).status == "dead":
+            raise raftstate.InvalidArgumentError("the job has refused it")
+
+    return save
+
+
+def save_session(store, name, value):
+    with store.session() as session:
+        session["deep"] = value
+
+
+def save_checkpoints(store, name, value):
+    for number in range(2):  # the second one is a delta
+        store.workflow(name).checkpoint({"deep": value, "number": number})
+
+
+def save_step(store, name, value):
+    with store.workflow(name).claim() as run:
+        run.step("deep", lambda: value)
+
+
+def save_memory_twice(store, name, value):
+    store.memory(name).add("likes tea", metadata={"deep": value}).update("likes coffee")
+
+
+def save_message_for_a_job(store, name, value):
+    store.queue(name).add().send("deep", value)
+
+
+SAVES = {
+    "job's data": lambda store, name, value: store.queue(name).add(value),
+    "job's message": save_message_for_a_job,
+    "job's result": in_a_job(lambda job, value: value),
+    "job's step": in_a_job(lambda job, value: job.step("deep", lambda: value) and None),
+    "job's progress": in_a_job(lambda job, value: job.progress(value)),
+    "job's question": in_a_job(lambda job, value: job.receive("deep", question=value)),
+    "message": lambda store, name, value: store.conversation(name).append(value),
+    "conversation": lambda store, name, value: store.conversation(name, metadata={"a": value}).append("hi"),
+    "memory": save_memory_twice,
+    "agent": lambda store, name, value: store.agent(name, states=STATES).send("go", {"deep": value}),
+    "checkpoint": save_checkpoints,
+    "checkpoint's metadata": lambda store, name, value: store.workflow(name).checkpoint(1, {"a": value}),
+    "workflow's step": save_step,
+    "workflow's event": lambda store, name, value: store.workflow(name).events.append("deep", value),
+    "session": save_session,
+}
+
+
+def nested(level, depth):
+    value = b"the core"
+    for _ in range(depth):
+        value = level(value)
+    return value
+
+
+def save_deepest(store, name, save, level):
+    """Search for the deepest value that is accepted. Those on the way stay in the store, too."""
+    accepted, refused = 0, sys.getrecursionlimit()
+    while refused - accepted > 1:
+        depth = (accepted + refused) // 2
+        with suppress(raftstate.InvalidArgumentError, RecursionError):
+            save(store, f"{name} {depth}", nested(level, depth))
+            accepted = depth
+        refused = refused if accepted == depth else depth
+    assert accepted > 50, name
+
+
+def round_trip(run, folder):
+    """Export a store, import it, and export the copy. Return the lines, which must be the same."""
+    exports = []
+    for verb, store in ("export", "old"), ("import", "new"), ("export", "new"):
+        file = folder / ("new.jsonl" if (verb, store) == ("export", "new") else "old.jsonl")
+        done = run(verb, file, "--url", f"sqlite:///{folder}/{store}.db", "--timeout", 60)
+        assert done.code == 0, done.err[-2_000:]
+        exports.append(sorted(file.read_bytes().splitlines()[1:]))
+    is_same = exports[0] == exports[-1]  # pytest would take long to show a difference
+    assert is_same
+    return exports[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_keys", [False, True])
+@pytest.mark.parametrize("level", LEVELS)
+def test_the_deepest_values_of_each_model_come_back(level, has_keys, run, tmp_path, monkeypatch):
+    monkeypatch.setenv(KEYS_VARIABLE, new_master_key("test") if has_keys else "")
+    with raftstate.connect(f"sqlite:///{tmp_path}/old.db", timeout=60) as store:
+        for name, save in SAVES.items():
+            save_deepest(store, name, save, LEVELS[level])
+    assert sum(b"dGhlIGNvcmU=" in line for line in round_trip(run, tmp_path)) >= len(SAVES)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("level", ["dict", "numbered dict"])
+def test_values_of_a_program_that_has_raised_the_recursion_limit_come_back(level, run, tmp_path):
+    limit, stack_bytes = sys.getrecursionlimit(), threading.stack_size()
+    with raftstate.connect(f"sqlite:///{tmp_path}/old.db", timeout=60) as store:
+        sys.setrecursionlimit(20_000)
+        try:
+            for name in ("job's data", "message", "memory", "checkpoint"):
+                SAVES[name](store, name, nested(LEVELS[level], 3_000))
+        finally:
+            sys.setrecursionlimit(limit)
+        round_trip(run, tmp_path)  # this client keeps a thread with an ordinary stack
+    assert (sys.getrecursionlimit(), threading.stack_size()) == (limit, stack_bytes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("level", ["dict", "list", "numbered dict"])
+def test_the_deepest_items_and_states_of_langgraph_come_back(level, run, tmp_path):
+    checkpoints = pytest.importorskip("langgraph.checkpoint.base")
+    from raftstate.integrations.langgraph import RaftSaver, RaftStore
+
+    def save_item(store, name, value):
+        RaftStore(store).put(("deep",), name, {"deep": value})
+
+    def save_state(store, name, value):
+        checkpoint = checkpoints.empty_checkpoint()
+        checkpoint |= {"channel_values": {"deep": value}, "channel_versions": {"deep": 1}}
+        thread = {"configurable": {"thread_id": name, "checkpoint_ns": ""}}
+        try:
+            RaftSaver(store).put(thread, checkpoint, {}, {"deep": 1})
+        except TypeError as error:  # LangGraph's serializer has a limit of its own
+            raise RecursionError from error
+
+    with raftstate.connect(f"sqlite:///{tmp_path}/old.db", timeout=60) as store:
+        save_deepest(store, "item", save_item, LEVELS[level])
+        save_deepest(store, "state", save_state, LEVELS[level])
+    round_trip(run, tmp_path)
