@@ -13,7 +13,7 @@ from raftstate.admin.backup.key_file import KeyFile, has_key_file, newest_key_fi
 from raftstate.admin.backup.layout import FORMAT_WITH_KEYS, BackupRecord, Chain, PlaceNote
 from raftstate.admin.backup.locations import Files, run_to_end
 from raftstate.admin.backup.pending import to_record
-from raftstate.admin.backup.proof import require_all_keys
+from raftstate.admin.loss import check_for_loss
 from raftstate.client import AsyncClient
 from raftstate.errors import FailedPreconditionError
 from raftstate.protocol.backup_note import KEYS_PREFIX
@@ -53,7 +53,7 @@ class KeyFileWriter:
             assert scan.revision is not None
             keys = frozenset(record.key for record in records)
             if not self._revision or self._written - keys:
-                await require_all_keys(self._client)  # damage must not pass for a `forget`
+                await check_for_loss(self._client)  # damage must not pass for a `forget`
             await self._check_history(records, scan.revision)
             await self._confirm_lock()
             await self._client.put(_note_key(self._place.id), b"")

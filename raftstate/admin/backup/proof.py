@@ -13,8 +13,7 @@ import secrets
 
 from raftstate.admin.backup.layout import Chain, Mark
 from raftstate.client import AsyncClient, AsyncLock, KeyValue, Put, where
-from raftstate.client.connection.engine import SQLITE, engine_of
-from raftstate.errors import DataLossError, LockLostError
+from raftstate.errors import LockLostError
 from raftstate.protocol import wrapped_keys
 from raftstate.protocol.backup_note import PREFIX
 from raftstate.protocol.requests import interval_to_read
@@ -93,32 +92,3 @@ async def count_keys(client: AsyncClient, revision: int) -> int:
     before = await client.range(end=start, revision=revision, count_only=True)
     after = await client.range(end, revision=revision, count_only=True)
     return before.count + after.count
-
-
-async def require_all_changes(client: AsyncClient) -> None:
-    """Raise `DataLossError` if a key's last change has vanished from a SQLite file's history.
-
-    A watch passes over such a gap, but a read of the key notices it. Each page is read at the latest
-    revision, so a compaction doesn't disturb this.
-    """
-    start: bytes | None = b"\0"
-    while start and engine_of(client.endpoints) is SQLITE:
-        start = (await client.range(start, keys_only=True, skip_count=True)).next_start
-
-
-async def require_all_keys(client: AsyncClient) -> None:
-    """Raise `DataLossError` if keys have vanished from a SQLite file.
-
-    Damage can hide rows from SQLite's reads and counts alike. But each commit records the number of keys.
-    """
-    while engine_of(client.endpoints) is SQLITE:
-        [status] = await client.status()
-        found = (await client.range(revision=status.revision or None, count_only=True)).count
-        if found >= status.keys:
-            return
-        [later] = await client.status()
-        if later.last_erase_index == status.last_erase_index:  # an erase removes a key from the past, too
-            raise DataLossError(
-                f"the store is damaged: it has recorded {status.keys:,} keys, and finds only {found:,}."
-                " Restore the last backup into a new file"
-            )

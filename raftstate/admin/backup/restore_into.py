@@ -21,6 +21,7 @@ from raftstate.admin.backup.restore_sealed import NEEDS_KEYS, SealedRestorer
 from raftstate.admin.backup.restore_things import ThingRestorer
 from raftstate.admin.backup.row_writer import RestoredKeys, RowWriter
 from raftstate.admin.backup.saved_rows import SavedRows, SavedStore
+from raftstate.admin.loss import check_for_loss
 from raftstate.client import AsyncClient, Client
 from raftstate.encryption.key_rows import FORGOTTEN, KEYS, ROOT
 from raftstate.errors import (
@@ -108,6 +109,7 @@ async def copy_into(
     Both clients must pass values on as they are stored. Raises as `AsyncClient.put`, and `OutOfRangeError` if
     the source compacts that revision.
     """
+    await check_for_loss(source._async)
     done = RestoredKeys()
     # Like a backup, it takes the present encryption keys. An older one may have been forgotten since.
     keys = list(map(to_record, source.scan(prefix=wrapped_keys.PREFIX)))

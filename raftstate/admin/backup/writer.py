@@ -39,15 +39,10 @@ from raftstate.admin.backup.layout import (
 from raftstate.admin.backup.locations import Files, NoRoomError, run_to_end
 from raftstate.admin.backup.part_writer import PartWriter
 from raftstate.admin.backup.pending import PendingChanges, memory_bytes
-from raftstate.admin.backup.proof import (
-    LOCKS_PREFIX,
-    Marks,
-    count_keys,
-    require_all_changes,
-    require_all_keys,
-)
+from raftstate.admin.backup.proof import LOCKS_PREFIX, Marks, count_keys
 from raftstate.admin.backup.status_notes import note_success
 from raftstate.admin.backup.times import Times, latest
+from raftstate.admin.loss import check_for_loss
 from raftstate.client import AsyncClient, AsyncLock
 from raftstate.client.connection.engine import require_history
 from raftstate.errors import (
@@ -149,8 +144,7 @@ class Backup:
             if not await self._make_room():
                 raise
             chain = await self._update_newest(target)
-        await require_all_keys(self._client)
-        await require_all_changes(self._client)
+        await check_for_loss(self._client)
         try:
             if chain is None:
                 chain = await self._store_up_to(await self._take_base(target), mark)

@@ -75,10 +75,12 @@ def diagnose(
             else:
                 yield note("cluster", "no node answers", "start them, or give --url")
             return
+        values = [_check_values(client)] if engine_of(client.endpoints).has("folder") else []
         backup = _check_backup(client)
         reads = client._run(check_reads(client._async, answers.nodes, timeout_s))
     yield from judge(answers)
     yield reads
+    yield from values
     yield backup
     yield from all_of("access", access.diagnose(url, timeout_s, answers.nodes, tls))
     if any(node.role == "leader" for node in answers.nodes):
@@ -117,6 +119,16 @@ async def check_reads(client: AsyncClient, nodes: Sequence[NodeStatus], timeout_
     worst = max(findings, key=lambda finding: list(Verdict).index(finding.verdict))
     found = "; ".join(finding.found for finding in findings if finding.verdict is worst.verdict)
     return worst._replace(found=found)
+
+
+def _check_values(client: Client) -> Finding:
+    """Read all values of a folder, as a backup would. Its node may have run too briefly for its scrub."""
+    try:
+        return ok("checksums", f"{sum(1 for _ in client.scan()):,} keys and their values are whole")
+    except (PermissionDeniedError, UnauthenticatedError) as error:
+        return note("checksums", error.message, "ask as a user who may read all keys")
+    except RaftstateError as error:
+        return failed("checksums", error.message, "stop its programs, and run `raftstate check DIR`")
 
 
 def _check_backup(client: Client) -> Finding:

@@ -9,7 +9,7 @@ from contextlib import closing
 
 from raftstate.admin.doctor.finding import Finding, failed, ok, warning
 from raftstate.engines.sql.changes import POSITION_BITS
-from raftstate.engines.sqlite import litestream
+from raftstate.engines.sqlite import hidden_keys, litestream
 from raftstate.engines.sqlite.connection import RESTORE, Connection
 from raftstate.engines.sqlite.snapshot import Snapshot
 from raftstate.errors import DataLossError, RaftstateError
@@ -47,11 +47,12 @@ def _verify(state: Snapshot) -> Finding:
     if verdict != "ok":
         raise DataLossError(f"the file is damaged: {' '.join(verdict.split())}; {RESTORE}")
     state.leases("1")
-    with state.present("1") as keys, state.logged("1", with_values=True) as changes:
-        key_count, change_count = sum(1 for _ in keys), sum(1 for _ in changes)
-    if key_count != state.key_count or state.one(_UNINDEXED, (state.swept + 1) << POSITION_BITS):
+    hidden_keys.check_all(state)
+    with state.logged("1", with_values=True) as changes:
+        change_count = sum(1 for _ in changes)
+    if state.one(_UNINDEXED, (state.swept + 1) << POSITION_BITS):
         raise DataLossError(f"the file is damaged: its tables disagree, so rows have vanished; {RESTORE}")
-    return ok("checksums", f"{key_count:,} keys and {change_count:,} changes are whole")
+    return ok("checksums", f"{state.key_count:,} keys and {change_count:,} changes are whole")
 
 
 def _judge(state: Snapshot, path: str) -> Iterator[Finding]:

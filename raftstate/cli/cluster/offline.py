@@ -92,9 +92,9 @@ def recover(
     exit code is 1.
 
     A recovery holds the data in memory, several times over. A SQLite file also needs room for three copies;
-    if its recovery is interrupted, run it again. After a crash, SQLite takes damage in the WAL for its end,
-    and the later commits are lost. This command notices that if more than one is lost, and if no program has
-    opened the file since, not even `doctor`.
+    if its recovery is interrupted, run it again. If its WAL is damaged, the commits behind the damage are
+    lost, and all jobs that wait or run are dead until you retry them. Don't open such a file with an earlier
+    release or another SQLite program first: they drop those commits, and leave no sign of the loss.
 
     If the store went back to an old copy, --backup gives no value of the lost past. It relies on the store's
     note of its last backup. So leave --backup out if the store has since been backed up only elsewhere, or

@@ -19,6 +19,7 @@ from raftstate._util.fsync import sync_file, sync_folder
 from raftstate.admin.export import transfer
 from raftstate.admin.export.agents import AgentLine
 from raftstate.admin.export.conversations import ConversationLine
+from raftstate.admin.export.depth import deep_stack
 from raftstate.admin.export.file import ExportedThing
 from raftstate.admin.export.files import FileLine
 from raftstate.admin.export.jobs import JobLine, QueueLine
@@ -29,6 +30,7 @@ from raftstate.admin.export.memories import MemoriesLine
 from raftstate.admin.export.sessions import SessionLine
 from raftstate.admin.export.workflows import WorkflowLine
 from raftstate.admin.looking import require_store
+from raftstate.admin.loss import check_for_loss
 from raftstate.cli._shared.common import (
     ProgressPrinter,
     interrupted_once,
@@ -120,6 +122,11 @@ def export(
     async def run(write: Callable[[bytes], object]) -> None:
         place = "its first thing"
         try:
+            await check_for_loss(client._async)
+        except DataLossError:
+            with _adding_to_errors("This damage can't be skipped"):
+                raise
+        try:
             async for line in transfer.export(
                 client._async, kinds, wanted, damaged if skip_damaged else None
             ):
@@ -137,13 +144,18 @@ def export(
             )
             with _adding_to_errors(f"The export stopped at {place}. {advice}"):
                 raise
+        except RecursionError:
+            raise FailedPreconditionError(
+                f"the export stopped at {place}: a value is nested too deeply for this Python; use 3.11 or"
+                " 3.14, or leave the thing out with --model or --name"
+            ) from None
         if not counts and not damaged and (name or job) is not None:
             raise NotFoundError(f"nothing was exported: there is no {job or name!r:.80}")
         if len(kinds) == len(KINDS):
             omitted.update(await left_out(client._async, wanted))
 
     require_store(options.url)
-    with interrupted_once(), _output(file, overwrite) as write, options.reader() as client:
+    with interrupted_once(), deep_stack(), _output(file, overwrite) as write, options.reader() as client:
         client._run(run(write))
     summary = ", ".join(f"{kind}: {count:,}" for kind, count in counts.items()) or "nothing"
     if file == "-":
@@ -242,7 +254,7 @@ def import_(
                 {"line": entry.number, "type": thing.kind(), "name": thing.identity, "outcome": outcome}
             )
 
-    with interrupted_once(), _input(file) as path, options.client() as client:
+    with interrupted_once(), deep_stack(), _input(file) as path, options.client() as client:
         work = transfer.Import(client._async, path, KINDS, replaces=replace, renews=renew)
         with _adding_to_errors("Nothing was imported"):
             client._run(work.check(lambda entry: report(entry, "checked")))

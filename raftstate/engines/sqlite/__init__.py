@@ -11,6 +11,7 @@ The client library is unchanged. This package answers its messages within the sa
     litestream  refuses writes that are unsafe beside it
     lock        the writers' lock
     snapshot    reads keys, ranges and changes, and verifies their checksums
+    hidden_keys notices keys that damage hides from reads
     commands    the state machine
     upkeep      ends leases, deletes old history, and cleans the file after an erase
     rewrite     keeps leases alive while an erase rewrites the file

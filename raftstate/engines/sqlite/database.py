@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from raftstate.client.connection.engine import SQLITE
 from raftstate.client.connection.errors import RpcFailure, StatusCode, as_error
-from raftstate.engines.sqlite import rewrite, upkeep
+from raftstate.engines.sqlite import hidden_keys, rewrite, upkeep
 from raftstate.engines.sqlite.connection import Connection
 from raftstate.engines.sqlite.pins import Pin
 from raftstate.engines.sqlite.snapshot import RefusedError, Snapshot
@@ -89,6 +89,8 @@ class Database:
                     with self.reading as db, _ReadCheck(self.reading.pin):
                         db.execute("begin")
                         state = Snapshot(db)
+                        if not self.file.store_id:
+                            hidden_keys.check_quickly(state)
                         self.check(state)
                         is_due = ends_leases and upkeep.are_leases_due(state)
                         if not is_due or rewrite.is_running(self.file.path):

@@ -5,9 +5,9 @@ When SQLite opens a WAL that nobody uses, it takes the first bad frame for the e
 write or close destroys the rest. See "The Write-Ahead Log" in SQLite's description of its file format.
 
 A crash leaves bad frames, too, and even several commits behind them: each failed commit is overwritten only
-as far as later ones reach. But a writer continues a commit only after that was synced with all before it. So
-a WAL is damaged if a frame continues a commit that SQLite won't reach. Damage in the last commit can't be told
-from a crash.
+as far as later ones reach. But a writer continues a commit only after that was synced with all before it.
+So a WAL is damaged if a frame continues a commit that SQLite won't reach. Damage in the last commit, or in
+the checksum that it continues, can't be told from a crash.
 
 SQLite has no locks on the WAL, so closing a descriptor of it drops none.
 """

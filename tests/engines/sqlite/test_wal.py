@@ -42,7 +42,7 @@ def is_damaged(content):
 
 
 def wal_of(*commits, order="<", salt=b"the salt", page_bytes=512):
-    """Return a WAL with commits of these numbers of pages. This sums word by word, as SQLite's manual does."""
+    """Return a WAL with commits of these numbers of pages. This sums word by word."""
 
     def summed(data, first=0, second=0):
         for one, other in struct.iter_unpack(f"{order}II", data):
