@@ -12,19 +12,22 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from raftstate.client.runtime.cluster_thread import retire_thread
+from raftstate._util.threads import OwnThread
 
 _CALLS_MAX = 100_000
 _STACK_BYTES = 128 << 20
 """On Python 3.11, only the limit keeps C code from overflowing the stack. Unused pages take no memory."""
+_CALLS_MAX_ON_ANY_STACK = 5_000
+"""Enough for all values that were saved under Python's default limit."""
 
 
 @contextmanager
 def deep_stack() -> Iterator[None]:
     """Let the clients that connect within the block recurse deeply. This affects the whole process."""
     calls_max, stack_bytes = sys.getrecursionlimit(), threading.stack_size(_STACK_BYTES)
-    retire_thread()  # its stack is too small
-    sys.setrecursionlimit(max(calls_max, _CALLS_MAX))
+    # If a program with clients of its own runs the command, their threads may do the work.
+    has_threads = any(isinstance(each, OwnThread) for each in threading.enumerate())
+    sys.setrecursionlimit(max(calls_max, _CALLS_MAX_ON_ANY_STACK if has_threads else _CALLS_MAX))
     try:
         yield
     finally:

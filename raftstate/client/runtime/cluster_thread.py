@@ -76,7 +76,7 @@ class ClusterThread:
 
     def _refuse_new_users(self) -> None:
         if _threads.open.get(_OPEN) is self:
-            retire_thread()
+            del _threads.open[_OPEN]
 
     async def end(self) -> None:
         """End the thread, even if it has users. Runs on the loop."""
@@ -149,11 +149,6 @@ def share_thread() -> ClusterThread:
                 made.begin(Call(made.end()))
         if thread.share():
             return thread
-
-
-def retire_thread() -> None:
-    """Let later clients start a new thread. The present one ends with its last user."""
-    _threads.open.pop(_OPEN, None)
 
 
 def _end_all() -> None:

@@ -43,5 +43,6 @@ def _check_count(state: Snapshot, found: int) -> None:
     """Each commit records the number of keys."""
     if found != state.key_count:
         raise DataLossError(
-            f"the store is damaged: it has recorded {state.key_count:,} keys, and finds {found:,}; {RESTORE}"
+            f"the store is damaged: it has recorded {state.key_count:,} keys, and finds {found:,}, so rows"
+            f" have vanished or come back; {RESTORE}"
         )

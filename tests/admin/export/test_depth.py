@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
-import threading
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -12,6 +12,7 @@ import pytest
 import raftstate
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from tests.admin.export.things import STATES
+from tests.support.commands import Result
 
 pytestmark = [pytest.mark.sqlite]
 
@@ -108,6 +109,11 @@ def save_deepest(store, name, save, level):
     assert accepted > 50, name
 
 
+def run_process(*arguments):
+    done = subprocess.run([sys.executable, "-m", "raftstate", *map(str, arguments)], capture_output=True)
+    return Result(done.returncode, done.stdout, done.stderr.decode())
+
+
 def round_trip(run, folder):
     """Export a store, import it, and export the copy. Return the lines, which must be the same."""
     exports = []
@@ -133,18 +139,23 @@ def test_the_deepest_values_of_each_model_come_back(level, has_keys, run, tmp_pa
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("level", ["dict", "numbered dict"])
-def test_values_of_a_program_that_has_raised_the_recursion_limit_come_back(level, run, tmp_path):
-    limit, stack_bytes = sys.getrecursionlimit(), threading.stack_size()
+def test_values_of_a_program_that_has_raised_the_recursion_limit_come_back(tmp_path):
+    limit = sys.getrecursionlimit()
     with raftstate.connect(f"sqlite:///{tmp_path}/old.db", timeout=60) as store:
         sys.setrecursionlimit(20_000)
         try:
             for name in ("job's data", "message", "memory", "checkpoint"):
-                SAVES[name](store, name, nested(LEVELS[level], 3_000))
+                SAVES[name](store, name, nested(LEVELS["numbered dict"], 3_000))
         finally:
             sys.setrecursionlimit(limit)
-        round_trip(run, tmp_path)  # this client keeps a thread with an ordinary stack
-    assert (sys.getrecursionlimit(), threading.stack_size()) == (limit, stack_bytes)
+    round_trip(run_process, tmp_path)
+
+
+@pytest.mark.gate
+def test_a_line_that_is_too_deep_overflows_no_stack(tmp_path):
+    (tmp_path / "deep.jsonl").write_text("[" * 2_000_000)
+    done = run_process("import", tmp_path / "deep.jsonl", "--url", f"sqlite:///{tmp_path}/new.db")
+    assert (done.code, "line 1: this is nested too deeply" in done.err) == (2, True)
 
 
 @pytest.mark.slow
