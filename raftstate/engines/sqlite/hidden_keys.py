@@ -11,7 +11,7 @@ from raftstate.errors import DataLossError
 from raftstate.protocol.limits import ALL_KEYS
 
 _COUNTED_MAX, _COMPARED_MAX = 100_000, 10_000
-"""With this many keys, a check takes some milliseconds of a client's first call."""
+"""With this many keys, a check adds up to some tens of milliseconds to a client's first call."""
 _DISAGREEING = "select id from keys join log using (id) where log.sum = keys.sum and log.key is not keys.key"
 """The changes that have another key than their row in `keys`. One of the two is damaged."""
 
