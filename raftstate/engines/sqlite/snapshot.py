@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sqlite3
 import struct
-from bisect import bisect_right
+import time
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing
 from itertools import islice, starmap
@@ -225,9 +226,20 @@ class Snapshot:
         query = "select cast(time_ms as integer) from log where id >= ? limit 1"
         return self.one(query, revision << POSITION_BITS) or 0
 
+    def made_by_ms(self, revision: int) -> int:
+        """Return a time by which a revision was made. That is its own, unless a clock that was ahead has put
+        it into the future. Then it is that of the next revision that is not in the future, or the present.
+        """
+        now_ms, time_ms = time.time_ns() // 1_000_000, self.time_ms_of(revision)
+        if time_ms <= now_ms:
+            return time_ms
+        later = range(revision + 1, self.revision + 1)
+        first = bisect_left(later, True, key=lambda each: self.time_ms_of(each) <= now_ms)
+        return self.time_ms_of(later[first]) if first < len(later) else now_ms
+
     def revision_at(self, time_ms: int, low: int, high: int) -> int:
         """Return the last revision from `low` to `high` that was made by a time; `low` - 1: there is none."""
-        return low - 1 + bisect_right(range(low, high + 1), time_ms, key=self.time_ms_of)
+        return low - 1 + bisect_right(range(low, high + 1), time_ms, key=self.made_by_ms)
 
     def _rows(self, query: str, values: Sequence[object]) -> Generator[Row, None, None]:
         with closing(self.db.execute(query, values)) as cursor:

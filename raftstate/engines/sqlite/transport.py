@@ -151,7 +151,8 @@ def _range(request: kv_pb2.RangeRequest, state: Snapshot) -> kv_pb2.RangeRespons
 def _revision_at(request: kv_pb2.RevisionAtRequest, state: Snapshot) -> kv_pb2.RevisionAtResponse:
     def point(revision: int) -> kv_pb2.RevisionTime:
         with state.logged("id >= ? limit 1", revision << POSITION_BITS) as rows:
-            return kv_pb2.RevisionTime(revision=revision, time_ms=sum(row.time_ms for row in rows))
+            time_ms = sum(row.time_ms for row in rows)  # unlike `made_by_ms`, this verifies the row
+        return kv_pb2.RevisionTime(revision=revision, time_ms=min(time_ms, state.made_by_ms(revision)))
 
     oldest = point(state.compacted or 1)
     found = state.revision_at(request.time_ms, oldest.revision, state.revision)

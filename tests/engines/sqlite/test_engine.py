@@ -307,6 +307,19 @@ def test_old_history_is_deleted_in_parts_and_the_present_stays(url, path, monkey
 
 
 @pytest.mark.gate
+def test_writes_of_a_clock_that_was_ahead_keep_no_history_for_ever(url, path):
+    with clock_shifted(365 * 86_400), raftstate.connect(url, timeout=60) as store:
+        for number in range(20):
+            store.put("a", b"%d" % number)
+    with clock_shifted(-7_200), raftstate.connect(url, timeout=60) as store:
+        last = store.put("a", b"last").revision
+        assert store.revision_at(time.time_ns() / 1e9 + 1).revision == last
+    with raftstate.connect(url, timeout=60) as store:
+        store.put("new", b"")
+        until(lambda: sql(path, "select key from log order by id") == [(b"a",), (b"new",)])
+
+
+@pytest.mark.gate
 async def test_the_distant_past_and_a_watch_far_behind_are_whole(store):
     await store.put_many([("n/0", b"old"), ("n/deleted", b""), ("n/stays", b"")])
     before = await store.range()
@@ -358,14 +371,14 @@ def test_an_idle_watch_polls_rarely_until_another_process_writes(url, monkeypatc
 
 async def test_mirrors_and_times_of_revisions_work(store):
     start_s = time.time()
-    with clock_shifted(600):
+    with clock_shifted(-1_800):
         await store.put("config/a", b"1")
     async with store.mirror("config/") as config:
-        with clock_shifted(1_800):
+        with clock_shifted(-600):
             await store.put("config/a", b"2")
         await config.sync()
         assert dict(config.items()) == {b"a": b"2"}
-    found = await store.revision_at(start_s + 1_200)
+    found = await store.revision_at(start_s - 1_200)
     assert (found.revision, found.next.revision, found.oldest.revision) == (2, 3, 1)
     with pytest.raises(raftstate.OutOfRangeError):
-        await store.revision_at(start_s - 600)
+        await store.revision_at(start_s - 2_400)
