@@ -224,9 +224,9 @@ def _transport(
         tls = certificates_for(parsed)
     certificates = Certificates(Path(tls).expanduser().absolute()) if tls else None
     if engine is ETCD:
-        from raftstate.engines.etcd import EtcdTransport
+        from raftstate.engines.etcd import EtcdStore
 
-        return partial(EtcdTransport, certificates)
+        return EtcdStore(certificates)
     # Load gRPC now. In the first call, that would stall the event loop, and count towards the timeout.
     import raftstate.client.connection.channels  # noqa: F401
 

@@ -127,7 +127,7 @@ def mistyped_variables() -> dict[str, str]:
     Other variables that begin with RAFTSTATE_ are ignored: Kubernetes sets some for a service of that name.
     """
     known = {*(name.upper() for name in NodeSettings.model_fields), "URL", "LOCK_KEY", "LOCK_TOKEN"}
-    known |= {"TOKEN", "TOKEN_FILE", "KEYS", "KEYS_FILE"}
+    known |= {"TOKEN", "TOKEN_FILE", "KEYS", "KEYS_FILE", "ETCD_USER", "ETCD_PASSWORD", "ETCD_PASSWORD_FILE"}
     nested = {f"CLUSTER__{name.upper()}" for name in ClusterConfig.model_fields}
     found = {}
     for variable in os.environ:

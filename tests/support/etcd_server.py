@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
@@ -14,17 +15,15 @@ from typing import Self
 import grpc
 import pytest
 
-from raftstate.engines.etcd.calls import STATUS
-from raftstate.pb.etcd import rpc_pb2
 from raftstate.supervisor import free_ports
 
-HOW_TO_INSTALL = "there is no etcd on PATH; on Debian: apt-get install etcd-server"
+HOW_TO_INSTALL = "there is no etcd on PATH; on Debian: apt-get install etcd-server etcd-client"
 START_TIMEOUT_S = 20.0
 STOP_TIMEOUT_S = 10.0
 _STARTS_MAX = 3
 """A start fails if another process takes a port between the search for free ports and its use by etcd."""
 
-needs_etcd = pytest.mark.skipif(shutil.which("etcd") is None, reason=HOW_TO_INSTALL)
+needs_etcd = pytest.mark.skipif(not (shutil.which("etcd") and shutil.which("etcdctl")), reason=HOW_TO_INSTALL)
 
 
 class EtcdMissingError(Exception):
@@ -70,6 +69,7 @@ class EtcdServer:
             self._options["client-cert-auth"] = "true"
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         """The keys are the addresses for clients."""
+        self._settings: dict[str, dict[str, str]] = {}
 
     @property
     def addresses(self) -> list[str]:
@@ -92,19 +92,47 @@ class EtcdServer:
         """The log of the first member."""
         return self._log.read_text("utf-8", errors="replace")
 
-    def leader(self) -> str:
-        """Return the address of the leading member. Raises `grpc.RpcError` if a member does not answer."""
-        for address, process in self._processes.items():
-            if process.poll() is None:
-                status = _status(address)
-                if status.leader == status.header.member_id:
-                    return address
+    def leader(self, *options: str) -> str:
+        """Return the address of the leading member. `options`: for etcdctl."""
+        for member in json.loads(self.etcdctl(*options, "endpoint", "status", "-w=json")):
+            if member["Status"].get("leader") == member["Status"]["header"]["member_id"]:
+                return str(member["Endpoint"])
         raise AssertionError("no member leads")
 
     def kill(self, address: str) -> None:
         """Kill a member, and wait until it is dead."""
         self._processes[address].kill()
         self._processes[address].wait()
+
+    def restart(self, address: str) -> None:
+        """Kill a member, start it again with its data, and wait until it serves."""
+        self.kill(address)
+        self._launch(address)
+        assert self._serves(address, time.monotonic() + START_TIMEOUT_S), self._log_tail()
+
+    def restore(self, snapshot: Path, *options: str) -> None:
+        """Kill the only member, and replace its data with a snapshot. `restart` starts it."""
+        [(address, settings)] = self._settings.items()
+        self.kill(address)
+        shutil.rmtree(settings["data-dir"])
+        names = ("name", "data-dir", "initial-cluster", "initial-advertise-peer-urls")
+        arguments = ["snapshot", "restore", str(snapshot), *(f"--{name}={settings[name]}" for name in names)]
+        tool = shutil.which("etcdutl", path=Path(self._binary).parent) or "etcdctl"
+        subprocess.run([tool, *arguments, *options], check=True, capture_output=True, env=_environment())
+
+    def etcdctl(self, *arguments: str | bytes) -> str:
+        """Run etcdctl at the living members, and return its output."""
+        living = ",".join(address for address, process in self._processes.items() if process.poll() is None)
+        command = [
+            "etcdctl",
+            f"--endpoints={living}",
+            "--dial-timeout=30s",
+            "--command-timeout=30s",
+            *arguments,
+        ]
+        done = subprocess.run(command, capture_output=True, check=False, env=_environment())
+        assert done.returncode == 0, done.stderr
+        return done.stdout.decode(errors="replace")
 
     def __enter__(self) -> Self:
         try:
@@ -131,7 +159,7 @@ class EtcdServer:
         folder.mkdir()
         for port, (name, peer_url) in zip(ports[self._count :], peers.items(), strict=True):
             client_url = f"{self._scheme}://127.0.0.1:{port}"
-            options = {
+            self._settings[f"127.0.0.1:{port}"] = {
                 "name": name,
                 "data-dir": str(folder / name),
                 "listen-client-urls": client_url,
@@ -143,18 +171,21 @@ class EtcdServer:
                 "election-timeout": str(10 * heartbeat_ms),
                 **self._options,
             }
-            with (folder / f"{name}.log").open("wb") as log:
-                self._processes[f"127.0.0.1:{port}"] = subprocess.Popen(
-                    [self._binary, *(f"--{option}={value}" for option, value in options.items())],
-                    stdin=subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=log,
-                    start_new_session=True,
-                    # ETCD_* variables that are meant for another etcd would configure this one, too.
-                    env={key: value for key, value in os.environ.items() if not key.startswith("ETCD_")},
-                )
+            self._launch(f"127.0.0.1:{port}")
         deadline_s = time.monotonic() + START_TIMEOUT_S
         return all(self._serves(address, deadline_s) for address in self._processes)
+
+    def _launch(self, address: str) -> None:
+        settings = self._settings[address]
+        with Path(f"{settings['data-dir']}.log").open("ab") as log:
+            self._processes[address] = subprocess.Popen(
+                [self._binary, *(f"--{option}={value}" for option, value in settings.items())],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+                env=_environment(),
+            )
 
     def _serves(self, address: str, deadline_s: float) -> bool:
         """Wait until a member accepts clients, which takes a leader; return False if it never does."""
@@ -187,17 +218,12 @@ class EtcdServer:
                 process.kill()
                 process.wait()
         self._processes.clear()
+        self._settings.clear()
 
     def _log_tail(self) -> str:
         return "\n".join(self.log.splitlines()[-15:])
 
 
-def _status(address: str) -> rpc_pb2.StatusResponse:
-    with grpc.insecure_channel(address) as channel:
-        ask = channel.unary_unary(
-            STATUS.path,
-            request_serializer=rpc_pb2.StatusRequest.SerializeToString,
-            response_deserializer=rpc_pb2.StatusResponse.FromString,
-        )
-        status: rpc_pb2.StatusResponse = ask(rpc_pb2.StatusRequest(), timeout=5)
-        return status
+def _environment() -> dict[str, str]:
+    """Return the environment without variables that are meant for another etcd."""
+    return {key: value for key, value in os.environ.items() if not key.startswith(("ETCD_", "ETCDCTL_"))}

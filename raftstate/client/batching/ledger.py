@@ -160,9 +160,10 @@ class Write:
 
 
 class Ledger:
-    """The writes of one client. Only one thread may use it."""
+    """The writes of one client. Only one thread may use it. `window`: see `Engine.session_window`."""
 
-    def __init__(self) -> None:
+    def __init__(self, window: int = SESSION_WINDOW) -> None:
+        self._window = window
         self.queue: deque[Write] = deque()
         self.batches_in_flight = 0
         self._bytes_in_flight = 0
@@ -229,7 +230,7 @@ class Ledger:
             cluster_id=cluster_id, session=session, floor=floor, given_up=self._given_up
         )
         batch = Batch(message)
-        deadline = self._fill(batch, count_max, floor + SESSION_WINDOW, now)
+        deadline = self._fill(batch, count_max, floor + self._window, now)
         if not batch.open:
             return None
         left_ms = int((deadline - now) * 1_000 * _ANSWER_PART)
@@ -311,8 +312,8 @@ class Ledger:
         """Return whether a full batch is queued, and has room in the session's window."""
         count = len(self.queue)
         if not self.queue[0].serial:
-            count = min(count, self.floor + SESSION_WINDOW - 1 - self._serial)
-        if count >= min(BATCH_COMMANDS_MAX, self._operations_max):
+            count = min(count, self.floor + self._window - 1 - self._serial)
+        if count >= min(self._window // BATCHES_MAX, self._operations_max):
             return True
         total_bytes = operations = 0
         for write in islice(self.queue, count):

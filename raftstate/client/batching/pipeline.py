@@ -22,6 +22,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from raftstate.client.batching.ledger import BATCHES_EAGER, LESS_AT_ONCE, LINGER_S, Advice, Ledger, Write
+from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.errors import RpcFailure, as_error, error_of_ended, is_retryable
 from raftstate.client.connection.leader import LATE_S, LeaderTracker, backoff_s
 from raftstate.client.connection.methods import CLOSE, REGISTER, WRITE
@@ -80,7 +81,7 @@ class Pipeline:
         self._transport = transport
         self._tracker = tracker
         self._loop = asyncio.get_running_loop()
-        self._ledger = Ledger()
+        self._ledger = Ledger(engine_of(tracker.endpoints).session_window)
         self._session: common_pb2.SessionId | None = None
         self._register_s: dict[tuple[str, int], float] = {}
         """The time for the next registration, for the address and term in which the last one was too slow."""

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 from raftstate.errors import UnimplementedError
+from raftstate.protocol.limits import SESSION_WINDOW
 
 Capability = Literal["nodes", "erasing", "history", "users", "addresses", "folder"]
 """What an engine may have:
@@ -20,11 +21,15 @@ Capability = Literal["nodes", "erasing", "history", "users", "addresses", "folde
 
 
 class Engine(NamedTuple):
-    """A kind of store. `scheme`: the beginning of its endpoints. `name`: for messages."""
+    """A kind of store. `scheme`: the beginning of its endpoints. `name`: for messages.
+
+    `session_window`: how far a client's serials may be ahead of its oldest open write.
+    """
 
     scheme: str
     name: str
     capabilities: tuple[Capability, ...]
+    session_window: int = SESSION_WINDOW
 
     def has(self, capability: Capability) -> bool:
         """Return whether this kind of store has a capability."""
@@ -33,7 +38,7 @@ class Engine(NamedTuple):
 
 CLUSTER = Engine("", "a cluster", ("nodes", "erasing", "history", "users", "addresses"))
 EMBEDDED = Engine("embedded:", "an embedded store", ("nodes", "erasing", "history", "folder"))
-ETCD = Engine("etcd://", "an etcd", ("addresses",))
+ETCD = Engine("etcd://", "an etcd", ("addresses",), session_window=128)
 POSTGRES = Engine("postgresql://", "a PostgreSQL", ("history",))
 SQLITE = Engine("sqlite:///", "a SQLite file", ("erasing", "history"))
 

@@ -160,7 +160,8 @@ def _refuse_secret(url: str, source: str) -> None:
         raise ConfigError(
             f"{source} holds a token or password; URLs end up in logs, so leave it out, and give it by"
             " RAFTSTATE_TOKEN, RAFTSTATE_TOKEN_FILE or connect(token=...). For PostgreSQL, write"
-            " postgresql://user@host/database, and set PGPASSWORD",
+            " postgresql://user@host/database, and set PGPASSWORD. For etcd, set RAFTSTATE_ETCD_USER and"
+            " RAFTSTATE_ETCD_PASSWORD",
             field="url",
         )
 

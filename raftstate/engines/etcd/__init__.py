@@ -7,7 +7,10 @@ The client library is unchanged. This package answers its messages with etcd's o
     writes      sessions, and the stream of writes
     watches     the stream of watches
     transport   dispatches the client's methods; reads
-    calls       etcd's methods, and the connections to its members
+    calls       etcd's methods
+    members     the connections to its members
+    logins      their tokens, for the user and password in `credentials`
+    restores    notices a restored snapshot
     clocks      the members' time of day
     tasks       work at a member that many calls wait for
 
@@ -20,6 +23,6 @@ leave them out.
 
 from __future__ import annotations
 
-from raftstate.engines.etcd.transport import EtcdTransport
+from raftstate.engines.etcd.transport import EtcdStore
 
-__all__ = ["EtcdTransport"]
+__all__ = ["EtcdStore"]

@@ -6,7 +6,8 @@ import hashlib
 
 from raftstate.client.connection.errors import RpcFailure, StatusCode, not_applied
 from raftstate.engines.etcd import marks
-from raftstate.engines.etcd.calls import GRANT, RANGE, REVOKE, TIME_TO_LIVE, TXN, Members, renew
+from raftstate.engines.etcd.calls import GRANT, RANGE, REVOKE, TIME_TO_LIVE, TXN
+from raftstate.engines.etcd.members import Members
 from raftstate.engines.etcd.messages import FULL, KEYS_END, NUMBER_MAX, number
 from raftstate.engines.etcd.sessions import Session
 from raftstate.pb.etcd import rpc_pb2 as etcd
@@ -30,7 +31,7 @@ async def answer_of(
         return await _grant(command, members, address, session, timeout_s)
     if kind == "lease_renew":
         lease_id = number(command.lease_renew.id)
-        renewed = await renew(members, address, lease_id, timeout_s)
+        renewed = await members.renew(address, lease_id, timeout_s)
         if renewed.ttl_s <= 0:
             raise no_lease(address, lease_id)
         return _lease_answer(lease_id, renewed.ttl_s), renewed.header
@@ -94,13 +95,18 @@ async def _run_once(
         reply = await members.unary(address, TXN, marks.once_request(txn, mark), timeout_s)
         result = marks.result(txn, reply)
         if result is not None:
+            if marks.sets_mark(txn):
+                members.history.note(reply.header, mark.key, reply.header.revision)
             return result, reply.header.revision, reply.header
         refusal = _failure(address, common_pb2.ERROR_CODE_STALE, "the write was given up")
     except RpcFailure as failure:
         if FULL not in failure.text:
             raise
         refusal = failure  # the write that fills the etcd also gets this error, although it is stored
-    found = await members.unary(address, RANGE, etcd.RangeRequest(key=mark.key), timeout_s)
+    try:
+        found = await members.unary(address, RANGE, etcd.RangeRequest(key=mark.key), timeout_s)
+    except RpcFailure as failure:  # the write may be done, so this must not look like its refusal
+        raise RpcFailure(address, StatusCode.UNAVAILABLE, failure.text, None) from failure
     done = marks.read_mark(mark, found)
     if done is None:
         raise refusal

@@ -11,8 +11,10 @@ answer, the branch's reads are repeated at that revision. A branch that only rea
 a late copy of the request might find other compare results. A transaction without any writes needs no mark:
 running it again gives an equally good answer.
 
-The open serials of a session lie within a window, so every 4,096th serial can reuse the key of a mark. The
-value of a mark only grows. So a late copy finds a higher value and does not run.
+The open serials of a session lie within a window, so every 128th serial can reuse the key of a mark. The
+value of a mark only grows. So a late copy finds a higher value and does not run. The window is small, because
+for each put under a lease, etcd checks the user's right to all keys of that lease (since 3.4.44, 3.5.30 and
+3.6.11).
 
 If puts need keys, the transaction is nested in one more that compares these. If one is missing, the mark says
 so, and no late copy runs when the key exists again.
@@ -32,6 +34,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from raftstate.client.connection.engine import ETCD
 from raftstate.engines.etcd.messages import (
     KEYS_END,
     end_of,
@@ -43,7 +46,8 @@ from raftstate.engines.etcd.messages import (
 )
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import txn_pb2
-from raftstate.protocol.limits import SESSION_WINDOW
+
+MARKS_PREFIX = KEYS_END + b"raftstate/"
 
 _ELSE, _THEN, _GIVEN_UP, _REFUSED = range(4)
 """The state of a write in its mark: which branch ran, that it was given up, or that it lacked a key."""
@@ -59,12 +63,12 @@ class Mark(NamedTuple):
     @property
     def key(self) -> bytes:
         """The key of the mark."""
-        return KEYS_END + b"raftstate/%016x/%04x" % (self.lease_id, self.serial % SESSION_WINDOW)
+        return MARKS_PREFIX + b"%016x/%04x" % (self.lease_id, self.serial % ETCD.session_window)
 
     @property
     def repeated_key(self) -> bytes:
         """The key that the session's repeated requests put."""
-        return KEYS_END + b"raftstate/%016x/repeated" % self.lease_id
+        return MARKS_PREFIX + b"%016x/repeated" % self.lease_id
 
 
 class Done(NamedTuple):
@@ -86,16 +90,21 @@ def once_request(txn: txn_pb2.TxnCommand, mark: Mark) -> etcd.TxnRequest:
         inner = inner.success.add().txn
     for compare in txn.compares:
         fill_compare(inner.compares.add(), compare)
-    is_write = any(map(_is_write, (*txn.success, *txn.failure)))
+    is_write = sets_mark(txn)
     if any(operation.HasField("put") for operation in (*txn.success, *txn.failure)):
         counted = request.success.add().put
         counted.key, counted.lease = mark.repeated_key, mark.lease_id
     for branch, operations, ran in ((inner.success, txn.success, _THEN), (inner.failure, txn.failure, _ELSE)):
-        if is_write:
+        if is_write and (txn.compares or ran == _THEN):  # etcd also checks puts that can't run
             _put_mark(branch.add(), mark, ran)
         for operation in operations:
             fill_operation(branch.add(), operation)
     return request
+
+
+def sets_mark(txn: txn_pb2.TxnCommand) -> bool:
+    """Return whether a transaction sets its mark when it runs."""
+    return any(map(_is_write, (*txn.success, *txn.failure)))
 
 
 def give_up_request(mark: Mark) -> etcd.TxnRequest:

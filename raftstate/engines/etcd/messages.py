@@ -158,6 +158,8 @@ def response(found: etcd.ResponseOp) -> txn_pb2.ResponseOp:
 
 def error_of(failure: RpcFailure) -> common_pb2.Error:
     """Return the error for a failed write. Without an answer from the etcd, its outcome is unknown."""
+    if failure.error is not None:
+        return failure.error
     if REPLY_TOO_LARGE in failure.text:
         text = f"the answer is too large ({failure.text}); read less in one transaction"
         return not_applied(common_pb2.ERROR_CODE_STALE, text)

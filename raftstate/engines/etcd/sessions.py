@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from raftstate.client.connection.errors import RpcFailure
-from raftstate.engines.etcd.calls import GRANT, REVOKE, Members, renew
+from raftstate.engines.etcd.calls import GRANT, REVOKE
 from raftstate.engines.etcd.marks import Mark
+from raftstate.engines.etcd.members import Members
 from raftstate.engines.etcd.messages import NUMBER_MAX, error_of, header
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import common_pb2, session_pb2
@@ -86,7 +87,7 @@ class Sessions:
     async def renew_session(self, address: str, session: Session, timeout_s: float) -> bool:
         """Renew a session. Return False if it has ended. Raises `RpcFailure`."""
         sent_s = asyncio.get_running_loop().time()
-        renewed = await renew(self._members, address, session.lease_id, timeout_s)
+        renewed = await self._members.renew(address, session.lease_id, timeout_s)
         if renewed.ttl_s <= 0:
             self._sessions.pop(session.lease_id, None)
             return False

@@ -8,16 +8,19 @@ from typing import Any, cast
 
 from raftstate._util.tls import Certificates
 from raftstate.client.connection import methods
-from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.errors import RpcFailure, StatusCode, not_applied
 from raftstate.client.connection.transport import Method, Request, Response, Stream
-from raftstate.engines.etcd.calls import LEASES, RANGE, STATUS, TIME_TO_LIVE, Members
+from raftstate.engines.etcd.calls import LEASES, RANGE, TIME_TO_LIVE
 from raftstate.engines.etcd.clocks import MemberClocks
 from raftstate.engines.etcd.commands import no_lease
+from raftstate.engines.etcd.credentials import credentials_from_environment
+from raftstate.engines.etcd.members import Members
 from raftstate.engines.etcd.messages import KEYS_END, REPLY_TOO_LARGE, header, number, pair, range_request
+from raftstate.engines.etcd.restores import History
 from raftstate.engines.etcd.sessions import Sessions
 from raftstate.engines.etcd.watches import WatchStream
 from raftstate.engines.etcd.writes import CALLS_MAX, WriteStream
-from raftstate.errors import UnimplementedError
+from raftstate.errors import UnimplementedError, WrongClusterError
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2, lease_pb2
 from raftstate.protocol.limits import PAGE_PAIRS_MAX
@@ -32,12 +35,36 @@ CLOCK_WAIT_S = 0.1
 _Handler = Callable[[str, Any, float], Awaitable[Any]]
 
 
-class EtcdTransport:
-    """Implements `connection.transport.Transport`. `certificates`: for TLS; None: connections are plain."""
+class EtcdStore:
+    """Makes the transports of one client, and implements `base.MayLoseCommits`.
+
+    `certificates`: for TLS; None: connections are plain. Raises `ConfigError` for unusable credentials.
+    """
 
     def __init__(self, certificates: Certificates | None = None) -> None:
-        self._members = Members(certificates)
-        self._clocks = MemberClocks(certificates)
+        self._certificates = certificates
+        self._credentials = credentials_from_environment()
+        self._history = History()
+
+    def __call__(self) -> EtcdTransport:
+        """Return a transport for the running event loop."""
+        members = Members(self._certificates, self._credentials, self._history)
+        return EtcdTransport(members, MemberClocks(self._certificates))
+
+    def has_lost_commits(self) -> bool:
+        """See `base.MayLoseCommits.has_lost_commits`."""
+        return bool(self._history.loss)
+
+    def on_reconnect(self, reset: Callable[[WrongClusterError], None]) -> None:
+        """Never call the function: an etcd's URL can't ask the client to go on after a loss."""
+
+
+class EtcdTransport:
+    """Implements `connection.transport.Transport`."""
+
+    def __init__(self, members: Members, clocks: MemberClocks) -> None:
+        self._members = members
+        self._clocks = clocks
         self._sessions = Sessions(self._members)
         self._turns = asyncio.Semaphore(CALLS_MAX)
         self._handlers: dict[str, _Handler] = {
@@ -70,6 +97,7 @@ class EtcdTransport:
 
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
         """See `connection.transport.Transport.stream`."""
+        self._members.history.raise_if_lost()
         stream: Any
         if method.name == methods.WATCH.name:
             stream = WatchStream(self._members, address)
@@ -91,9 +119,11 @@ class EtcdTransport:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         try:
-            found = await self._members.unary(address, STATUS, etcd.StatusRequest(), timeout_s)
-        except RpcFailure:
+            found = await self._members.status(address, timeout_s)
+        except RpcFailure as failure:
             self._clocks.forget(address)
+            if failure.error is not None and failure.error.code == common_pb2.ERROR_CODE_INVALID:
+                raise failure.as_error(write=False) from failure  # it wants a user, and so do the others
             raise
         took_s = loop.time() - began_s
         wait_s = min(CLOCK_WAIT_S + 2 * took_s, timeout_s - took_s)
@@ -156,15 +186,25 @@ class EtcdTransport:
     async def _leases(
         self, address: str, request: lease_pb2.LeaseListRequest, timeout_s: float
     ) -> lease_pb2.LeaseListResponse:
-        """Return a page of leases, without those of raftstate's reserved keys."""
-        found = await self._members.unary(address, LEASES, etcd.LeasesRequest(), timeout_s)
+        """Return a page of leases, without those of raftstate's reserved keys, and those of other users."""
+        try:
+            found = await self._members.unary(address, LEASES, etcd.LeasesRequest(), timeout_s)
+        except RpcFailure as failure:
+            if failure.status is StatusCode.PERMISSION_DENIED:
+                text = f"{failure.text}: this etcd lists leases only to a user who may read the keys of all"
+                failure.error = not_applied(common_pb2.ERROR_CODE_PERMISSION_DENIED, text)
+            raise
         ids = sorted(lease.id for lease in found.leases if lease.id > request.above)
         page = await asyncio.gather(
-            *(self._lease(address, lease_id, timeout_s) for lease_id in ids[:LEASES_PER_PAGE])
+            *(self._readable_lease(address, lease_id, timeout_s) for lease_id in ids[:LEASES_PER_PAGE])
         )
         reply = lease_pb2.LeaseListResponse(header=header(found.header), more=len(ids) > LEASES_PER_PAGE)
         for lease in page:
-            if lease.remaining_s >= 0 and not any(key >= KEYS_END for key in lease.keys):
+            if (
+                lease is not None
+                and lease.remaining_s >= 0
+                and not any(key >= KEYS_END for key in lease.keys)
+            ):
                 reply.leases.add(
                     id=lease.id,
                     ttl_ms=lease.ttl_s * 1_000,
@@ -172,6 +212,17 @@ class EtcdTransport:
                     key_count=len(lease.keys),
                 )
         return reply
+
+    async def _readable_lease(
+        self, address: str, lease_id: int, timeout_s: float
+    ) -> etcd.TimeToLiveResponse | None:
+        """Return a lease; None: it has keys that the user may not read."""
+        try:
+            return await self._lease(address, lease_id, timeout_s)
+        except RpcFailure as failure:
+            if failure.status is not StatusCode.PERMISSION_DENIED:
+                raise
+            return None
 
     async def _lease(self, address: str, lease_id: int, timeout_s: float) -> etcd.TimeToLiveResponse:
         query = etcd.TimeToLiveRequest(id=number(lease_id), keys=True)

@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 
 from raftstate.client.connection.errors import RpcFailure, StatusCode, not_applied
-from raftstate.engines.etcd.calls import RANGE, STATUS, WATCH, Members
+from raftstate.client.connection.transport import LazyStream, Stream
+from raftstate.engines.etcd.calls import RANGE, WATCH
+from raftstate.engines.etcd.logins import is_stale
+from raftstate.engines.etcd.members import Members
 from raftstate.engines.etcd.messages import end_of, error_of, header, number, pair
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import common_pb2, watch_pb2
@@ -30,9 +33,11 @@ class WatchStream:
     def __init__(self, members: Members, address: str) -> None:
         self._members = members
         self._address = address
-        self._stream = members.stream(address, WATCH)
-        self._starts: dict[int, int] = {}
-        """The first wanted revision for watches that are not created yet, by watch id."""
+        self._stream = LazyStream(self._open)
+        self._token = ""
+        """The token that the stream has begun with. etcd checks it for each new watch."""
+        self._asked: dict[int, etcd.WatchCreate] = {}
+        """The watches that are not created yet, by watch id."""
         self._reading: asyncio.Future[etcd.WatchResponse | None] | None = None
 
     async def write(self, message: watch_pb2.WatchRequest) -> None:
@@ -55,7 +60,17 @@ class WatchStream:
             return await self._check_member()
         found = self._reading.result()
         self._reading = None
-        return None if found is None else self._convert(found)
+        if found is None:
+            return None
+        self._members.history.raise_if_lost()
+        if found.created and found.canceled and found.cancel_reason:
+            await self._check_token(found.cancel_reason)
+        newest = found.events[-1] if found.events else None
+        if newest is None or newest.type:
+            self._members.history.note(found.header)
+        else:
+            self._members.history.note(found.header, newest.kv.key, newest.kv.mod_revision)
+        return self._convert(found)
 
     def cancel(self) -> None:
         """End all watches."""
@@ -63,24 +78,46 @@ class WatchStream:
         if self._reading is not None:
             self._reading.cancel()
 
+    async def _open(self) -> Stream[etcd.WatchRequest, etcd.WatchResponse]:
+        # A restored etcd would accept a watch from a revision that it has not reached, and skip all before.
+        self._members.doubt(self._address)
+        await self._members.check(self._address, ASK_S)
+        self._token = await self._members.token(self._address, ASK_S)
+        return self._members.stream(self._address, WATCH)
+
+    async def _check_token(self, reason: str) -> None:
+        """Raise `RpcFailure` if a watch was refused for the stream's token. The client then moves all watches
+        to a new stream, where each goes on from its own revision.
+        """
+        # Older releases answer a stale token with "permission denied". A read tells them apart, and logs in.
+        await self._latest_revision(next(iter(self._asked.values())).key)
+        if is_stale(reason) or await self._members.token(self._address, ASK_S) != self._token:
+            raise RpcFailure(self._address, StatusCode.UNAVAILABLE, "the stream's token is stale", None)
+
+    async def _latest_revision(self, key: bytes) -> int | None:
+        """Return the latest revision; None: the user may not read this key. Any read shows that revision, but
+        a user may be allowed to read only the keys that it watches.
+        """
+        request = etcd.RangeRequest(key=key, count_only=True)
+        try:
+            found = await self._members.unary(self._address, RANGE, request, ASK_S)
+        except RpcFailure as failure:
+            if failure.status is not StatusCode.PERMISSION_DENIED:
+                raise
+            return None
+        return found.header.revision
+
     async def _create(self, create: watch_pb2.WatchCreate) -> None:
         start = create.start_revision
         if not start:
             # Begin after the latest revision. The member may lag behind, and by itself it would begin with
-            # past changes. Any read shows that revision, but a user may be allowed to read only these keys.
-            etcd_request = etcd.RangeRequest(key=create.key, count_only=True)
-            try:
-                found = await self._members.unary(self._address, RANGE, etcd_request, ASK_S)
-                start = found.header.revision + 1
-            except RpcFailure as failure:
-                if failure.status is not StatusCode.PERMISSION_DENIED:
-                    raise
-                # The etcd refuses the watch, too, and `_convert` passes that on.
-        self._starts[create.watch_id] = start
+            # past changes. If the etcd refuses the read, it refuses the watch, too.
+            latest = await self._latest_revision(create.key)
+            start = 0 if latest is None else latest + 1
         end = end_of(create.range_end)
         if end and end <= create.key:
             end = create.range_end  # the watch is on raftstate's reserved keys, which an etcd allows
-        wanted = etcd.WatchCreate(
+        wanted = self._asked[create.watch_id] = etcd.WatchCreate(
             watch_id=create.watch_id,
             key=create.key,
             range_end=end,
@@ -93,7 +130,7 @@ class WatchStream:
         await self._stream.write(etcd.WatchRequest(create=wanted))
 
     async def _check_member(self) -> watch_pb2.WatchResponse:
-        found = await self._members.unary(self._address, STATUS, etcd.StatusRequest(), ASK_S)
+        found = await self._members.status(self._address, ASK_S)
         if not found.leader:
             raise RpcFailure(self._address, StatusCode.UNAVAILABLE, "hears no leader", None)
         return watch_pb2.WatchResponse(header=header(found.header))
@@ -101,10 +138,10 @@ class WatchStream:
     def _convert(self, found: etcd.WatchResponse) -> watch_pb2.WatchResponse:
         watch_id = found.watch_id
         converted = watch_pb2.WatchResponse(header=header(found.header))
-        if watch_id < 0 and found.created and "permission denied" in found.cancel_reason:
-            # It does not say which watch this is. But it answers in the order in which they were created.
-            refused_id = next(iter(self._starts))
-            del self._starts[refused_id]
+        if found.created and "permission denied" in found.cancel_reason:
+            # It may not say which watch this is. But it answers in the order in which they were created.
+            refused_id = next(iter(self._asked))
+            del self._asked[refused_id]
             status = StatusCode.PERMISSION_DENIED
             error = error_of(RpcFailure(self._address, status, found.cancel_reason, None))
             converted.canceled.add(watch_id=refused_id, error=error)
@@ -112,7 +149,8 @@ class WatchStream:
         if watch_id < 0:
             raise RpcFailure(self._address, StatusCode.UNAVAILABLE, found.cancel_reason, None)
         if found.created:
-            converted.created.add(watch_id=watch_id, start_revision=self._starts.pop(watch_id, 0))
+            asked = self._asked.pop(watch_id, etcd.WatchCreate())
+            converted.created.add(watch_id=watch_id, start_revision=asked.start_revision)
         if found.canceled:
             canceled = converted.canceled.add(watch_id=watch_id, compacted_revision=found.compact_revision)
             if found.compact_revision:

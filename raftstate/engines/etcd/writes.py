@@ -11,10 +11,12 @@ from collections.abc import Iterable
 
 from raftstate.client.connection.errors import RpcFailure, StatusCode, is_not_applied, not_applied
 from raftstate.engines.etcd import marks
-from raftstate.engines.etcd.calls import TXN, Members
+from raftstate.engines.etcd.calls import TXN
 from raftstate.engines.etcd.commands import answer_of
+from raftstate.engines.etcd.members import Members
 from raftstate.engines.etcd.messages import error_of, header
 from raftstate.engines.etcd.sessions import Session, Sessions
+from raftstate.errors import WrongClusterError
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import common_pb2, pipeline_pb2
 
@@ -47,10 +49,14 @@ class WriteStream:
 
     async def write(self, message: pipeline_pb2.CommandBatch) -> None:
         """Start the commands of a batch. Raises `RpcFailure`."""
+        try:
+            await self._members.check(self._address, ATTEMPT_S)
+        except WrongClusterError as error:
+            self._refuse(message, not_applied(common_pb2.ERROR_CODE_WRONG_CLUSTER, error.message))
+            return
         session = await self._sessions.find_alive(self._address, message.session.index, ATTEMPT_S)
         if session is None:
-            for command in message.commands:
-                self._reply(pipeline_pb2.Answer(serial=command.serial, error=_expired()))
+            self._refuse(message, _expired())
             return
         await self._block_given_up(session, message.floor, message.given_up)
         for command in message.commands:
@@ -94,7 +100,7 @@ class WriteStream:
                     command, self._members, self._address, session, timeout_s
                 )
             except RpcFailure as failure:
-                error = failure.error or error_of(failure)
+                error = error_of(failure)
                 if error.code == common_pb2.ERROR_CODE_LEASE_NOT_FOUND:
                     error = await self._missing_lease_error(session, error, timeout_s)
                 answer = pipeline_pb2.Answer(error=error)
@@ -121,6 +127,10 @@ class WriteStream:
         if not call.cancelled() and (error := call.exception()) is not None:
             assert isinstance(error, Exception)
             self._replies.put_nowait(error)
+
+    def _refuse(self, message: pipeline_pb2.CommandBatch, error: common_pb2.Error) -> None:
+        for command in message.commands:
+            self._reply(pipeline_pb2.Answer(serial=command.serial, error=error))
 
     def _reply(self, answer: pipeline_pb2.Answer, found: etcd.Header | None = None) -> None:
         reply_header = None if found is None else header(found)

@@ -9,21 +9,30 @@ from typing import Any
 import grpc
 import pytest
 
+import raftstate
 from raftstate.client.connection.errors import RpcFailure
-from raftstate.engines.etcd.calls import TXN, Members
+from raftstate.engines.etcd.calls import TXN
+from raftstate.engines.etcd.members import Members
+from tests.engines.etcd.shared import log_in, shared_etcd
 from tests.support.etcd_server import EtcdServer
-from tests.support.stores import emptied
 
 
 @pytest.fixture(scope="package")
 def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdServer]:
-    with EtcdServer(tmp_path_factory.mktemp("etcd")) as server:
+    with shared_etcd(tmp_path_factory.mktemp("etcd")) as server:
         yield server
+
+
+@pytest.fixture(autouse=True)
+def _as_app(monkeypatch: pytest.MonkeyPatch) -> None:
+    log_in(monkeypatch)
 
 
 @pytest.fixture
 def url(etcd: EtcdServer) -> str:
-    return emptied(etcd.url)
+    with raftstate.connect(etcd.url, timeout=60) as store:
+        store.delete("app/", prefix=True)
+    return etcd.url
 
 
 class Network:

@@ -52,7 +52,7 @@ async def test_a_status_has_the_time_of_day_and_etcd_logs_nothing(
     certs.issue("node", ["127.0.0.1"], tmp_path)
     tls = tmp_path / "node" if has_tls else None
     with EtcdServer(tmp_path, options={"host-whitelist": "other"}, tls=tls) as server:
-        calls = transport.EtcdTransport(tls and Certificates(tls))
+        calls = transport.EtcdStore(tls and Certificates(tls))()
         before_ms = time.time() * 1_000
         status = await calls.unary(server.url, STATUS, StatusRequest(), 60)
         await calls.close()

@@ -8,13 +8,14 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-import grpc
 import pytest
 
 import raftstate
 from raftstate import Put
-from raftstate.engines.etcd.calls import RANGE, Members
-from tests.support.etcd_server import EtcdServer, needs_etcd
+from raftstate.engines.etcd.calls import RANGE
+from raftstate.engines.etcd.members import Members
+from tests.engines.etcd.shared import shared_etcd
+from tests.support.etcd_server import needs_etcd
 
 Call = Callable[[raftstate.AsyncClient], Awaitable[object]]
 
@@ -28,28 +29,36 @@ Call = Callable[[raftstate.AsyncClient], Awaitable[object]]
         (lambda store: store.status(), raftstate.UnimplementedError, "only nodes of raftstate"),
         (lambda store: store.erase_progress(1), raftstate.UnimplementedError, "only nodes of raftstate"),
         (
-            lambda store: store.erase("a", keep_other_history=True),
+            lambda store: store.erase("app/a", keep_other_history=True),
             raftstate.UnimplementedError,
             "can't erase the history of one key",
         ),
-        (lambda store: store.put("a", b"", needs="b"), raftstate.NeededKeyMissingError, "does not exist"),
+        (
+            lambda store: store.put("app/a", b"", needs="app/b"),
+            raftstate.NeededKeyMissingError,
+            "does not exist",
+        ),
         (lambda store: store.members(), raftstate.UnimplementedError, "use etcdctl"),
         (lambda store: store.transfer_leader(), raftstate.UnimplementedError, "use etcdctl"),
         (
-            lambda store: store.put("a", bytes(1_600_000)),
+            lambda store: store.put("app/a", bytes(1_600_000)),
             raftstate.InvalidArgumentError,
             "1.5 MiB in one write, unless it was started with a higher --max-request-bytes",
         ),
-        (lambda store: store.put("a", bytes(3_000_000)), raftstate.InvalidArgumentError, "1.5 MiB"),
+        (lambda store: store.put("app/a", bytes(3_000_000)), raftstate.InvalidArgumentError, "1.5 MiB"),
         (
-            lambda store: store.txn().then(*(Put(f"{number}", b"") for number in range(127))).commit(),
+            lambda store: store.txn().then(*(Put(f"app/{number}", b"") for number in range(127))).commit(),
             raftstate.InvalidArgumentError,
             "126 operations in one list.*--max-txn-ops",
         ),
-        (lambda store: store.put("a", b"", lease=(1 << 64) - 1), raftstate.LeaseNotFoundError, "lease"),
+        (lambda store: store.put("app/a", b"", lease=(1 << 64) - 1), raftstate.LeaseNotFoundError, "lease"),
         (lambda store: store.lease(5, id=(1 << 64) - 1).grant(), raftstate.InvalidArgumentError, "ids up to"),
         (lambda store: store.put(b"\xff\xff", b""), raftstate.InvalidArgumentError, "raftstate's own"),
-        (lambda store: store.get("a", revision=(1 << 64) - 1), raftstate.OutOfRangeError, "future revision"),
+        (
+            lambda store: store.get("app/a", revision=(1 << 64) - 1),
+            raftstate.OutOfRangeError,
+            "future revision",
+        ),
     ],
 )
 async def test_calls_that_an_etcd_can_t_serve_are_refused_with_the_reason(
@@ -57,61 +66,44 @@ async def test_calls_that_an_etcd_can_t_serve_are_refused_with_the_reason(
 ) -> None:
     with pytest.raises(error, match=says):
         await call(store)
-    assert await store.get("a") is None
+    assert await store.get("app/a") is None
 
 
 @needs_etcd
 @pytest.mark.processes
 async def test_a_transaction_may_have_126_operations(store: raftstate.AsyncClient) -> None:
-    done = await store.txn().then(*(Put(f"{number}", b"") for number in range(126))).commit()
+    done = await store.txn().then(*(Put(f"app/{number}", b"") for number in range(126))).commit()
     assert len(done.responses) == 126
-    done = await store.txn().then(*(Put(f"{number}", b"", needs="125") for number in range(125))).commit()
+    done = (
+        await store.txn()
+        .then(*(Put(f"app/{number}", b"", needs="app/125") for number in range(125)))
+        .commit()
+    )
     assert len(done.responses) == 125
 
 
 @pytest.mark.gate
 @needs_etcd
 @pytest.mark.processes
-async def test_an_etcd_with_authentication_is_refused_with_the_reason(tmp_path: Path) -> None:
-    with EtcdServer(tmp_path) as server:
-        with grpc.insecure_channel(server.addresses[0]) as channel:
-            root = b"\n\x04root"
-            for method, request in (
-                ("UserAdd", root + b"\x12\x01p"),
-                ("RoleAdd", root),
-                ("UserGrantRole", root + b"\x12\x04root"),
-                ("AuthEnable", b""),
-            ):
-                channel.unary_unary(f"/etcdserverpb.Auth/{method}")(request, timeout=10)
-        async with raftstate.connect_async(server.url, timeout=10) as store:
-            with pytest.raises(raftstate.InvalidArgumentError, match="asks for a user and a password"):
-                await store.put("a", b"")
-            with pytest.raises(raftstate.InvalidArgumentError, match="asks for a user and a password"):
-                await store.get("a")
-
-
-@pytest.mark.gate
-@needs_etcd
-@pytest.mark.processes
 async def test_a_full_etcd_refuses_puts_and_leases_with_the_reason_and_takes_deletes(tmp_path: Path) -> None:
-    with EtcdServer(tmp_path, options={"quota-backend-bytes": "2000000"}) as server:
+    with shared_etcd(tmp_path, options={"quota-backend-bytes": "2000000"}) as server:
         async with raftstate.connect_async(server.url, timeout=10) as store:
             stored: list[bytes] = []
 
             async def fill() -> None:
                 for number in range(100):
-                    await store.put(f"{number:02}", bytes(100_000))
-                    stored.append(b"%02d" % number)
+                    await store.put(f"app/{number:02}", bytes(100_000))
+                    stored.append(b"app/%02d" % number)
 
             with pytest.raises(raftstate.ResourceExhaustedError, match="space exceeded: compact"):
                 await fill()
-            assert [pair.key async for pair in store.scan()] == stored
-            assert (await store.delete("", prefix=True)).deleted == len(stored)
+            assert [pair.key async for pair in store.scan(prefix="app/")] == stored
+            assert (await store.delete("app/", prefix=True)).deleted == len(stored)
             with pytest.raises(raftstate.ResourceExhaustedError, match="space exceeded"):
                 await store.lease(10).grant()
         async with raftstate.connect_async(server.url, timeout=10) as new:
             with pytest.raises(raftstate.ResourceExhaustedError, match="space exceeded"):
-                await new.put("a", b"")
+                await new.put("app/a", b"")
 
 
 @needs_etcd
@@ -128,13 +120,13 @@ async def test_a_watch_reads_only_the_keys_that_it_watches(
         return await unary(members, address, method, request, *timeouts)
 
     monkeypatch.setattr(Members, "unary", note)
-    async with store.watch(prefix="jobs/"):
-        assert read == [b"jobs/"]
+    async with store.watch(prefix="app/jobs/"):
+        assert read == [b"app/jobs/"]
 
 
 def test_a_mirror_of_an_etcd_is_refused() -> None:
     with pytest.raises(raftstate.UnimplementedError, match="this store is an etcd"):
-        raftstate.connect_async("etcd://127.0.0.1:1").mirror("a")
+        raftstate.connect_async("etcd://127.0.0.1:1").mirror("app/a")
 
 
 @pytest.mark.gate
@@ -142,40 +134,46 @@ def test_a_mirror_of_an_etcd_is_refused() -> None:
 @pytest.mark.processes
 async def test_a_range_too_large_for_one_answer_comes_in_pages(store: raftstate.AsyncClient) -> None:
     for number in range(16):
-        await store.put(f"{number:02}", bytes(1_400_000))
-    page = await store.range()
+        await store.put(f"app/{number:02}", bytes(1_400_000))
+    page = await store.range(prefix="app/")
     assert (len(page), page.more, page.count) == (15, True, 16)
-    assert [pair.key async for pair in store.scan()] == [b"%02d" % number for number in range(16)]
+    assert [pair.key async for pair in store.scan(prefix="app/")] == [
+        b"app/%02d" % number for number in range(16)
+    ]
     # The deletion is done even if its answer can't be received.
     with pytest.raises(raftstate.IndefiniteError, match="the answer is too large"):
-        await store.delete("", prefix=True, prev_kv=True)
-    assert (await store.range()).count == 0
+        await store.delete("app/", prefix=True, prev_kv=True)
+    assert (await store.range(prefix="app/")).count == 0
 
 
 @needs_etcd
 @pytest.mark.processes
 async def test_an_erase_deletes_the_key_and_says_that_the_history_stays(store: raftstate.AsyncClient) -> None:
-    revision = (await store.put("a", b"1")).revision
-    erased = await store.erase("a")
+    revision = (await store.put("app/a", b"1")).revision
+    erased = await store.erase("app/a")
     assert (erased.deleted, erased.revision) == (True, 0)
-    assert await store.get("a") is None
-    assert await store.get("a", revision=revision) is not None
+    assert await store.get("app/a") is None
+    assert await store.get("app/a", revision=revision) is not None
 
 
 @needs_etcd
 @pytest.mark.processes
 async def test_raftstate_s_own_keys_in_an_etcd_are_hidden_and_removed_with_the_client(
-    url: str, store: raftstate.AsyncClient
+    url: str, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with raftstate.connect_async(url) as other, store.watch(prefix="") as watch:
+    monkeypatch.setenv("RAFTSTATE_ETCD_USER", "root")  # only root may ask for all keys
+    monkeypatch.setenv("RAFTSTATE_ETCD_PASSWORD", "root")
+    async with raftstate.connect_async(url) as other, other.watch(prefix="") as watch:
         for _ in range(10):
-            await other.put("a", b"")
-        assert [(await watch.next()).key for _ in range(10)] == [b"a"] * 10
-        assert [pair.key async for pair in store.scan()] == [b"a"]
-        async with store.watch(prefix=b"\xff\xff") as notes:  # only a watch of their prefix sees them
-            await other.put("a", b"")
+            await other.put("app/a", b"")
+        assert [(await watch.next()).key for _ in range(10)] == [b"app/a"] * 10
+        assert [pair.key async for pair in other.scan()] == [b"app/a", b"other/kept", b"other/leased"]
+        async with store.watch(
+            prefix=b"\xff\xffraftstate/"
+        ) as notes:  # only a watch of their prefix sees them
+            await other.put("app/a", b"")
             assert (await notes.next()).key.startswith(b"\xff\xffraftstate/")
-            assert (await watch.next()).key == b"a"
+            assert (await watch.next()).key == b"app/a"
         session = other._connected().pipeline._session
         assert session is not None
         lease = other.lease(id=session.index)

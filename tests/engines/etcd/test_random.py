@@ -12,7 +12,8 @@ import pytest
 import raftstate
 from raftstate import Get, Put, where
 from raftstate.client.connection.errors import RpcFailure
-from raftstate.engines.etcd.calls import TXN, Members
+from raftstate.engines.etcd.calls import TXN
+from raftstate.engines.etcd.members import Members
 from tests.support.etcd_server import needs_etcd
 
 LATE_S = 0.5
@@ -88,11 +89,11 @@ async def test_each_write_is_done_once_and_gets_a_correct_answer(
     async def unary(*call: Any) -> Any:
         return await network.carry(*call)
 
-    keys = [f"key {number}" for number in range(15)]
+    keys = [f"app/key {number}" for number in range(15)]
     with monkeypatch.context() as patched:
         patched.setattr(Members, "unary", unary)
         versions = await asyncio.gather(*(work(store, key, rng, steps) for key in keys))
     assert network.late
     await asyncio.gather(*network.late)
-    found = {pair.key.decode(): pair.version async for pair in store.scan()}
+    found = {pair.key.decode(): pair.version async for pair in store.scan(prefix="app/")}
     assert found == {key: version for key, version in zip(keys, versions, strict=True) if version}

@@ -1,0 +1,73 @@
+"""The name and password of an etcd's user."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from raftstate._util.textfile import decoded
+from raftstate.errors import ConfigError
+
+USER_VARIABLE = "RAFTSTATE_ETCD_USER"
+PASSWORD_VARIABLE = "RAFTSTATE_ETCD_PASSWORD"
+FILE_VARIABLE = "RAFTSTATE_ETCD_PASSWORD_FILE"
+HOW_TO_GIVE = f"set {USER_VARIABLE}, and {PASSWORD_VARIABLE} or {FILE_VARIABLE}"
+
+
+class Credentials:
+    """A user, with a password or the file that holds it.
+
+    The file is read for each login, so a program takes a new password without a restart.
+    """
+
+    def __init__(self, user: str, password: str = "", file: str = "") -> None:
+        self.user = user
+        self._password = password
+        self._file = file
+
+    def __repr__(self) -> str:
+        return f"Credentials(user={self.user!r})"
+
+    @property
+    def source(self) -> str:
+        """Where the password comes from, for messages."""
+        return self._file or PASSWORD_VARIABLE
+
+    def password(self) -> str:
+        """Return the password. Raises `ConfigError` if its file can't be used."""
+        if not self._file:
+            return self._password
+        try:
+            # Only the line end is dropped: a password may begin or end with a space.
+            password = decoded(Path(self._file).read_bytes()).rstrip("\r\n")
+        except OSError as error:
+            raise ConfigError(f"can't read the file in {FILE_VARIABLE}: {error.strerror}") from None
+        except ValueError:  # its message would show a byte of the password
+            raise ConfigError(f"the password in {self._file} is not text; save it as UTF-8") from None
+        if not password or "\n" in password:
+            raise ConfigError(f"{self._file} must have one line, with the password")
+        return password
+
+
+def credentials_from_environment() -> Credentials | None:
+    """Return the credentials that the environment names; None: none. Raises `ConfigError`."""
+    user, password, file = map(_variable, (USER_VARIABLE, PASSWORD_VARIABLE, FILE_VARIABLE))
+    if not (user or password or file):
+        return None
+    if ":" in user and not (password or file):  # etcdctl's form, so the value must not be shown
+        raise ConfigError(f"{USER_VARIABLE} takes only the user's name; {HOW_TO_GIVE}")
+    if not user or not (password or file):
+        raise ConfigError(f"an etcd's login needs both a user and a password; {HOW_TO_GIVE}")
+    if password:
+        return Credentials(user, password)
+    # The program may change its directory.
+    credentials = Credentials(user, file=str(Path(os.path.expanduser(file)).absolute()))
+    credentials.password()  # so that a missing file fails now
+    return credentials
+
+
+def _variable(name: str) -> str:
+    value = os.environ.get(name, "")
+    if any("\ud800" <= character <= "\udfff" for character in value):
+        raise ConfigError(f"{name} is not valid UTF-8")
+    return value
