@@ -110,8 +110,8 @@ class LoggedIn(Channels):
         raise RpcFailure(address, StatusCode.UNAVAILABLE, text, error)
 
     def _suspect(self, address: str, token: str) -> None:
-        """Drop a token whose call got no answer. A simple token names the log index of its login, and a member
-        waits until it has reached that. A restored etcd may never do so.
+        """Drop a token whose call got no answer. A simple token names the log index of its login, and a
+        member waits until it has reached that. A restored etcd may never do so.
         """
         now_s = asyncio.get_running_loop().time()
         if token and self._tokens.get(address) == token and now_s >= self._kept_until_s.get(address, 0):

@@ -8,13 +8,20 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 
-from tests.support.etcd_server import EtcdServer
+from raftstate.pb.etcd.rpc_pb2 import AuthenticateResponse
+from tests.support.etcd_server import EtcdServer, needs_etcd
 
 PASSWORD = " sécret: of the app "
 ROOT = "--user=root:root"
 OTHER = "--user=other:other"
+
+
+def with_etcd(test):
+    """Mark a test that takes a while on a real etcd."""
+    return pytest.mark.gate(needs_etcd(pytest.mark.processes(test)))
 
 
 def log_in(patch: pytest.MonkeyPatch) -> None:
@@ -23,15 +30,36 @@ def log_in(patch: pytest.MonkeyPatch) -> None:
     patch.setenv("RAFTSTATE_ETCD_PASSWORD", PASSWORD)
 
 
+def _message(*fields: bytes) -> bytes:
+    """Encode short fields with the numbers 1, 2 and so on. That is far quicker than starting etcdctl."""
+    return b"".join(bytes([number << 3 | 2, len(field)]) + field for number, field in enumerate(fields, 1))
+
+
+def _call(channel: grpc.Channel, method: str, *fields: bytes, token: str = "") -> bytes:
+    call = channel.unary_unary(f"/etcdserverpb.Auth/{method}")
+    return call(
+        _message(*fields), timeout=60, metadata=[("token", token)] if token else [], wait_for_ready=True
+    )
+
+
 def add_users(server: EtcdServer) -> None:
     """Add the users, each with the prefix of its name, and turn authentication on."""
-    for user, password in (("root", "root"), ("other", "other"), ("app", PASSWORD)):
-        server.etcdctl("user", "add", user, f"--new-user-password={password}")
-        server.etcdctl("role", "add", user)
-        server.etcdctl("user", "grant-role", user, user)
-    for role, prefix in (("other", b"other/"), ("app", b"app/"), ("app", b"\xff\xffraftstate/")):
-        server.etcdctl("role", "grant-permission", role, "--prefix", "readwrite", prefix)
-    server.etcdctl("auth", "enable")
+    with grpc.insecure_channel(server.addresses[0]) as channel:
+        for user, password in ((b"root", b"root"), (b"other", b"other"), (b"app", PASSWORD.encode())):
+            _call(channel, "UserAdd", user, password)
+            _call(channel, "RoleAdd", user)
+            _call(channel, "UserGrantRole", user, user)
+        for role, prefix in ((b"other", b"other/"), (b"app", b"app/"), (b"app", b"\xff\xffraftstate/")):
+            readwrite = b"\x08\x02" + _message(b"", prefix, prefix[:-1] + b"0")[2:]  # field 1 is a number
+            _call(channel, "RoleGrantPermission", role, readwrite)
+        _call(channel, "AuthEnable")
+
+
+def set_password(server: EtcdServer, password: str = PASSWORD) -> None:
+    """Set the password of `app`. Even the same one deletes its simple tokens, and outdates each JWT."""
+    with grpc.insecure_channel(server.addresses[0]) as channel:
+        token = AuthenticateResponse.FromString(_call(channel, "Authenticate", b"root", b"root")).token
+        _call(channel, "UserChangePassword", b"app", password.encode(), token=token)
 
 
 @contextmanager

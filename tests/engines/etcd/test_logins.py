@@ -18,12 +18,8 @@ from raftstate.engines.etcd import logins
 from raftstate.engines.etcd.calls import AUTHENTICATE
 from raftstate.engines.etcd.credentials import credentials_from_environment
 from tests.engines.etcd.conftest import Network
-from tests.engines.etcd.shared import PASSWORD, ROOT, add_users, shared_etcd
+from tests.engines.etcd.shared import PASSWORD, ROOT, add_users, set_password, shared_etcd, with_etcd
 from tests.support.etcd_server import EtcdServer, needs_etcd
-
-
-def with_etcd(test):
-    return pytest.mark.gate(needs_etcd(pytest.mark.processes(test)))
 
 
 def jwt(folder: Path, ttl: str = "1h") -> dict[str, str]:
@@ -51,30 +47,23 @@ def logins_made(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return made
 
 
-def void_tokens(server: EtcdServer) -> None:
-    """Deleting a user deletes its simple tokens, and outdates each JWT."""
-    server.etcdctl(ROOT, "user", "delete", "app")
-    server.etcdctl(ROOT, "user", "add", "app", f"--new-user-password={PASSWORD}")
-    server.etcdctl(ROOT, "user", "grant-role", "app", "app")
-
-
 @with_etcd
 async def test_each_kind_of_call_logs_in_again(server: EtcdServer, logins_made: list[str]) -> None:
     async with raftstate.connect_async(server.url, timeout=30) as store, store.watch("app/a") as old:
         lease = await store.lease(600).grant()
         await store.put("app/leased", b"", lease=lease)
 
-        void_tokens(server)
+        set_password(server)
         before = len(logins_made)
         await asyncio.gather(*(store.put(f"app/{number}", b"") for number in range(50)))
         assert len(logins_made) == before + 1
-        void_tokens(server)
+        set_password(server)
         assert (await store.get("app/0")).version == 1
-        void_tokens(server)
+        set_password(server)
         await lease.renew()
         revision = (await store.put("app/a", b"1")).revision
         for start_revision in (None, revision + 1):
-            void_tokens(server)
+            set_password(server)
             async with store.watch("app/b", start_revision=start_revision) as new:
                 await store.put("app/b", b"")
                 assert (await new.next()).key == b"app/b"
@@ -93,7 +82,7 @@ async def test_a_write_whose_answer_was_lost_is_not_repeated_after_a_new_login(
         network.lose_answers = 1
         write = asyncio.ensure_future(store.put("app/a", b"1", prev_kv=True))
         await network.has_lost.wait()
-        void_tokens(server)
+        set_password(server)
         assert (await write).prev_kv.value == b"0"
         assert (await store.get("app/a")).version == 2
 
@@ -142,7 +131,7 @@ with store.watch("app/a") as old:
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", program, server.url]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
         while (line := child.stdout.readline()) == "ready\n":
-            void_tokens(server)
+            set_password(server)
             print(file=child.stdin, flush=True)
     assert (line, child.returncode) == ("b'child' b'child' True\n", 0)
 
@@ -182,7 +171,7 @@ async def test_a_wrong_password_fails_each_call_and_a_mended_file_is_taken(
 async def test_a_password_that_was_changed_ends_the_calls_of_a_running_client(server: EtcdServer) -> None:
     async with raftstate.connect_async(server.url, timeout=30) as store:
         await store.put("app/a", b"")
-        server.etcdctl(ROOT, "user", "delete", "app")
+        set_password(server, "another")
         for call in (lambda: store.put("app/a", b""), lambda: store.get("app/a")):
             with pytest.raises(raftstate.UnauthenticatedError):
                 await call()

@@ -12,14 +12,10 @@ from raftstate.engines.etcd import members
 from raftstate.engines.etcd.calls import RANGE
 from raftstate.engines.etcd.restores import History
 from raftstate.pb.etcd import rpc_pb2 as etcd
-from tests.engines.etcd.shared import ROOT, shared_etcd
-from tests.support.etcd_server import EtcdServer, needs_etcd
+from tests.engines.etcd.shared import ROOT, shared_etcd, with_etcd
+from tests.support.etcd_server import EtcdServer
 
 RESTORED = "the etcd was restored from a snapshot"
-
-
-def with_etcd(test):
-    return pytest.mark.gate(needs_etcd(pytest.mark.processes(test)))
 
 
 @pytest.fixture

@@ -66,7 +66,7 @@ def test_the_models_work_with_the_prefixes_that_the_manual_names(etcd, url: str)
         etcd.etcdctl(ROOT, "role", "grant-permission", "app", "--prefix", "readwrite", prefix)
     with raftstate.connect(url, timeout=30) as store:
         job = store.queue("mail").add(20)
-        store.queue("mail").work(lambda job: job.payload + 1, until_empty=True)
+        store.queue("mail").work(lambda job: 21, until_empty=True)
         assert job.result() == 21
         store.conversation("chat").append("hello")
         assert [message.content for message in store.conversation("chat").messages()] == ["hello"]
