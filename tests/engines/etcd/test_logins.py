@@ -103,9 +103,9 @@ async def test_tokens_that_expire_and_a_killed_leader_cost_no_write_and_no_event
             for kills in (True, False):
                 enough = len(logins_made) + 3
                 while len(logins_made) < enough:
-                    await store.put("app/a", b"", lease=lease)
+                    await store.put("app/a", b"%d" % count, lease=lease)
+                    assert (await watch.next()).value == b"%d" % count
                     count += 1
-                    assert (await watch.next()).version == count
                 if kills:
                     server.kill(server.leader(ROOT))
 
