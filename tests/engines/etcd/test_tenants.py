@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 
 import pytest
 
@@ -11,7 +12,7 @@ from raftstate.client.connection.errors import RpcFailure, StatusCode
 from raftstate.engines.etcd import watches
 from raftstate.engines.etcd.calls import STATUS
 from raftstate.engines.etcd.logins import LoggedIn
-from tests.engines.etcd.shared import ROOT
+from tests.engines.etcd.shared import ROOT, shared_etcd
 from tests.support.etcd_server import needs_etcd
 
 pytestmark = [needs_etcd, pytest.mark.processes]
@@ -61,10 +62,10 @@ async def test_a_user_who_may_not_ask_for_the_status_finds_a_member(
 
 
 @pytest.mark.gate
-def test_the_models_work_with_the_prefixes_that_the_manual_names(etcd, url: str) -> None:
-    for prefix in ("\x07queue", "\x07conversation", "\x07log"):
-        etcd.etcdctl(ROOT, "role", "grant-permission", "app", "--prefix", "readwrite", prefix)
-    with raftstate.connect(url, timeout=30) as store:
+def test_the_models_work_with_the_prefixes_that_the_manual_names(tmp_path: Path) -> None:
+    with shared_etcd(tmp_path) as etcd, raftstate.connect(etcd.url, timeout=30) as store:
+        for prefix in ("\x07queue", "\x07conversation", "\x07log"):
+            etcd.etcdctl(ROOT, "role", "grant-permission", "app", "--prefix", "readwrite", prefix)
         job = store.queue("mail").add(20)
         store.queue("mail").work(lambda job: 21, until_empty=True)
         assert job.result() == 21
