@@ -32,8 +32,8 @@ SUSPECT_S = 30.0
 """Timeouts cause at most one login in this time, so that logins don't add to the load of a slow etcd."""
 
 _WANTS_USER = "user name is empty"
-_STALE = (_WANTS_USER, "invalid auth token", "revision of auth store is old")
-"""Parts of etcd's errors for a missing or stale token."""
+_STALE = (_WANTS_USER, "invalid auth token", "revision of auth store is old", "revision in header is old")
+"""Parts of etcd's errors for a missing or stale token. The last is from early releases of 3.4."""
 
 
 def is_stale(text: str) -> bool:
