@@ -177,6 +177,7 @@ class _GrpcChannel:
 
     def __init__(self, address: str, certificates: Loaded | None) -> None:
         self._address = address
+        self._multicallables: dict[tuple[str, str], Any] = {}
         target = address.rpartition("://")[2]  # an etcd's address includes the scheme
         if certificates is None:
             self._channel = grpc.aio.insecure_channel(target, options=_OPTIONS)
@@ -211,11 +212,14 @@ class _GrpcChannel:
         """Return an object for calling a method. grpc does not cache these, but a client needs only a few."""
         request: Any = method.request  # always a protobuf class, which the type variable doesn't say
         response: Any = method.response
-        return getattr(self._channel, kind)(
-            method.path,
-            request_serializer=request.SerializeToString,
-            response_deserializer=response.FromString,
-        )
+        key = kind, method.path
+        if key not in self._multicallables:
+            self._multicallables[key] = getattr(self._channel, kind)(
+                method.path,
+                request_serializer=request.SerializeToString,
+                response_deserializer=response.FromString,
+            )
+        return self._multicallables[key]
 
     async def close(self) -> None:
         await self._channel.close()

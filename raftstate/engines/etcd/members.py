@@ -55,7 +55,7 @@ class Members(LoggedIn):
         is_local = isinstance(request, etcd.RangeRequest) and request.serializable
         is_status = isinstance(request, etcd.StatusRequest) or request is _NO_LEASE
         self.history.raise_if_lost()
-        if not is_local and not is_status:
+        if not is_local and not is_status and self._is_due(address, loop.time()):
             await self.check(address, deadline_s - loop.time())
         seen = self.history.seen
         try:
@@ -64,19 +64,21 @@ class Members(LoggedIn):
             if failure.status in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED):
                 self.doubt(address)
             raise
+        header, now_s = reply.header, loop.time()
+        self.history.raise_if_lost()
         if not is_local:
-            if seen.is_ahead_of(reply.header):
+            if seen.is_ahead_of(header) or self._is_due(address, now_s):
                 self.doubt(address)
-            try:
-                await self.check(address, deadline_s - loop.time())
-            except RpcFailure as failure:  # the request is done, so this must not look like its refusal
-                raise RpcFailure(address, StatusCode.UNAVAILABLE, failure.text, None) from failure
-            self._trusted_until_s[address] = loop.time() + QUIET_S
+                try:
+                    await self.check(address, deadline_s - now_s)
+                except RpcFailure as failure:  # the request is done, so this must not look like its refusal
+                    raise RpcFailure(address, StatusCode.UNAVAILABLE, failure.text, None) from failure
+            self._trusted_until_s[address] = now_s + QUIET_S
         if isinstance(request, etcd.RangeRequest):
             kv = reply.kvs[0] if reply.kvs else etcd.KeyValue(key=request.key)
-            self.history.note(reply.header, kv.key, kv.mod_revision)
+            self.history.note(header, kv.key, kv.mod_revision)
         elif seen.cluster_id or not is_status:  # the first statuses may come from any cluster
-            self.history.note(reply.header)
+            self.history.note(header)
         answer: Response = reply
         return answer
 
@@ -110,14 +112,16 @@ class Members(LoggedIn):
     async def check(self, address: str, timeout_s: float) -> None:
         """Check a member against the history, if that is due. Raises `WrongClusterError`, `RpcFailure`."""
         self.history.raise_if_lost()
-        is_due = asyncio.get_running_loop().time() >= self._trusted_until_s.get(address, -math.inf)
-        if is_due and self.history.seen.revision:
+        if self._is_due(address, asyncio.get_running_loop().time()) and self.history.seen.revision:
             await self._checks.run(address, timeout_s)
 
     async def close(self) -> None:
         """See `connection.transport.Transport.close`."""
         await super().close()
         await self._checks.close()
+
+    def _is_due(self, address: str, now_s: float) -> bool:
+        return now_s >= self._trusted_until_s.get(address, -math.inf)
 
     async def _verify(self, address: str) -> None:
         await self.history.verify(partial(super().unary, address, timeout_s=VERIFY_S))
