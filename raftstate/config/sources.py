@@ -128,6 +128,7 @@ def mistyped_variables() -> dict[str, str]:
     """
     known = {*(name.upper() for name in NodeSettings.model_fields), "URL", "LOCK_KEY", "LOCK_TOKEN"}
     known |= {"TOKEN", "TOKEN_FILE", "KEYS", "KEYS_FILE", "MAX_CLOCK_OFFSET"}
+    known |= {"ETCD_USER", "ETCD_PASSWORD", "ETCD_PASSWORD_FILE"}
     nested = {f"CLUSTER__{name.upper()}" for name in ClusterConfig.model_fields}
     found = {}
     for variable in os.environ:

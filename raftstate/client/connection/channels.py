@@ -126,7 +126,7 @@ class Channels:
         # Clients ask for a node's status whenever it is silent.
         with self._names.waiting_for(address) if method.name.endswith("/Status") else nullcontext():
             try:
-                return await self._channel(address).unary(method, request, timeout_s, self._metadata())
+                return await self._channel(address).unary(method, request, timeout_s, self._metadata(address))
             except RpcFailure as failure:
                 is_tls = failure.error is None and may_be_tls(
                     failure, speaks_tls=self._certificates is not None
@@ -137,9 +137,9 @@ class Channels:
 
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
         """See `transport.Transport.stream`."""
-        return self._channel(address).stream(method, self._metadata())
+        return self._channel(address).stream(method, self._metadata(address))
 
-    def _metadata(self) -> Metadata:
+    def _metadata(self, address: str) -> Metadata:
         token = self._token.read()
         return (("authorization", f"Bearer {token}"),) if token else ()
 
@@ -167,6 +167,7 @@ class _GrpcChannel:
 
     def __init__(self, address: str, certificates: Loaded | None) -> None:
         self._address = address
+        self._multicallables: dict[tuple[str, str], Any] = {}
         target = address.rpartition("://")[2]  # an etcd's address includes the scheme
         if certificates is None:
             self._channel = grpc.aio.insecure_channel(target, options=_OPTIONS)
@@ -198,14 +199,17 @@ class _GrpcChannel:
         return _GrpcStream(self._address, self._multicallable("stream_stream", method)(metadata=metadata))
 
     def _multicallable(self, kind: str, method: Method[Request, Response]) -> Any:
-        """Return an object for calling a method. grpc does not cache these, but a client needs only a few."""
+        """Return an object for calling a method. grpc does not cache these, and making one takes time."""
         request: Any = method.request  # always a protobuf class, which the type variable doesn't say
         response: Any = method.response
-        return getattr(self._channel, kind)(
-            method.path,
-            request_serializer=request.SerializeToString,
-            response_deserializer=response.FromString,
-        )
+        key = kind, method.path
+        if key not in self._multicallables:
+            self._multicallables[key] = getattr(self._channel, kind)(
+                method.path,
+                request_serializer=request.SerializeToString,
+                response_deserializer=response.FromString,
+            )
+        return self._multicallables[key]
 
     async def close(self) -> None:
         await self._channel.close()
