@@ -20,6 +20,8 @@ FRESH_S = 30.0
 ASK_S = 5.0
 UNSERVED_S = 24 * 3_600.0
 """How long a port that has never told its time is left alone. A port for gRPC alone may log each attempt."""
+SILENT_S = 600.0
+"""The same after a timeout, which a busy machine may have caused."""
 
 log = get_logger("raftstate.client")
 
@@ -40,21 +42,20 @@ class MemberClocks:
         self._readings: dict[str, _Reading | None] = {}
         """Has each member that has ever told its time. None: its reading is void."""
         self._unserved_until_s: dict[str, float] = {}
-        self._wait_until_s: dict[str, float] = {}
+        self._asked_s: dict[str, float] = {}
         self._asking = SharedTasks(self._read)
 
     async def time_ms(self, address: str, wait_s: float) -> int:
         """Return a member's time in ms since 1970, to about a second; 0: unknown.
 
-        It waits at most `wait_s`, and only once for a port that stays silent. A later answer serves the next
-        call.
+        It waits until the request is `wait_s` old. A later answer serves the next call.
         """
         now_s = asyncio.get_running_loop().time()
         if not self._known_ms(address) and now_s >= self._unserved_until_s.get(address, 0):
             if not self._asking.is_running(address):
-                self._wait_until_s[address] = now_s + wait_s
+                self._asked_s[address] = now_s
             with suppress(RpcFailure):  # the wait has ended
-                await self._asking.run(address, min(wait_s, self._wait_until_s[address] - now_s))
+                await self._asking.run(address, self._asked_s[address] + wait_s - now_s)
         return self._known_ms(address)
 
     def forget(self, address: str) -> None:
@@ -84,7 +85,8 @@ class MemberClocks:
             log.debug("member tells no time", address=address, reason=repr(error))
             is_down = isinstance(error, ConnectionRefusedError)
             if address not in self._readings and not is_down:
-                self._unserved_until_s[address] = loop.time() + UNSERVED_S
+                pause_s = SILENT_S if isinstance(error, TimeoutError) else UNSERVED_S
+                self._unserved_until_s[address] = loop.time() + pause_s
         else:
             # `Date` is rounded down to a second.
             self._readings[address] = _Reading(date_s + 0.5, loop.time(), system_time_s())

@@ -29,8 +29,8 @@ PAIRS_PER_PAGE = 1_000
 """The maximum for a page with values. An etcd puts everything into one answer, whatever its size."""
 LEASES_PER_PAGE = CALLS_MAX
 """An etcd reports each lease in a separate call."""
-CLOCK_WAIT_S = 0.1
-"""A status waits for the member's time this long, plus twice as long as the status itself took."""
+CLOCK_WAIT_S = 1.0
+"""A status waits this long for the member's time, or for half of what is left of its timeout."""
 
 _Handler = Callable[[str, Any, float], Awaitable[Any]]
 
@@ -125,8 +125,7 @@ class EtcdTransport:
             if failure.error is not None and failure.error.code == common_pb2.ERROR_CODE_INVALID:
                 raise failure.as_error(write=False) from failure  # it wants a user, and so do the others
             raise
-        took_s = loop.time() - began_s
-        wait_s = min(CLOCK_WAIT_S + 2 * took_s, timeout_s - took_s)
+        wait_s = min(CLOCK_WAIT_S, (began_s + timeout_s - loop.time()) / 2)
         serves = found.leader and not found.is_learner
         return cluster_pb2.StatusResponse(
             header=header(found.header),

@@ -68,7 +68,7 @@ async def test_a_reading_is_used_until_this_machine_has_slept_or_the_member_has_
         for _ in range(3):
             assert DATE_MS <= await members.time_ms(address, 60) < DATE_MS + 60_000
         assert len(requests) == 1
-        monkeypatch.setattr(clocks, "_system_time_s", lambda: time.time() + 3_600)
+        monkeypatch.setattr(clocks, "system_time_s", lambda: time.time() + 3_600)
         assert await members.time_ms(address, 60)
         assert len(requests) == 2
         members.forget(address)
@@ -87,12 +87,20 @@ async def test_a_port_that_tells_no_time_is_asked_once(answer: bytes) -> None:
         assert len(requests) == 1
 
 
-async def test_only_the_first_status_waits_for_a_silent_port(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_call_that_may_wait_longer_gets_the_answer_that_the_first_has_missed() -> None:
+    members = MemberClocks(None)
+    async with port(ANSWER) as (address, requests):
+        assert await members.time_ms(address, 0) == 0
+        assert await members.time_ms(address, 60) >= DATE_MS
+        assert len(requests) == 1
+
+
+async def test_calls_share_the_request_to_a_silent_port(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clocks, "ASK_S", 3_600)
     members = MemberClocks(None)
     async with port(b"") as (address, requests):
         assert await members.time_ms(address, 0.01) == 0
-        assert await members.time_ms(address, 3_600) == 0
+        assert await members.time_ms(address, 0.01) == 0
         await until_async(lambda: requests)
         await members.close()
         assert len(requests) == 1
