@@ -31,6 +31,7 @@ from raftstate.client.watch.watch import AsyncWatch, watch_request
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.pb.v1 import common_pb2, kv_pb2, lease_pb2, watch_pb2
 from raftstate.protocol import limits
+from raftstate.protocol.clocks import without_deadlines
 from raftstate.protocol.limits import BytesLike, Key
 from raftstate.protocol.results import lease_status
 from raftstate.protocol.sealed import NO_KEYS
@@ -413,7 +414,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
                 f"only a client with keys can forget an owner; {NO_KEYS}. If the store is not encrypted,"
                 " plain=True deletes the owner's things"
             )
-        return ForgetResult(False, 0, await forget_plain(self, owner, timeout))
+        with without_deadlines():
+            return ForgetResult(False, 0, await forget_plain(self, owner, timeout))
 
     async def upkeep(self, *, timeout: Timeout = None) -> dict[str, int]:
         """Delete everything that has outlived its `keep`, in all models.

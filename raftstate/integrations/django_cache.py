@@ -112,13 +112,13 @@ class RaftCache(BaseCache):
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete a key. Return whether it had a value."""
-        before, _ = self._update(self.make_and_validate_key(key, version), lambda _: None)
-        return before is not None
+        [was_valid] = self._for_each(CacheRows.delete, [(self.make_and_validate_key(key, version),)])
+        return bool(was_valid)
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         """Delete keys."""
         ids = [self.make_and_validate_key(key, version) for key in keys]
-        self._for_each(CacheRows.update, [(id, lambda _: None) for id in ids])
+        self._for_each(CacheRows.delete, [(id,) for id in ids])
 
     def clear(self) -> None:
         """Delete the entries of all caches in the store, whatever their KEY_PREFIX."""

@@ -13,7 +13,8 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import timedelta
 from functools import cache
@@ -28,15 +29,30 @@ VALID_S = 60.0
 """After this time, a client that is in use compares the clocks again."""
 
 sets_no_deadline: ContextVar[bool] = ContextVar("raftstate_sets_no_deadline", default=False)
-"""While this is true, no write is refused. A step's result must be stored, or the step would run again."""
+"""While this is true, no write is refused; see `without_deadlines`."""
 
 on_refusal: ContextVar[Callable[[], None] | None] = ContextVar("raftstate_on_refusal", default=None)
 """Is called before a write is refused. In a job's function it raises, so that no `except` sees the error."""
 
+_KEPT_S = 600.0
+"""How long the time of a node counts while other nodes answer, and it doesn't."""
 _RESOLUTION_S = 1.0
 """An etcd tells whole seconds. A smaller change of this machine's clock is no jump, either."""
 _CLOCK_REALTIME_COARSE = 5
 _WINDOWS_EPOCH_S = -11_644_473_600
+
+
+@contextmanager
+def without_deadlines() -> Iterator[None]:
+    """Let the block's writes pass whatever the clock says. They must set no timer.
+
+    This is for writes whose refusal would do harm: a step or a job would run again, or a user stay logged in.
+    """
+    before = sets_no_deadline.set(True)
+    try:
+        yield
+    finally:
+        sets_no_deadline.reset(before)
 
 
 def boot_s() -> float:
@@ -137,24 +153,36 @@ class Clocks:
         """Whether the store has answered, even if it has told no time."""
         self.has_warned = False
         """Whether the log says that the clocks are apart."""
-        self._store: Sample | None = None
+        self._nodes: dict[int, tuple[float, Sample]] = {}
+        """Each node's newest sample, with its `boot_s`. Threads read this, so it is only ever replaced."""
+        self._most: Sample | None = None
+        """The median of the nodes' clocks. It is only off in a direction if most of them are."""
+        self._half: Sample | None = None
+        """The same, but a tie counts as off."""
         self._compared_s = self._booted_s = -math.inf
 
-    def note(self, samples: Sequence[Sample]) -> None:
-        """Take the result of a comparison, with one sample for each node that has told its time.
+    def note(self, node_id: int, sample: Sample, members: Collection[int] = ()) -> None:
+        """Take the time that a node has told. `members`: the ids of all nodes; empty: unknown."""
+        now_s = boot_s()
+        nodes = {
+            id: noted
+            for id, noted in self._nodes.items()
+            if now_s - noted[0] < _KEPT_S and (id in members or not members)
+        }
+        self._nodes = nodes = nodes | {node_id: (now_s, sample)}
+        lows, highs = (sorted(each) for each in zip(*(sample for _, sample in nodes.values()), strict=True))
+        lower, upper = (len(nodes) - 1) // 2, len(nodes) // 2
+        self._most, self._half = Sample(lows[lower], highs[upper]), Sample(lows[upper], highs[lower])
 
-        The store's clock is their median. So it is only off in a direction if most of them are.
-        """
-        if samples:
-            lows, highs = (sorted(each) for each in zip(*samples, strict=True))
-            self._store = Sample(lows[(len(lows) - 1) // 2], highs[len(highs) // 2])
+    def note_compared(self) -> None:
+        """Take note that enough nodes have answered."""
         self._compared_s, self._booted_s = boot_s(), booted_at_s()
         self.is_compared = True
 
     @property
     def is_known(self) -> bool:
         """Whether the store has ever told its time."""
-        return self._store is not None
+        return self._most is not None
 
     @property
     def is_stale(self) -> bool:
@@ -164,8 +192,11 @@ class Clocks:
 
     @property
     def offset_s(self) -> float:
-        """How far the store's clock is ahead of this machine's; negative: behind; 0: unknown."""
-        return 0.0 if self._store is None else self._store.offset_s(booted_at_s())
+        """How far the store's clock is ahead of this machine's; negative: behind; 0: unknown.
+
+        Half of the nodes are enough for that, because keeping data too long does little harm.
+        """
+        return 0.0 if self._half is None else self._half.offset_s(booted_at_s())
 
     @property
     def apart_ms(self) -> int:
@@ -176,7 +207,7 @@ class Clocks:
     @property
     def is_over_limit(self) -> bool:
         """Whether the models' writes must be refused."""
-        return self.limit_s != math.inf and abs(self.offset_s) > self.limit_s
+        return self.limit_s != math.inf and abs(self._offset_of_most_s(booted_at_s())) > self.limit_s
 
     def require_within_limit(self, booted_s: float) -> None:
         """Raise `ClockOffsetError` if this machine's clock was over the limit when a write was made.
@@ -184,7 +215,7 @@ class Clocks:
         `booted_s`: `booted_at_s` of that moment. The write may hold a wrong time, even if the clock is right
         by now.
         """
-        offset_s = 0.0 if self._store is None else self._store.offset_s(booted_s)
+        offset_s = self._offset_of_most_s(booted_s)
         if abs(offset_s) <= self.limit_s:
             return
         if (leave := on_refusal.get()) is not None:
@@ -194,6 +225,9 @@ class Clocks:
             " the wrong clock right",
             detail={"offset_s": offset_s},
         )
+
+    def _offset_of_most_s(self, booted_s: float) -> float:
+        return 0.0 if self._most is None else self._most.offset_s(booted_s)
 
 
 def describe(offset_s: float) -> str:

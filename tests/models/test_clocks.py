@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -11,13 +13,15 @@ import pytest
 import raftstate
 from raftstate import ClockOffsetError
 from raftstate.models.base import records
-from raftstate.protocol.clocks import OFFSET_VARIABLE
+from raftstate.models.maintenance.cache_rows import CacheEntry, CacheRows
+from raftstate.protocol.clocks import OFFSET_VARIABLE, without_deadlines
 from tests.models.test_engines import Engines, engines  # noqa: F401 - a fixture
 from tests.models.test_habits import MODELS, SECRET, Model
 from tests.support.clocks import DAY_S, YEAR_S
 from tests.support.etcd_server import needs_etcd
 from tests.support.postgres_server import ON_POSTGRES
 from tests.support.stores import emptied
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.gate, pytest.mark.in_clear]
 KEEP = {"keep": 90 * DAY_S}
@@ -87,7 +91,8 @@ def test_things_still_expire_when_both_clocks_say_so(call, model):
 
 
 @each_model
-def test_forgetting_waits_for_no_clock(call, model):
+def test_forgetting_waits_for_no_clock(call, model, monkeypatch):
+    monkeypatch.setenv(OFFSET_VARIABLE, "300")
     call(0, model.write, "a", "ann", **KEEP)
     assert call(YEAR_S, lambda store: store.forget("ann", plain=True)).rows == 1
     assert call(0, names, model) == []
@@ -110,6 +115,33 @@ def test_a_fast_clock_overwrites_nothing_as_expired(call):
 
     call(0, write, "a")
     assert call(YEAR_S, write, "b") == (2, 2, 2, "ab", "a", "a")
+
+
+def test_a_fast_clock_prunes_no_fresh_checkpoint(call, monkeypatch):
+    def prune(store):
+        workflow = store.workflow("w")
+        workflow._async._clock = lambda: datetime.fromtimestamp(time.time(), UTC)
+        return workflow.prune(older_than=30 * DAY_S)
+
+    for number in range(3):
+        call(0, lambda store, number: store.workflow("w").checkpoint(number), number)
+    assert call(YEAR_S, prune) == 0
+
+
+def test_a_fast_clock_deletes_a_session_and_a_cached_value_that_it_takes_for_ended(call):
+    def begin(store):
+        entry = CacheEntry("k", records.now_ms() + 60_000)
+        store._run(CacheRows(store._async).update("k", lambda _: entry))
+        with store.session(keep=60) as session:
+            session["user"] = "ann"
+        return session.id
+
+    def end(store, id):
+        store._run(CacheRows(store._async).delete("k"))
+        store.session(id).delete()
+
+    call(YEAR_S, end, call(0, begin))
+    assert call(0, lambda store: store.range().kvs) == ()
 
 
 def test_a_job_that_is_not_kept_can_be_added_again_at_once(call):
@@ -246,6 +278,75 @@ def test_plain_keys_locks_searches_and_logouts_go_on(call, monkeypatch):
     monkeypatch.setenv(OFFSET_VARIABLE, "300")
     call(30 * DAY_S, go_on)
     assert call(0, lambda store: list(store.sessions())) == []
+
+
+def test_a_visitor_can_read_a_session_and_log_out(call, monkeypatch):
+    def visit(store, id, change):
+        with store.session(id, keep=3_600) as session:
+            user = session.get("user")
+            change(session)
+        return user, session.id
+
+    _, id = call(0, visit, None, lambda session: session.update(user="ann"))
+    monkeypatch.setenv(OFFSET_VARIABLE, "300")
+    assert call(600, visit, id, len) == ("ann", id)
+    with pytest.raises(ClockOffsetError):
+        call(600, visit, id, lambda session: session.update(cart=1))
+    call(600, visit, id, lambda session: session.clear())
+    assert call(0, visit, id, len)[0] is None
+
+
+def test_a_step_of_a_workflow_that_has_run_is_stored(url, wrong_clock, monkeypatch):
+    def charge():
+        charges.append(1)
+        wrong_clock.ahead_s = YEAR_S if len(charges) == 1 else 0
+
+    charges = []
+    monkeypatch.setenv(OFFSET_VARIABLE, "300")
+    with raftstate.connect(url, timeout=60) as store:
+        for _ in range(2):
+            wrong_clock.ahead_s = 0
+            with suppress(ClockOffsetError), store.workflow("w").claim() as run:
+                run.step("charge", charge)
+    assert charges == [1]
+
+
+@pytest.mark.parametrize("when", ["at its end", "in a thread of a step", "beside it"])
+def test_a_job_that_has_done_its_work_is_done(url, wrong_clock, monkeypatch, when):
+    def write():
+        wrong_clock.ahead_s = 0 if effects else YEAR_S
+        effects.append("wrote")
+        try:
+            with ThreadPoolExecutor() as threads:
+                threads.submit(store.conversation("c").append, "hello").result()
+        finally:
+            wrong_clock.ahead_s = 0
+
+    def pay(job):
+        if when == "in a thread of a step":
+            try:
+                job.step("write", write)
+            except Exception:
+                effects.append("refunded")
+                raise
+        effects.append("paid")
+        if when == "at its end":
+            wrong_clock.ahead_s = YEAR_S
+        elif when == "beside it":  # the claim of another job is refused
+            wrong_clock.ahead_s = YEAR_S
+            with raftstate.connect(url, timeout=60) as other, without_deadlines():
+                other.queue("q").add(id="other")
+            until(lambda: job._async._run.claim.has_lost_lease)
+            wrong_clock.ahead_s = 0
+
+    effects = []
+    monkeypatch.setenv(OFFSET_VARIABLE, "300")
+    with raftstate.connect(url, timeout=60) as store:
+        queue = store.queue("q", retries=0)
+        job = queue.add(id="j")
+        with queue.worker(lambda job: pay(job) if job.id == "j" else None, threads=2):
+            job.result(timeout=60)
+    assert [each for each in effects if each != "wrote"] == ["paid"]
 
 
 @pytest.mark.parametrize("url", [pytest.param("postgres", marks=ON_POSTGRES)], indirect=True)

@@ -8,13 +8,14 @@ refused, because the last comparison may be outdated, as after a pause of a virt
 from __future__ import annotations
 
 import asyncio
+import math
 import re
-from collections.abc import Callable, Coroutine, Sequence
+from collections import Counter
+from collections.abc import Callable, Coroutine
 from itertools import count
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from raftstate._util.logs import hiding_logger
-from raftstate.client.connection.discovery import MOMENT_S
 from raftstate.client.connection.errors import RpcFailure, is_retryable
 from raftstate.client.connection.leader import LeaderTracker, backoff_s
 from raftstate.client.connection.methods import STATUS
@@ -38,11 +39,23 @@ log = hiding_logger("raftstate.client")
 
 _STATUS_S = 2.0
 """How long a node may take to tell its time."""
+_OTHERS_S = 0.5
+"""How long a call waits for a majority, if the nodes that have answered agree with this machine. The others
+may be out of reach from here for ever.
+"""
 
 is_of_model = re.compile(rb"\x07(?!keys\x00|together\x00)[a-z -]+\x00").match
 """Matches the keys of models and frameworks. Plain keys need the two kinds of rows that it leaves out."""
 
-Spawn = Callable[[Coroutine[Any, Any, bool], str], asyncio.Task[bool]]
+Spawn = Callable[[Coroutine[Any, Any, Any], str], asyncio.Task[Any]]
+
+
+class _Answer(NamedTuple):
+    """`members`: how many nodes its status names. `is_far`: its clock is far from this machine's."""
+
+    node_id: int
+    members: int
+    is_far: bool
 
 
 def model_changes(operation: object) -> list[Put | Delete]:
@@ -60,9 +73,9 @@ def may_hold_time(operation: object) -> bool:
     return not sets_no_deadline.get() and Put in map(type, model_changes(operation))
 
 
-def note_samples(clocks: Clocks, samples: Sequence[Sample]) -> None:
-    """Take the result of a comparison, and log it if that is news."""
-    clocks.note(samples)
+def conclude(clocks: Clocks) -> None:
+    """End a comparison, and log its result if that is news."""
+    clocks.note_compared()
     was_apart, clocks.has_warned = clocks.has_warned, bool(clocks.apart_ms)
     if clocks.has_warned and not was_apart:
         log.warning(
@@ -121,47 +134,47 @@ class ClockCheck:
         return self._round
 
     async def _ask_all(self) -> bool:
-        """Ask the nodes for their times. Return False if none can be reached."""
-        samples: dict[int, Sample] = {}
-        nodes, is_reached = len(self._tracker.endpoints), False
-        near_s = min(APART_S, self._clocks.limit_s)
-        pending = {asyncio.create_task(self._ask(each)) for each in self._tracker.all_addresses}
-        try:
-            while pending:
-                far = sum(abs(each.offset_s(booted_at_s())) > near_s for each in samples.values())
-                if 2 * max(far, len(samples) - far) > nodes:
-                    break
-                # Members may be out of reach from here. They only hold a client up if a clock looks wrong.
-                wait_s = MOMENT_S if is_reached and not far else None
-                done, pending = await asyncio.wait(pending, timeout=wait_s, return_when="FIRST_COMPLETED")
-                if not done:
-                    break
-                for reply, sample in filter(None, (task.result() for task in done)):
-                    nodes, is_reached = len(reply.members) or nodes, True
-                    if sample is not None:
-                        samples[reply.header.node_id] = sample
-        finally:
-            for task in pending:
-                task.cancel()
-        if is_reached:
-            self._term = self._tracker.term
-            note_samples(self._clocks, [*samples.values()])
-        else:
-            self._next_round_s = asyncio.get_running_loop().time() + _STATUS_S
-        return is_reached
+        """Ask the nodes for their times, until most agree. Return False if none can be reached.
 
-    async def _ask(self, address: str) -> tuple[cluster_pb2.StatusResponse, Sample | None] | None:
-        """Return a node's status and its time; None: try again later. A final error gives an empty status,
-        so that the waiting call goes on, and reports that error itself.
+        Later answers still count. After a final error, the waiting call goes on, and reports that itself.
         """
-        asked_s, refused = boot_s(), (cluster_pb2.StatusResponse(), None)
+        loop, is_far, has_failed = asyncio.get_running_loop(), dict[int, bool](), False
+        members, agreed_at_s = len(self._tracker.endpoints), math.inf
+        pending = {self._spawn(self._ask(each), "raftstate-clocks") for each in self._tracker.all_addresses}
+        while pending and 2 * max(Counter(is_far.values()).values(), default=0) <= members:
+            is_quiet = is_far and not any(is_far.values())
+            wait_s = agreed_at_s + _OTHERS_S - loop.time() if is_quiet else None
+            done, pending = await asyncio.wait(pending, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+            if not done:
+                break
+            for answer in (task.result() for task in done):
+                if isinstance(answer, _Answer):
+                    is_far[answer.node_id] = answer.is_far
+                    members, agreed_at_s = answer.members or members, min(agreed_at_s, loop.time())
+                has_failed |= answer == "failed"
+        if is_far:
+            self._term = self._tracker.term
+            conclude(self._clocks)
+        else:
+            self._next_round_s = loop.time() + _STATUS_S
+        return bool(is_far) or has_failed
+
+    async def _ask(self, address: str) -> _Answer | Literal["silent", "failed"]:
+        """Note the time of one node. "failed": asking again won't help."""
+        asked_s, clocks = boot_s(), self._clocks
         try:
             reply = await self._transport.unary(address, STATUS, cluster_pb2.StatusRequest(), _STATUS_S)
         except RpcFailure as failure:
             self._tracker.note_failure(address, failure.text)
-            return None if failure.error is None or is_retryable(failure.error) else refused
+            return "silent" if failure.error is None or is_retryable(failure.error) else "failed"
         except RaftstateError:
-            return refused
+            return "failed"
         if reply.header.cluster_id != self._tracker.cluster_id:
-            return refused
-        return reply, Sample.of(reply.wall_clock_ms, asked_s)
+            return "failed"
+        offset_s, node_id = 0.0, reply.header.node_id
+        if (sample := Sample.of(reply.wall_clock_ms, asked_s)) is not None:
+            clocks.note(node_id, sample, [member.id for member in reply.members])
+            offset_s = sample.offset_s(booted_at_s())
+            if self._round is not None and self._round.done():  # a late answer may change the result
+                conclude(clocks)
+        return _Answer(node_id, len(reply.members), abs(offset_s) > min(APART_S, clocks.limit_s))

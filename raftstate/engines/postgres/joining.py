@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from raftstate.client.connection.clock_check import may_hold_time, note_samples
+from raftstate.client.connection.clock_check import conclude, may_hold_time
 from raftstate.client.connection.errors import as_error
 from raftstate.client.connection.methods import GET
 from raftstate.client.runtime.borrowing import Blocking, Loan
@@ -203,8 +203,9 @@ class Joined:
         """Ask through the application's connection, because the client's own may get no place in a pool."""
         asked_s = boot_s()
         _, wall_clock_ms = await self._select("select (1000 * extract(epoch from clock_timestamp()))::int8")
-        sample = Sample.of(int(wall_clock_ms), asked_s)
-        note_samples(self._clocks, [] if sample is None else [sample])
+        if (sample := Sample.of(int(wall_clock_ms), asked_s)) is not None:
+            self._clocks.note(1, sample)  # the id that its status has, too
+        conclude(self._clocks)
 
     async def _find_store(self) -> bool:
         """Return whether the application's connection certainly leads to a new client's store."""

@@ -49,6 +49,18 @@ class CacheRows(Expiring[CacheEntry]):
         await commit(self.store, prepare, timeout=self.timeout)
         return old, new
 
+    async def delete(self, key: str) -> bool:
+        """Delete an entry, even if it has ended by this machine's clock. Return whether it was valid."""
+        stored: CacheEntry | None = None
+
+        async def prepare() -> Change:
+            nonlocal stored
+            stored = await self.stored(key, timeout=self.timeout)
+            return Change() if stored is None else self.change(stored, None)
+
+        await commit(self.store, prepare, timeout=self.timeout)
+        return stored is not None and not stored.is_overdue
+
 
 async def clear_cache(store: Store, timeout: Timeout) -> int:
     """Delete all expired entries, and return their number."""

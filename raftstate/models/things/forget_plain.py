@@ -9,7 +9,7 @@ from raftstate.models.base.store import Store, Timeout, refuse_missing_keys
 from raftstate.models.conversation.lists import conversations
 from raftstate.models.things.kinds import Conversations
 from raftstate.models.things.things import MODELS
-from raftstate.models.things.upkeep import upkeep
+from raftstate.models.things.upkeep import delete_expired
 
 log = hiding_logger("raftstate.models.forget")
 
@@ -30,7 +30,7 @@ async def forget_plain(store: Store, owner: str, timeout: Timeout) -> int:
             break
     else:
         raise ConflictError(f"a program keeps writing for {owner!r:.80}; stop that, and forget again")
-    await upkeep(store, timeout)  # the listings above skip expired things, whose rows would otherwise stay
+    await delete_expired(store, timeout)  # the listings above skip these, so their rows would stay
     async for name in conversations(store, owner, False):
         if forks := await Conversations(store).forks_of_others(name, owner, timeout):
             raise FailedPreconditionError(

@@ -7,6 +7,7 @@ changes the secret, so a concurrent request notices them when it saves.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import nullcontext
 from hmac import compare_digest
 from typing import Any
 
@@ -16,7 +17,7 @@ from raftstate.errors import FailedPreconditionError, InvalidArgumentError, Need
 from raftstate.models.base import records
 from raftstate.models.base.change import Change, commit, unmoved
 from raftstate.models.base.middleware import send
-from raftstate.models.base.store import Row
+from raftstate.models.base.store import Row, clocks_of
 from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
 from raftstate.models.codec.migrations import Migrations
@@ -31,10 +32,18 @@ from raftstate.models.web_session.rows import (
     is_token,
     random_token,
 )
+from raftstate.protocol.clocks import without_deadlines
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Get, Put
 
 _SLACK_MS_MAX = 3_600_000
+
+
+def _only_removes(old: SessionRecord | None, new: SessionRecord, writes: dict[str, Write]) -> bool:
+    """Return whether a save sets no deadline, owner or value. A logout is one."""
+    if old is None or new.until_ms != old.until_ms or new.owner not in (None, old.owner):
+        return False
+    return all(write.raw is None for write in writes.values())
 
 
 class SessionRequest:
@@ -70,11 +79,16 @@ class SessionRequest:
         """Whether the visitor gets the cookie again, which the next save notes."""
         self._abandoned = ""
         """The handle of another owner's session, which the next save ends."""
+        self._overdue = ""
+        """The handle of the visitor's session, if it has ended by this clock. It may be valid elsewhere."""
 
     async def load(self, contents: Contents) -> None:
         """Read the session. If it is unknown or has ended, begin a new one."""
         found = await self.rows.read(self.handle) if self.handle else None
-        if found is None or found.record.is_overdue or not self._matches_secret(found.record):
+        if found is None or not self._matches_secret(found.record):
+            self.begin(contents)
+        elif found.record.is_overdue:
+            self._overdue = self.handle
             self.begin(contents)
         else:
             self.take(found, contents)
@@ -123,6 +137,8 @@ class SessionRequest:
         if not contents._is_open:
             await self.load(contents)
         await self._end_abandoned()
+        if self._overdue:
+            await self.rows.end(self._overdue)
         was_there = self.record is not None and await self.rows.end(self.handle)
         self.begin(contents)
         return was_there
@@ -189,7 +205,8 @@ class SessionRequest:
             try:
                 change = await self._with_owner(change, old, new, writes)
                 reads = Get(key), *(Get(keys[name]) for name in compared)
-                done = await send(self.rows.store, change, self.rows.timeout, reads)
+                with without_deadlines() if _only_removes(old, new, writes) else nullcontext():
+                    done = await send(self.rows.store, change, self.rows.timeout, reads)
             except NeededKeyMissingError:
                 return False  # its owner was forgotten
             if done.succeeded:
@@ -268,7 +285,7 @@ class SessionRequest:
         keep_ms = self.keep_ms
         # Reading a session from a list does not count as a use by its visitor.
         needs_renewal = self.secret and (new.until_ms < now + keep_ms or keep_ms != new.keep_ms)
-        if old is None or needs_renewal:
+        if old is None or (needs_renewal and not clocks_of(self.rows.store).is_over_limit):
             new = replace(new, until_ms=self.deadline(now, keep_ms), used_ms=now, keep_ms=keep_ms)
         return new
 

@@ -48,6 +48,7 @@ from raftstate.models.workflow.steps import (
     whole_step,
 )
 from raftstate.models.workflow.workflow import AsyncWorkflow
+from raftstate.protocol.clocks import without_deadlines
 from raftstate.protocol.limits import as_seconds
 from raftstate.protocol.operations import Put
 
@@ -262,7 +263,8 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
         if self.options.with_checkpoint and error is None:
             self._pending_results[step_key(self._rows, name)] = step_row(record, record.payload)
         else:
-            await put_step(self._rows, record, None)
+            with without_deadlines():
+                await put_step(self._rows, record, None)
 
     async def _store_attempt(self, name: str, number: int, seconds: float, failure: Failure) -> None:
         await put_attempt(self._rows, name, number, self._now(), seconds, failure)

@@ -24,7 +24,7 @@ from raftstate.errors import (
 from raftstate.models.base.arguments import Choice, check_whole, duration_s
 from raftstate.models.base.filters import Period, wanted_metadata
 from raftstate.models.base.follow import AsyncFollower
-from raftstate.models.base.store import Store, Timeout
+from raftstate.models.base.store import Store, Timeout, clocks_of
 from raftstate.models.codec.diff import Difference, Undecided, differences, merge
 from raftstate.models.workflow.branches import CheckpointRef, common_ancestor
 from raftstate.models.workflow.checkpoints import Checkpoint, is_checkpoint_id
@@ -153,7 +153,9 @@ class AsyncWorkflow(StateCalls):
         retention = Retention(keep, older_than_s, keep_tagged).checked()
         async with self._lock.here():
             await self._expiry.clear(timeout)
-            count = await prune(self._rows, retention, self._clock(), timeout)
+            behind_ms = min(clocks_of(self._rows.store).apart_ms, 0)  # both clocks must find them old
+            now = self._clock() + timedelta(milliseconds=behind_ms)
+            count = await prune(self._rows, retention, now, timeout)
             await self._expiry.update_entry(timeout)
             return count
 

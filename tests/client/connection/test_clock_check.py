@@ -31,6 +31,7 @@ class Nodes:
 
     def __init__(self):
         self.ahead_s, self.silent, self.asked = Counter(), set(), 0
+        self.late, self.may_answer = set(), asyncio.Event()
 
     def __call__(self):
         transport = to_nodes()
@@ -42,6 +43,8 @@ class Nodes:
             self.asked += 1
             if address in self.silent:
                 raise RpcFailure(address, StatusCode.UNAVAILABLE, "is down", None)
+            if address in self.late:
+                await self.may_answer.wait()
             reply = await unary(address, method, *arguments)
             reply.wall_clock_ms += 1_000 * self.ahead_s[address]
             return reply
@@ -70,19 +73,34 @@ async def is_refused(store):
 
 @pytest.mark.parametrize(
     ("ahead", "refuses"),
-    [((0, 0, 0), False), ((1, 0, 0), False), ((0, 1, -1), False), ((1, 1, 0), True), ((-1, -1, -1), True)],
+    [((0, 0, 0), False), ((1, 0, 0), False), ((0, 1, -1), False), ((0, 1, 1), True), ((-1, -1, -1), True)],
 )
-async def test_most_nodes_decide_even_if_the_url_names_one(cluster, nodes, ahead, refuses):
+async def test_most_nodes_decide_even_if_the_url_names_one(cluster, nodes, monkeypatch, ahead, refuses):
     nodes.ahead_s.update({each: YEAR_S * sign for each, sign in zip(cluster.endpoints, ahead, strict=True)})
+    monkeypatch.setattr("raftstate.client.connection.clock_check._OTHERS_S", 60)
     async with client_of(nodes, cluster.endpoints[0]) as store:
         assert await is_refused(store) == refuses
 
 
-async def test_a_node_that_shares_this_machine_s_wrong_clock_is_outvoted(cluster, nodes, monkeypatch):
-    monkeypatch.setattr("raftstate.client.connection.clock_check.MOMENT_S", 60)
+async def test_a_late_majority_counts_and_a_later_minority_does_not_replace_it(cluster, nodes, monkeypatch):
+    monkeypatch.setattr("raftstate.client.connection.clock_check._OTHERS_S", 0)
     nodes.ahead_s.update(dict.fromkeys(cluster.endpoints[1:], YEAR_S))
     async with client_of(nodes, cluster.endpoints[0]) as store:
-        assert await is_refused(store)
+        await store.put("plain", b"")
+        nodes.late = set(cluster.endpoints[1:])
+        await store.conversation("c").length()
+        nodes.may_answer.set()
+        await until_async(lambda: store._clocks.is_over_limit)
+        nodes.may_answer.clear()
+        assert await is_refused(store)  # only the first node answers this comparison
+
+
+async def test_a_tie_keeps_data_and_refuses_nothing(cluster, nodes):
+    async with client_of(nodes, *cluster.endpoints) as store:
+        await store.put("plain", b"")
+        nodes.silent, nodes.ahead_s[cluster.endpoints[1]] = {cluster.endpoints[0]}, -YEAR_S
+        assert not await is_refused(store)
+        assert store._clocks.apart_ms < 0
 
 
 async def test_only_the_first_call_of_a_model_asks_for_the_time(cluster, nodes, monkeypatch):

@@ -63,7 +63,6 @@ def order(job):
     except Exception as error:
         note(f"refund after {error!r}")
         raise
-    jump("at the end")
 
 async def async_order(job):
     try:
@@ -78,7 +77,6 @@ async def async_order(job):
     except Exception as error:
         note(f"refund after {error!r}")
         raise
-    jump("at the end")
 
 async def main():
     async with raftstate.connect_async(url, timeout=60) as store:
@@ -102,7 +100,7 @@ def url(engines):  # noqa: F811
 @pytest.mark.parametrize("pool", ["threads", "tasks", "processes"])
 @pytest.mark.parametrize(
     "moment",
-    ["between steps", "in a step", "outside a step", "before a result", "before a wait", "at the end"],
+    ["between steps", "in a step", "outside a step", "before a result", "before a wait"],
 )
 def test_the_job_goes_on_once_the_clock_is_right(store, url, tmp_path: Path, pool, moment):
     job, log = store.queue("q").add(), tmp_path / "log"

@@ -49,7 +49,7 @@ from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import JobKeys, StepRow, below
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.models.queue.timeline.notes import CallOrder
-from raftstate.protocol.clocks import sets_no_deadline
+from raftstate.protocol.clocks import without_deadlines
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Delete, Put
 
@@ -253,11 +253,8 @@ class JobClaim:
         """
         if not self.token:
             self.require_claim()
-        before = sets_no_deadline.set(True)
-        try:
+        with without_deadlines():
             return await self._write_lasting(puts, hoping)
-        finally:
-            sets_no_deadline.reset(before)
 
     async def _write_lasting(self, puts: tuple[Put | Delete, ...], hoping: tuple[Compare, ...]) -> bool:
         claimed, commit = self.record, self._lasting_rows.commit

@@ -55,7 +55,7 @@ def _warn_of_group(run: JobRun, group: Exception) -> None:
 
 async def finish(run: JobRun) -> None:
     """Let the running steps finish after the function has ended."""
-    run.has_finished = True
+    run.has_finished, run.is_cut_by_clock = True, run.claim.has_wrong_clock
     if not run.has_calls:
         return
     calls, known = run.calls, len(run.calls.tasks.errors)
@@ -156,7 +156,7 @@ async def close(run: JobRun) -> None:
 
 async def conclude(run: JobRun, result: bytes | Failure | Ending | None) -> bytes | Failure | Ending | None:
     """Return the outcome of a run that is closed; None: it has none. A failure prepares a retry."""
-    if run.claim.has_wrong_clock:
+    if run.claim.has_wrong_clock and (run.is_cut_by_clock or not isinstance(result, bytes)):
         return Requeued(())  # the store refuses that, too, and so the worker gives its lease up
     outcome = None if result is None else outcome_of(run, result)
     if not run.has_calls:

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from raftstate.errors import DataLossError, InvalidArgumentError
+from raftstate.errors import ClockOffsetError, DataLossError, InvalidArgumentError
 from raftstate.models.base.change import Change
 from raftstate.models.base.merging import Merger
 from raftstate.models.base.outages import OUTAGES
@@ -26,6 +26,7 @@ from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import Again, Ending, Parked, Requeued, Tidied
 from raftstate.models.queue.worker import outcomes
 from raftstate.models.queue.worker.pools.pool import Pool
+from raftstate.protocol.clocks import without_deadlines
 
 T = TypeVar("T")
 
@@ -104,7 +105,7 @@ class Recorder:
         return None
 
     async def _record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
-        rows, commit = self._rows, partial(self._merger.commit, may_wait=may_wait)
+        rows, commit = self._rows, partial(self._commit, after.status in ENDED, may_wait)
         # Jobs that have never waited rarely get a message. A compare checks that more cheaply than a read.
         if job.resumes_after is None and not job.is_guarded:
             change = await rows.prepare(job, after)
@@ -124,6 +125,16 @@ class Recorder:
             await self.report_end(recorded, data)
         elif after.status == "done":
             await self.record_late(job, after.noted_result, data)
+
+    async def _commit(self, is_end: bool, may_wait: bool, change: Change) -> int:
+        """Commit with other changes. The end of a job passes a wrong clock, or the job would run again."""
+        try:
+            return await self._merger.commit(change, may_wait=may_wait)
+        except ClockOffsetError:
+            if not is_end:
+                raise
+        with without_deadlines():
+            return await self._rows.commit(change)
 
     async def record_late(self, job: JobRecord, result: bytes, data: bytes) -> None:
         """Record the result of a try whose lease was lost, if it still counts."""

@@ -254,7 +254,7 @@ def _run_order(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runn
     if run.has_calls and run.calls.steps.attempts:
         parent.send(Early(ending.outcome_of(run, outcome)))
     last: TryEnd | Last = outcome
-    if is_async or run.has_calls:
+    if is_async or run.has_calls or run.claim.has_wrong_clock:
         last = (runner.run if is_async else _run_on_job_loop)(_finish(job, outcome))
     with parent.lock:
         parent.job = None

@@ -169,11 +169,17 @@ def observe_call(job: AsyncJob, has_ended: bool) -> Generator[None]:
     if has_ended:
         yield
         return
-    before = on_refusal.set(job._run.claim.leave_for_clock)
+
+    def leave() -> None:
+        if is_running:  # a task that the function has started may outlive it
+            job._run.claim.leave_for_clock()
+
+    is_running, before = True, on_refusal.set(leave)
     try:
         with telemetry.trace_job(job.queue, job.id, job.tries, job._record.trace):
             yield
     finally:
+        is_running = False
         on_refusal.reset(before)
 
 
