@@ -7,7 +7,8 @@ write or close destroys the rest. See "The Write-Ahead Log" in SQLite's descript
 A crash leaves bad frames, too, and even several commits behind them: each failed commit is overwritten only
 as far as later ones reach. But a writer continues a commit only after that was synced with all before it.
 So a WAL is damaged if a frame continues a commit that SQLite won't reach. Damage in the last commit, or in
-the checksum that it continues, can't be told from a crash.
+the checksum that it continues, can't be told from a crash. Nor can a bad frame prove that it ends a commit if
+its head lies in two sectors: a power cut may have left the first one as it was before the WAL started over.
 
 SQLite has no locks on the WAL, so closing a descriptor of it drops none.
 """
@@ -33,6 +34,7 @@ _FRAME = struct.Struct(">4xI8sII")
 _MAGIC = 0x377F_0682
 """The last bit of the magic number is set if the checksums read big-endian words."""
 _WORD_BYTES = 8
+_SECTOR_BYTES = 512
 _CHUNK_FRAMES = 256
 
 _ByteOrder = Literal["little", "big"]
@@ -129,7 +131,11 @@ def _read_frames(
         if any(is_current):
             found = _checksums(chunk[: len(heads) * frame_bytes], stored[:-1], summed, order)
         for at, head in enumerate(heads):
-            yield _Frame(is_current[at] and found[at] == head[2:], head[0] != 0)
+            is_chained = is_current[at] and found[at] == head[2:]
+            may_be_torn = (
+                position + (first + at) * frame_bytes
+            ) % _SECTOR_BYTES + _FRAME.size > _SECTOR_BYTES
+            yield _Frame(is_chained, head[0] != 0 and (is_chained or not may_be_torn))
         checksum = stored[-1]
 
 

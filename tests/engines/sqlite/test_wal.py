@@ -160,3 +160,22 @@ def test_the_check_drops_no_lock_of_a_connection_that_is_not_ours(url, path):
         assert not wal.has_lost_commits(str(path))
         put_elsewhere(url, "a")  # as the last user, it would delete the WAL
         assert path.with_name("state.db-wal").exists()
+
+
+@pytest.mark.gate
+def test_a_power_cut_may_tear_the_head_of_any_frame_of_the_last_commit(path):
+    """A sector can end within a frame's head. Then the frame may have the commit flag of an earlier WAL."""
+    file = path.with_name("state.db-wal")
+    with closing(sqlite3.connect(path, isolation_level=None)) as db:
+        db.executescript("pragma journal_mode = wal; pragma synchronous = off; create table t (value)")
+        db.execute("insert into t values (0)")
+        for number in range(70):
+            db.execute("update t set value = ?", (number,))
+        db.execute("pragma wal_checkpoint(restart)")
+        db.execute("update t set value = -1")
+        synced = file.read_bytes()
+        db.execute("insert into t values (zeroblob(66 * 4096))")
+        written = file.read_bytes()
+    for start in range(HEADER + FRAME, len(written), FRAME):
+        at = start - start % 512
+        assert not is_damaged(written[:at] + synced[at : at + 512] + written[at + 512 :]), start
