@@ -15,13 +15,17 @@ from raftstate.client.connection.engine import SQLITE, engine_of
 _BUSY_S = 30.0
 
 
-async def check_for_loss(client: AsyncClient) -> None:
-    """Raise `DataLossError` if a store has lost keys that reads would pass over. This writes nothing."""
+async def check_for_loss(client: AsyncClient, *, for_watch: bool = False) -> None:
+    """Raise `DataLossError` if a store has lost keys that reads would pass over. This writes nothing.
+
+    `for_watch`: also if a key's last change is damaged or gone. A read of that key raises, but a watch may
+    pass over it.
+    """
     if engine_of(client.endpoints) is SQLITE:
-        await to_thread(_verify_file, client.endpoints[0].removeprefix(SQLITE.scheme))
+        await to_thread(_verify_file, client.endpoints[0].removeprefix(SQLITE.scheme), for_watch)
 
 
-def _verify_file(path: str) -> None:
+def _verify_file(path: str, for_watch: bool) -> None:
     from raftstate.engines.sqlite import hidden_keys
     from raftstate.engines.sqlite.connection import Connection
     from raftstate.engines.sqlite.snapshot import Snapshot
@@ -30,4 +34,5 @@ def _verify_file(path: str) -> None:
         if connection.has_store():
             with connection as db:
                 db.execute("begin")
-                hidden_keys.check_all(Snapshot(db))
+                check = hidden_keys.check_all if for_watch else hidden_keys.check_keys
+                check(Snapshot(db))

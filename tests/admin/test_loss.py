@@ -260,6 +260,28 @@ def test_a_copy_checks_the_keys_of_a_file_that_is_too_large_for_a_client_to_chec
     assert outcomes(found, "has recorded") == dict.fromkeys(found, "reports")
 
 
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    ("statement", "code"),
+    [
+        ("update log set time_ms = 1 where key = :step", 0),
+        ("update log set key = :other where key = :step", 0),
+        ("update keys set key = :other, id = 1 where key = :step", 1),
+        ("update keys set key = cast(key as text) where key = :step", 1),
+    ],
+)
+def test_a_copy_of_some_keys_passes_over_other_damage_unless_that_may_hide_a_key(
+    run, tmp_path, monkeypatch, statement, code
+):
+    monkeypatch.setattr(hidden_keys, "_COMPARED_MAX", 1)
+    closed_file(tmp_path / "store")
+    edit(statement)(tmp_path / "store")
+    url = url_of("file", tmp_path)
+    exported = run("export", "-", "--model", "keys", "--url", url)
+    moved = run("restore", url, "--into", f"sqlite:///{tmp_path}/new.db", "--prefix", "note")
+    assert (exported.code, moved.code) == (code, code)
+
+
 @marked(ON_POSTGRES)
 @pytest.mark.parametrize("section", ["pre-data", "data"])
 def test_each_way_refuses_a_half_restored_postgres(postgres, run, tmp_path, section):

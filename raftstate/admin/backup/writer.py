@@ -153,7 +153,7 @@ class Backup:
             if not await self._make_room():
                 raise
             chain = await self._update_newest(target)
-        await check_for_loss(self._client)
+        await check_for_loss(self._client, for_watch=True)
         # `abs`, because a base from a clock that was ahead would otherwise never grow old.
         full = full or (chain is not None and abs(time_ms - chain.base_time_ms) >= base_age_s_max * 1_000)
         probed = chain

@@ -5,6 +5,9 @@ A worker would run a step again whose key is hidden, and a copy of the store wou
 
 from __future__ import annotations
 
+from contextlib import closing
+from itertools import chain, pairwise
+
 from raftstate.engines.sqlite.connection import RESTORE
 from raftstate.engines.sqlite.snapshot import Snapshot
 from raftstate.errors import DataLossError
@@ -31,6 +34,14 @@ def check_quickly(state: Snapshot) -> None:
             except DataLossError:  # the key can be found, and its reads say this
                 continue
             raise DataLossError(f"the store is damaged: it can't find its key {row.key!r:.120}; {RESTORE}")
+
+
+def check_keys(state: Snapshot) -> None:
+    """Raise `DataLossError` if a key may be hidden. A damaged row passes if its key is sure to be right."""
+    with closing(state.db.execute("select key from keys where typeof(key) = 'blob' order by key")) as keys:
+        _check_count(state, sum(before < key for before, key in pairwise(chain([(b"",)], keys))))
+    with state.present("log.key is not keys.key") as rows:
+        list(rows)  # their checksums must prove these keys
 
 
 def check_all(state: Snapshot) -> None:
