@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import FIRST_EXCEPTION, wait
 from contextlib import contextmanager, suppress
+from contextvars import copy_context
 from operator import attrgetter
 from typing import TypeVar
 
@@ -72,7 +73,8 @@ def _is_leftover(path: str) -> bool:
 
 def _map(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
     """Call a function for many items at a time. After a failure, begin no more, and wait for the others."""
-    calls = [_workers.submit(function, item) for item in items]
+    # The context tells a throttled request that the backup was cancelled.
+    calls = [_workers.submit(copy_context().run, function, item) for item in items]
     try:
         wait(calls, return_when=FIRST_EXCEPTION)
     finally:
@@ -144,6 +146,9 @@ class Catalog:
                 if self._is_empty():
                     new = PlaceNote(id=secrets.token_hex(8), cluster_id=cluster_id)
                     self.files.create(PLACE_FILE, seal(new))
+                    # A slow write outlasts its claim, and may then replace the file of another backup.
+                    if earlier := self.recovered_place():
+                        self.files.write(PLACE_FILE, seal(earlier))
         try:
             place = self.place()  # another process may have created the file first
         except DataLossError as error:

@@ -79,7 +79,8 @@ class KeyFileWriter:
             if await has_had_keys(self._client, self._place.id, await to_thread(last_writer, self._files)):
                 return
             raise
-        if old is None or await has_had_keys(self._client, self._place.id, old.revision):
+        # The place has another id than that file if it has begun anew, after all its lists expired.
+        if old is None or await has_had_keys(self._client, old.place_id, old.revision):
             return
         present = {record.key: record for record in records}
         # A restore takes the copy with the highest revision.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import threading
@@ -44,6 +45,30 @@ def test_one_of_two_clusters_gets_an_empty_place(cloud: Cloud, conditions: str) 
     assert winners == [Catalog(open_place(PLACES["s3"])).place()]
     assert cloud.requests.count(("PUT", "/s3/a/place/backup.json", 201)) == 1
     assert list(cloud.files) == ["/s3/a/place/backup.json"]
+
+
+@pytest.mark.gate
+async def test_a_claim_that_the_bucket_delays_does_not_take_the_place_from_a_finished_backup(
+    cloud: Cloud, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(claims, "CLAIM_S", 0)
+    cloud.conditions, files = "ignored", open_place(PLACES["s3"])
+    delayed, backed_up = threading.Event(), threading.Event()
+
+    def delay_the_first_note(method: str, path: str) -> None:
+        if method == "PUT" and path.endswith("/backup.json") and not delayed.is_set():
+            delayed.set()
+            backed_up.wait(30)
+
+    cloud.before = delay_the_first_note
+    late = asyncio.create_task(asyncio.to_thread(Catalog(open_place(PLACES["s3"])).claim, 7))
+    assert await asyncio.to_thread(delayed.wait, 30)
+    chain = await take(client, files)
+    backed_up.set()
+    with pytest.raises(WrongClusterError):
+        await late
+    assert Catalog(files).place().cluster_id == chain.cluster_id
+    assert len((await take(client, files)).points) == 2
 
 
 def test_the_claim_of_a_killed_process_is_waited_for_and_then_ignored(

@@ -185,6 +185,19 @@ def test_backups_begin_anew_after_everything_has_expired(site: Site, cloud: Clou
 
 
 @pytest.mark.gate
+@pytest.mark.parametrize("is_encrypted", [True])
+def test_backups_begin_anew_beside_a_key_file_that_has_a_forgotten_key(site: Site, cloud: Cloud) -> None:
+    site.store.conversation("chat", owner="ann").append("hello")
+    site.back_up()
+    cloud.expire(".json")
+    site.store.forget("ann")
+    old_keys = cloud.paths("/keys/")
+    site.back_up()
+    assert old_keys.isdisjoint(cloud.files)
+    site.restore()
+
+
+@pytest.mark.gate
 def test_a_place_in_which_everything_is_archived_is_not_taken_for_an_empty_one(
     site: Site, cloud: Cloud
 ) -> None:
@@ -338,15 +351,24 @@ def test_throttling_fails_a_request_after_the_stated_time(
 
 
 @pytest.mark.slow
-def test_a_backup_that_waits_for_a_throttled_write_can_be_stopped(site: Site, cloud: Cloud) -> None:
+@pytest.mark.parametrize("request_to", ["write", "remove"])
+def test_a_backup_that_waits_for_a_throttled_request_can_be_stopped(
+    site: Site, cloud: Cloud, request_to: str
+) -> None:
+    stopped = threading.Event()
+
     def throttle_and_stop(method: str, path: str) -> None:
-        if "/base-" in path and not cloud.throttled:
-            cloud.throttled = [503] * 1_000
+        if ("/base-" in path if request_to == "write" else method == "POST") and not stopped.is_set():
+            stopped.set()
+            cloud.throttled = [503] * (OBSTORE_ATTEMPTS + 1)
             os.kill(os.getpid(), signal.SIGTERM)
 
+    if request_to == "remove":
+        site.back_up()
+        cloud.expire("/begun-")  # so that the next backup has only one file to remove: the old list
     cloud.before = throttle_and_stop
     site.back_up(code=130)
-    assert len(cloud.throttled) == 1_000 - OBSTORE_ATTEMPTS
+    assert len(cloud.throttled) == 1
 
 
 @pytest.mark.slow
