@@ -2,6 +2,7 @@
 
 A place holds *chains*. A chain is a full copy of the store, its *base*, plus the changes after it. Its data
 files are called *parts*, and a JSON file, the chain's *list*, names them. `layout` has the format.
+This module decides which chain gets what, and `chain_writer` writes it.
 
 The first backup copies the base: all pairs as of one revision, read page by page from a follower. A watch
 delivers the changes after it. After an interruption, the next backup continues after the last part that a
@@ -17,34 +18,26 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from copy import copy
 from dataclasses import dataclass
 from math import inf
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from raftstate._util.threads import to_thread
-from raftstate.admin.backup.base_reader import BaseReader
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.key_file_writer import KeyFileWriter
+from raftstate.admin.backup.chain_writer import ChainWriter, Progress, Target, is_full
 from raftstate.admin.backup.layout import (
     Chain,
-    Mark,
     Moment,
-    Part,
     PlaceNote,
-    base_name,
-    changes_name,
 )
 from raftstate.admin.backup.locations import Files, NoRoomError, run_to_end
-from raftstate.admin.backup.part_writer import PartWriter
-from raftstate.admin.backup.pending import PendingChanges, memory_bytes
-from raftstate.admin.backup.proof import LOCKS_PREFIX, Marks, count_keys
+from raftstate.admin.backup.pending import PendingChanges
+from raftstate.admin.backup.proof import LOCKS_PREFIX, count_keys
 from raftstate.admin.backup.status_notes import note_success
-from raftstate.admin.backup.times import Times, latest
+from raftstate.admin.backup.times import latest
 from raftstate.admin.loss import check_for_loss
 from raftstate.client import AsyncClient, AsyncLock
 from raftstate.client.connection.engine import require_history
@@ -57,10 +50,6 @@ from raftstate.errors import (
     RaftstateError,
 )
 
-PART_BYTES = 16 << 20
-"""A part is complete when its records take this much memory. So several parts fit into memory, and little is
-repeated after a lost connection.
-"""
 CHAIN_BYTES_MIN = 64 << 20
 """A new base is copied when the changes are larger than the old base and larger than this."""
 STORE_S = 300.0
@@ -84,22 +73,6 @@ class PlaceInUseError(FailedPreconditionError):
     """Another backup is writing to the place."""
 
 
-class Progress(NamedTuple):
-    """The progress of a full copy: the number of pairs so far, their size, and the number of all."""
-
-    keys: int
-    bytes: int
-    keys_total: int
-
-
-class _Target(NamedTuple):
-    """The state that a backup copies: the store at a mark's revision, with its time and number of keys."""
-
-    mark: Mark
-    time_ms: int
-    keys: int
-
-
 @dataclass(eq=False)
 class Backup:
     """Takes backups of one cluster into one place. Use `begin_backup`, which locks the place first."""
@@ -113,14 +86,12 @@ class Backup:
     """Called with warnings for the user."""
     _progress: Callable[[Progress], None]
     """Called after each part of a full copy."""
-    _is_provisional: bool = False
-    """While this is true, chains are saved as unfinished copies, which a restore doesn't see."""
 
     def __post_init__(self) -> None:
-        files = self._catalog.files
-        self._parts = PartWriter(self._client, files, self._lock)
-        self._marks = Marks(self._client, self._lock, files.name)
-        self._keys = KeyFileWriter(self._client, files, self._place, self._lock.token, self._confirm)
+        self._chains = ChainWriter(
+            self._client, self._catalog, self._lock, self._place, self._warn, self._progress
+        )
+        self._marks, self._keys = self._chains.marks, self._chains.keys
 
     async def take(
         self, *, full: bool = False, store_s: float = STORE_S, base_age_s_max: float = inf
@@ -146,7 +117,7 @@ class Backup:
         mark = await self._marks.put()
         # Ask now: storing the changes may take minutes, in which others write.
         time_ms = (await latest(self._client)).time_ms
-        target = _Target(mark, time_ms, await count_keys(self._client, mark.revision))
+        target = Target(mark, time_ms, await count_keys(self._client, mark.revision))
         try:
             chain = await self._update_newest(target)
         except NoRoomError:
@@ -159,7 +130,7 @@ class Backup:
         probed = chain
         try:
             if chain is None:
-                chain = await self._store_up_to(await self._take_base(target), mark)
+                chain = await self._chains.store_up_to(await self._chains.take_base(target), mark)
             elif full or _needs_new_base(chain):
                 chain = await self._replace(chain, target, store_s)
         except (OutOfRangeError, NoRoomError) as error:
@@ -197,13 +168,13 @@ class Backup:
             while True:
                 store_at = min(loop.time() + store_s, end_at)
                 await pending.wait(until=store_at)
-                while loop.time() < store_at and pending.bytes < PART_BYTES:
+                while loop.time() < store_at and not is_full(pending):
                     self._lock.check()
                     await pending.wait(until=store_at)
                 is_last = loop.time() >= end_at
                 is_overdue = pending.revision > chain.last and loop.time() >= overdue_at
-                if pending.has_news(chain.last) or is_overdue or pending.bytes >= PART_BYTES:
-                    chain = await self._store_pending(chain, await self._marks.put(), pending)
+                if pending.has_news(chain.last) or is_overdue or is_full(pending):
+                    chain = await self._chains.store_pending(chain, await self._marks.put(), pending)
                     overdue_at = loop.time() + STORE_S
                 else:
                     await self._marks.confirm()  # the watch of a store that went back is silent
@@ -218,7 +189,7 @@ class Backup:
         self._lock.check()
         return await run_to_end(self._catalog.prune, keep, self._warn)
 
-    async def _update_newest(self, target: _Target) -> Chain | None:
+    async def _update_newest(self, target: Target) -> Chain | None:
         """Replace the key file. Then add all changes up to the target to the newest chain, and return it.
 
         None: there is no chain that can be extended, so everything must be copied.
@@ -237,7 +208,7 @@ class Backup:
         try:
             why = await self._marks.why_unproven(chain)
             if not why:
-                chain = await self._store_up_to(chain, target.mark)
+                chain = await self._chains.store_up_to(chain, target.mark)
                 keys = chain.base_keys + chain.added_keys
                 if keys == target.keys:
                     await self._probe(chain)
@@ -280,11 +251,11 @@ class Backup:
             )
         if chain is not None and chain.writer != writer:
             chain = replace(chain, writer=writer)
-            await self._save(chain)
+            await self._chains.save(chain)
         if begun is not None and begun.writer != writer:
             begun = replace(begun, writer=writer)
-            await self._save_begun(begun)
-        await self._remove(await to_thread(self._catalog.unreferenced, begun))
+            await self._chains.save_begun(begun)
+        await self._chains.remove(await to_thread(self._catalog.unreferenced, begun))
         lost = await to_thread(self._catalog.incomplete_parts, chain) if chain is not None else []
         if lost:
             self._warn(
@@ -297,7 +268,7 @@ class Backup:
         """Add a restore point to the chain, and tell the cluster the time of its last backup."""
         point = Moment(chain.last, time.time_ns() // 1_000_000)
         chain = self._keys.stamp(replace(chain, points=(*chain.points, point)))
-        await self._save(chain)
+        await self._chains.save(chain)
         await note_success(self._client, point, self._catalog.files.name, self._place.cluster_id)
         return chain
 
@@ -307,26 +278,6 @@ class Backup:
         if why:
             raise DataLossError(why)
 
-    async def _confirm(self) -> None:
-        """Raise unless the place still belongs to this cluster, and its lock to this process."""
-        await to_thread(self._catalog.confirm, self._place)
-        await self._marks.confirm()
-
-    async def _save(self, chain: Chain) -> None:
-        await self._confirm()
-        await run_to_end(self._catalog.save_begun if self._is_provisional else self._catalog.save, chain)
-
-    async def _save_begun(self, chain: Chain) -> None:
-        await self._confirm()
-        await run_to_end(self._catalog.save_begun, chain)
-
-    async def _remove(self, paths: Collection[str]) -> None:
-        # If the lock is held now, it was also held when the last list was saved. So the next holder reads
-        # that list, which has none of these files. They may even be removed after the lock is lost.
-        if paths:
-            await self._marks.confirm()
-            await run_to_end(self._catalog.remove, paths)
-
     async def _make_room(self) -> bool:
         """Remove files that no list names. Return whether there were any.
 
@@ -334,28 +285,26 @@ class Backup:
         """
         begun = None if await to_thread(self._catalog.chains) else await to_thread(self._catalog.begun)
         paths = await to_thread(self._catalog.unreferenced, begun)
-        await self._remove(paths)
+        await self._chains.remove(paths)
         return bool(paths)
 
-    # ---- the base
+    # ---- a new base beside the old chain
 
-    async def _replace(self, chain: Chain, target: _Target, store_s: float) -> Chain:
+    async def _replace(self, chain: Chain, target: Target, store_s: float) -> Chain:
         """Copy everything again, while the old chain still gets all changes.
 
         The copy stays provisional until it has caught up with the old chain. So the newest chain always has
         the last stored changes. After an interruption, the next backup continues both.
         """
-        copying = copy(self)
-        copying._parts = copy(self._parts)
-        copying._is_provisional = True
+        copying = self._chains.provisional()
         try:
             async with asyncio.TaskGroup() as tasks:
                 extending = tasks.create_task(self._extend_until_cancelled(chain, store_s))
-                new = await copying._catch_up(await copying._take_base(target))
+                new = await self._catch_up(copying, await copying.take_base(target))
                 extending.cancel()
         except BaseExceptionGroup as failed:
             raise failed.exceptions[0] from None
-        return await copying._store_up_to(new, await self._marks.put())
+        return await copying.store_up_to(new, await self._marks.put())
 
     async def _extend_until_cancelled(self, chain: Chain, store_s: float) -> None:
         """Add changes to a chain until this task is cancelled."""
@@ -365,136 +314,14 @@ class Backup:
             # Don't raise, which would cancel the new copy. Only that copy helps now.
             self._warn(f"{error.message}; later changes can't be restored until everything is copied")
 
-    async def _catch_up(self, chain: Chain) -> Chain:
+    async def _catch_up(self, copying: ChainWriter, chain: Chain) -> Chain:
         """Add changes to a chain until it is at most some seconds behind the cluster."""
         loop = asyncio.get_running_loop()
         while True:
             began = loop.time()
-            chain = await self._store_up_to(chain, await self._marks.put())
+            chain = await copying.store_up_to(chain, await self._marks.put())
             if loop.time() - began < _CAUGHT_UP_S:
                 return chain
-
-    async def _take_base(self, target: _Target) -> Chain:
-        """Continue an unfinished copy, or else copy all pairs as of the target."""
-        begun = await to_thread(self._catalog.begun)
-        if begun is not None:
-            try:
-                why = await self._marks.why_unproven(begun)
-                unreadable = await to_thread(self._catalog.why_unreadable, begun)
-                if unreadable:
-                    why = f"is not whole: {unreadable}"
-                if not why:
-                    # Read its changes again, because a part of them may be damaged. If the cluster still has
-                    # the base's revision, it also has all changes after it.
-                    return await self._continue_base(replace(begun, changes=(), added_keys=0))
-            except OutOfRangeError:
-                why = "is too old to be continued"
-            self._warn(f"the unfinished copy of revision {begun.base_revision:,} {why}; a new one begins")
-            await self._remove(await to_thread(self._catalog.files.list, begun.folder))
-        new = Chain(
-            cluster_id=self._place.cluster_id,
-            writer=self._lock.token,
-            base_revision=target.mark.revision,
-            base_time_ms=target.time_ms,
-            mark=target.mark,
-            base_keys=target.keys,
-        )
-        return await self._continue_base(new)
-
-    async def _continue_base(self, chain: Chain) -> Chain:
-        """Copy the pairs that are not in the chain's base yet."""
-        chain, revision = self._keys.stamp(chain), chain.base_revision
-        after = bytes.fromhex(chain.base[-1].last_key) if chain.base else b""
-        async with BaseReader(self._client, revision, after, PART_BYTES) as reader:
-            while True:
-                records = await reader.next_part()
-                if chain.base and not records:
-                    break
-                part = Part(records, await self._parts.ttls_of(records, revision))
-                name = base_name(len(chain.base), chain.writer)
-                note = await self._parts.store(chain, name, part, revision, revision, chain.base_time_ms)
-                chain = replace(chain, base=(*chain.base, note))
-                if not records:
-                    break
-                await self._save_begun(chain)
-                pair_count = sum(part.records for part in chain.base)
-                size = sum(part.content_bytes for part in chain.base)
-                self._progress(Progress(pair_count, size, chain.base_keys))
-        copied = sum(part.records for part in chain.base)
-        # Count again, because an erase removes a key from the past, too.
-        if copied != chain.base_keys and copied != await count_keys(self._client, chain.base_revision):
-            await self._remove(await to_thread(self._catalog.files.list, chain.folder))
-            raise DataLossError(
-                f"the full copy had {copied:,} keys, and the store counts {chain.base_keys:,}, so the copy"
-                " was dropped. If that happens again, the store is damaged: restore the last backup"
-            )
-        chain = replace(chain, base_keys=copied)
-        await self._save(chain)
-        return chain
-
-    # ---- changes
-
-    async def _store_up_to(self, chain: Chain, mark: Mark) -> Chain:
-        """Add all changes up to a mark to a chain, and return the extended chain.
-
-        Raises `OutOfRangeError` if changes were compacted before they were read.
-        """
-        if mark.revision <= chain.last:
-            return chain
-        async with PendingChanges(self._client) as pending:
-            return await self._store_pending(chain, mark, pending)
-
-    async def _store_pending(self, chain: Chain, mark: Mark, pending: PendingChanges) -> Chain:
-        """Do the same as `_store_up_to`, and leave the later changes pending."""
-        times = Times(self._client, chain.parts[-1].time_ms)
-        await pending.read_after(chain.last)
-        while chain.last < mark.revision:
-            self._lock.check()
-            known = pending.revision
-            await pending.settle()
-            if pending.revision == known:
-                await self._marks.confirm()  # a store that went back may never reach the mark
-            if pending.revision >= mark.revision or pending.bytes >= PART_BYTES:
-                chain = await self._add_changes(chain, mark, pending, times)
-        return chain
-
-    async def _add_changes(self, chain: Chain, mark: Mark, pending: PendingChanges, times: Times) -> Chain:
-        """Store the pending changes of all complete revisions up to a mark as a new part of the chain.
-
-        Previous parts that are less than twice as large are merged into the new one. This keeps the number of
-        parts small, and each change is rewritten only a few times, even if changes are stored every second.
-        """
-        last = min(pending.revision, mark.revision)
-        if last <= chain.last:
-            return chain
-        await self._keys.include(pending.keys_revision)
-        first = chain.last + 1
-        records = pending.take(last)
-        if last == mark.revision and not (records and records[-1].value == mark.value.encode()):
-            raise DataLossError(f"the store's history has lost changes up to revision {last:,}")
-        versions = [each.version for each in records]  # 1: a new key; 0: a deletion
-        added_keys = chain.added_keys + versions.count(1) - versions.count(0)
-        ttls = await self._parts.ttls_of(records, mark.revision)
-        moments, time_ms = await times.take(last)
-        kept = chain.changes
-        # One more record, so that the size is not 0 if the revisions changed nothing.
-        size = memory_bytes(sum(len(each.key) + len(each.value) for each in records), len(records) + 1)
-        while kept:
-            earlier_size = memory_bytes(kept[-1].content_bytes, kept[-1].records)
-            if earlier_size >= 2 * size or earlier_size + size > PART_BYTES:
-                break
-            earlier = await to_thread(self._catalog.read, chain, kept[-1])
-            records, moments = [*earlier.records, *records], [*earlier.times, *moments]
-            ttls = earlier.leases | ttls
-            first = kept[-1].first
-            kept = kept[:-1]
-            size += earlier_size
-        part = Part(records, ttls, moments)
-        note = await self._parts.store(chain, changes_name(last, chain.writer), part, first, last, time_ms)
-        stored = self._keys.stamp(replace(chain, changes=(*kept, note), mark=mark, added_keys=added_keys))
-        await self._save(stored)
-        await self._remove([chain.path(part) for part in chain.changes[len(kept) :]])
-        return stored
 
 
 @asynccontextmanager

@@ -14,11 +14,12 @@ import typer
 
 from raftstate._connect import connect_async
 from raftstate.admin.backup.catalog import PLACE_LOST, Catalog
+from raftstate.admin.backup.chain_writer import Progress
 from raftstate.admin.backup.layout import Chain
 from raftstate.admin.backup.locations import Files, NoRoomError, open_place
 from raftstate.admin.backup.reader import time_text, verify
 from raftstate.admin.backup.status_notes import note_failure
-from raftstate.admin.backup.writer import STORE_S, PlaceInUseError, Progress, begin_backup
+from raftstate.admin.backup.writer import STORE_S, PlaceInUseError, begin_backup
 from raftstate.admin.looking import allow_making, require_store
 from raftstate.cli import EXIT_INTERRUPTED
 from raftstate.cli._shared.common import (

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftstate._connect import connect, connect_async
-from raftstate.admin.backup import base_reader, writer
+from raftstate.admin.backup import base_reader, chain_writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain
 from raftstate.admin.backup.locations import Files, open_place
@@ -84,7 +84,7 @@ async def client(tmp_path: Path) -> AsyncIterator[AsyncClient]:
 @pytest.fixture
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Make parts and pages so small that a few pairs fill one."""
-    monkeypatch.setattr(writer, "PART_BYTES", 1_500)
+    monkeypatch.setattr(chain_writer, "PART_BYTES", 1_500)
     monkeypatch.setattr(base_reader, "PAGE_BYTES", 1_500)
     monkeypatch.setattr(base_reader, "_PAGE_PAIRS_FIRST", 4)
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftstate._connect import connect, connect_async
-from raftstate.admin.backup import part_writer, writer
+from raftstate.admin.backup import chain_writer, part_writer, writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain, Part
 from raftstate.admin.backup.locations import Files, open_place
@@ -300,7 +300,7 @@ async def test_a_chain_with_a_missing_or_truncated_part_is_not_extended(
 @pytest.mark.usefixtures("small_parts")
 async def test_progress_has_the_total_of_keys(client: AsyncClient, files: Files) -> None:
     await client.put_many((f"k{number}", b"x" * 100) for number in range(20))
-    told: list[writer.Progress] = []
+    told: list[chain_writer.Progress] = []
     async with begin_backup(client, files, progress=told.append) as backup:
         chain = await backup.take()
     assert {each.keys_total for each in told} == {chain.base_keys}
@@ -457,7 +457,7 @@ async def test_a_backup_asks_the_cluster_for_its_lock_because_its_clock_may_have
         async with begin_backup(client, files) as backup:
             await backup.take()
             before.append(await backup.take())
-            save = backup._save
+            save = backup._chains.save
 
             async def save_and_lose(chain: Chain) -> None:
                 if is_saved:
@@ -467,7 +467,7 @@ async def test_a_backup_asks_the_cluster_for_its_lock_because_its_clock_may_have
                 if not is_saved:
                     await save(chain)
 
-            monkeypatch.setattr(backup, "_save", save_and_lose)
+            monkeypatch.setattr(backup._chains, "save", save_and_lose)
             await backup.take()  # merges the last part with the new change
 
     with pytest.raises(LockLostError):

@@ -20,8 +20,8 @@ from raftstate.errors import FailedPreconditionError, OutOfRangeError
 from raftstate.supervisor import LocalCluster
 
 SMALL_PARTS = """
-from raftstate.admin.backup import writer
-writer.PART_BYTES, writer.LOCK_TTL_S = 50_000, 1.0
+from raftstate.admin.backup import chain_writer, writer
+chain_writer.PART_BYTES, writer.LOCK_TTL_S = 50_000, 1.0
 from raftstate.cli import main
 main()
 """

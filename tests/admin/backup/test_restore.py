@@ -18,7 +18,7 @@ import msgspec
 import pytest
 
 from raftstate._connect import connect, connect_async
-from raftstate.admin.backup import writer
+from raftstate.admin.backup import chain_writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import Files, open_place
 from raftstate.admin.backup.reader import select, verify
@@ -207,7 +207,7 @@ async def test_a_restore_into_a_cluster_does_not_keep_the_changed_keys_in_memory
 ) -> None:
     await take(client, files)
     keys = [b"k%0400d" % number for number in range(3_000)]
-    monkeypatch.setattr(writer, "PART_BYTES", 50_000)
+    monkeypatch.setattr(chain_writer, "PART_BYTES", 50_000)
     for at in range(0, len(keys), 100):
         await client.put_many((key, b"") for key in keys[at : at + 100])
         await take(client, files)
@@ -250,7 +250,7 @@ async def test_only_the_last_change_of_a_key_is_copied_into_a_cluster(
 async def test_a_restore_fills_the_pages_of_the_state(
     client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(writer, "PART_BYTES", 100_000)
+    monkeypatch.setattr(chain_writer, "PART_BYTES", 100_000)
     monkeypatch.setattr(row_sorter, "BATCH_BYTES", 100_000)
     draw = random.Random(1)
     await client.put_many((draw.randbytes(8).hex(), bytes(256)) for _ in range(5_000))

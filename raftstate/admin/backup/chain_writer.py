@@ -1,0 +1,231 @@
+"""Writes a chain for the holder of a place's lock: its base, its changes and its list. See `writer`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from copy import copy
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from raftstate._util.threads import to_thread
+from raftstate.admin.backup.base_reader import BaseReader
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.key_file_writer import KeyFileWriter
+from raftstate.admin.backup.layout import (
+    Chain,
+    Mark,
+    Part,
+    PlaceNote,
+    base_name,
+    changes_name,
+)
+from raftstate.admin.backup.locations import run_to_end
+from raftstate.admin.backup.part_writer import PartWriter
+from raftstate.admin.backup.pending import PendingChanges, memory_bytes
+from raftstate.admin.backup.proof import Marks, count_keys
+from raftstate.admin.backup.times import Times
+from raftstate.client import AsyncClient, AsyncLock
+from raftstate.errors import (
+    DataLossError,
+    OutOfRangeError,
+)
+
+PART_BYTES = 16 << 20
+"""A part is complete when its records take this much memory. So several parts fit into memory, and little is
+repeated after a lost connection.
+"""
+
+
+class Progress(NamedTuple):
+    """The progress of a full copy: the number of pairs so far, their size, and the number of all."""
+
+    keys: int
+    bytes: int
+    keys_total: int
+
+
+class Target(NamedTuple):
+    """The state that a backup copies: the store at a mark's revision, with its time and number of keys."""
+
+    mark: Mark
+    time_ms: int
+    keys: int
+
+
+def is_full(pending: PendingChanges) -> bool:
+    """Return whether the pending changes fill a part."""
+    return pending.bytes >= PART_BYTES
+
+
+@dataclass(eq=False)
+class ChainWriter:
+    """Writes one chain at a time. The arguments are those of `Backup`, and so are the errors."""
+
+    _client: AsyncClient
+    _catalog: Catalog
+    _lock: AsyncLock
+    _place: PlaceNote
+    _warn: Callable[[str], None]
+    _progress: Callable[[Progress], None]
+    _is_provisional: bool = False
+
+    def __post_init__(self) -> None:
+        files = self._catalog.files
+        self._parts = PartWriter(self._client, files, self._lock)
+        self.marks = Marks(self._client, self._lock, files.name)
+        self.keys = KeyFileWriter(self._client, files, self._place, self._lock.token, self._confirm)
+
+    def provisional(self) -> ChainWriter:
+        """Return a writer for another task. It saves chains as unfinished copies, which no restore sees."""
+        other = copy(self)
+        other._parts, other._is_provisional = copy(self._parts), True
+        return other
+
+    async def _confirm(self) -> None:
+        """Raise unless the place still belongs to this cluster, and its lock to this process."""
+        await to_thread(self._catalog.confirm, self._place)
+        await self.marks.confirm()
+
+    async def save(self, chain: Chain) -> None:
+        """Write a chain's list. Raises if the place or its lock is lost."""
+        await self._confirm()
+        await run_to_end(self._catalog.save_begun if self._is_provisional else self._catalog.save, chain)
+
+    async def save_begun(self, chain: Chain) -> None:
+        """Write the list of an unfinished copy. Raises as `save`."""
+        await self._confirm()
+        await run_to_end(self._catalog.save_begun, chain)
+
+    async def remove(self, paths: Collection[str]) -> None:
+        """Remove files that no list names. Raises if the lock is lost."""
+        # If the lock is held now, it was also held when the last list was saved. So the next holder reads
+        # that list, which has none of these files. They may even be removed after the lock is lost.
+        if paths:
+            await self.marks.confirm()
+            await run_to_end(self._catalog.remove, paths)
+
+    # ---- the base
+
+    async def take_base(self, target: Target) -> Chain:
+        """Continue an unfinished copy, or else copy all pairs as of the target."""
+        begun = await to_thread(self._catalog.begun)
+        if begun is not None:
+            try:
+                why = await self.marks.why_unproven(begun)
+                unreadable = await to_thread(self._catalog.why_unreadable, begun)
+                if unreadable:
+                    why = f"is not whole: {unreadable}"
+                if not why:
+                    # Read its changes again, because a part of them may be damaged. If the cluster still has
+                    # the base's revision, it also has all changes after it.
+                    return await self._continue_base(replace(begun, changes=(), added_keys=0))
+            except OutOfRangeError:
+                why = "is too old to be continued"
+            self._warn(f"the unfinished copy of revision {begun.base_revision:,} {why}; a new one begins")
+            await self.remove(await to_thread(self._catalog.files.list, begun.folder))
+        new = Chain(
+            cluster_id=self._place.cluster_id,
+            writer=self._lock.token,
+            base_revision=target.mark.revision,
+            base_time_ms=target.time_ms,
+            mark=target.mark,
+            base_keys=target.keys,
+        )
+        return await self._continue_base(new)
+
+    async def _continue_base(self, chain: Chain) -> Chain:
+        """Copy the pairs that are not in the chain's base yet."""
+        chain, revision = self.keys.stamp(chain), chain.base_revision
+        after = bytes.fromhex(chain.base[-1].last_key) if chain.base else b""
+        async with BaseReader(self._client, revision, after, PART_BYTES) as reader:
+            while True:
+                records = await reader.next_part()
+                if chain.base and not records:
+                    break
+                part = Part(records, await self._parts.ttls_of(records, revision))
+                name = base_name(len(chain.base), chain.writer)
+                note = await self._parts.store(chain, name, part, revision, revision, chain.base_time_ms)
+                chain = replace(chain, base=(*chain.base, note))
+                if not records:
+                    break
+                await self.save_begun(chain)
+                pair_count = sum(part.records for part in chain.base)
+                size = sum(part.content_bytes for part in chain.base)
+                self._progress(Progress(pair_count, size, chain.base_keys))
+        copied = sum(part.records for part in chain.base)
+        # Count again, because an erase removes a key from the past, too.
+        if copied != chain.base_keys and copied != await count_keys(self._client, chain.base_revision):
+            await self.remove(await to_thread(self._catalog.files.list, chain.folder))
+            raise DataLossError(
+                f"the full copy had {copied:,} keys, and the store counts {chain.base_keys:,}, so the copy"
+                " was dropped. If that happens again, the store is damaged: restore the last backup"
+            )
+        chain = replace(chain, base_keys=copied)
+        await self.save(chain)
+        return chain
+
+    # ---- changes
+
+    async def store_up_to(self, chain: Chain, mark: Mark) -> Chain:
+        """Add all changes up to a mark to a chain, and return the extended chain.
+
+        Raises `OutOfRangeError` if changes were compacted before they were read.
+        """
+        if mark.revision <= chain.last:
+            return chain
+        async with PendingChanges(self._client) as pending:
+            return await self.store_pending(chain, mark, pending)
+
+    async def store_pending(self, chain: Chain, mark: Mark, pending: PendingChanges) -> Chain:
+        """Do the same as `store_up_to`, and leave the later changes pending."""
+        times = Times(self._client, chain.parts[-1].time_ms)
+        await pending.read_after(chain.last)
+        while chain.last < mark.revision:
+            self._lock.check()
+            known = pending.revision
+            await pending.settle()
+            if pending.revision == known:
+                await self.marks.confirm()  # a store that went back may never reach the mark
+            if pending.revision >= mark.revision or is_full(pending):
+                chain = await self._add_changes(chain, mark, pending, times)
+        return chain
+
+    async def _add_changes(self, chain: Chain, mark: Mark, pending: PendingChanges, times: Times) -> Chain:
+        """Store the pending changes of all complete revisions up to a mark as a new part of the chain.
+
+        Previous parts that are less than twice as large are merged into the new one. This keeps the number of
+        parts small, and each change is rewritten only a few times, even if changes are stored every second.
+        """
+        last = min(pending.revision, mark.revision)
+        if last <= chain.last:
+            return chain
+        await self.keys.include(pending.keys_revision)
+        first = chain.last + 1
+        records = pending.take(last)
+        if last == mark.revision and not (records and records[-1].value == mark.value.encode()):
+            raise DataLossError(f"the store's history has lost changes up to revision {last:,}")
+        versions = [each.version for each in records]  # 1: a new key; 0: a deletion
+        added_keys = chain.added_keys + versions.count(1) - versions.count(0)
+        ttls = await self._parts.ttls_of(records, mark.revision)
+        moments, time_ms = await times.take(last)
+        kept = chain.changes
+        # One more record, so that the size is not 0 if the revisions changed nothing.
+        size = memory_bytes(sum(len(each.key) + len(each.value) for each in records), len(records) + 1)
+        while kept:
+            earlier_size = memory_bytes(kept[-1].content_bytes, kept[-1].records)
+            if earlier_size >= 2 * size or earlier_size + size > PART_BYTES:
+                break
+            earlier = await to_thread(self._catalog.read, chain, kept[-1])
+            records, moments = [*earlier.records, *records], [*earlier.times, *moments]
+            ttls = earlier.leases | ttls
+            first = kept[-1].first
+            kept = kept[:-1]
+            size += earlier_size
+        part = Part(records, ttls, moments)
+        note = await self._parts.store(chain, changes_name(last, chain.writer), part, first, last, time_ms)
+        stored = self.keys.stamp(replace(chain, changes=(*kept, note), mark=mark, added_keys=added_keys))
+        await self.save(stored)
+        await self.remove([chain.path(part) for part in chain.changes[len(kept) :]])
+        return stored
