@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from raftstate._util.threads import Workers
 from raftstate.admin.backup.claims import only_claim
-from raftstate.admin.backup.key_file import is_key_file
+from raftstate.admin.backup.key_file import is_key_file, last_writer, newest_key_file
 from raftstate.admin.backup.layout import (
     PLACE_FILE,
     Chain,
@@ -144,11 +144,7 @@ class Catalog:
         if self._is_empty():
             with only_claim(self.files):
                 if self._is_empty():
-                    new = PlaceNote(id=secrets.token_hex(8), cluster_id=cluster_id)
-                    self.files.create(PLACE_FILE, seal(new))
-                    # A slow write outlasts its claim, and may then replace the file of another backup.
-                    if earlier := self.recovered_place():
-                        self.files.write(PLACE_FILE, seal(earlier))
+                    self._assign(cluster_id)
         try:
             place = self.place()  # another process may have created the file first
         except DataLossError as error:
@@ -158,6 +154,18 @@ class Catalog:
             place = recovered
         self._require_cluster(place, cluster_id)
         return place
+
+    def _assign(self, cluster_id: int) -> None:
+        """Give an empty place to a cluster. A key file may be left from backups that have expired."""
+        if last_writer(self.files) and newest_key_file(self.files, cluster_id) is None:
+            raise WrongClusterError(
+                f"{self.files.name} holds encryption keys of another cluster, or damaged ones; give another"
+                " place"
+            )
+        new = PlaceNote(id=secrets.token_hex(8), cluster_id=cluster_id)
+        # A slow write outlasts its claim, and may then replace the file of another backup.
+        if self.files.create(PLACE_FILE, seal(new)) and (earlier := self.recovered_place()):
+            self.files.write(PLACE_FILE, seal(earlier))
 
     def _is_empty(self) -> bool:
         """Return whether the place has neither `backup.json` nor a chain. Raises if it has foreign files."""
@@ -348,7 +356,8 @@ class Catalog:
     def prune(self, keep: int, warn: Callable[[str], None]) -> list[Chain]:
         """Remove the chains that the newest restore points don't need, and return them.
 
-        The newest chain always stays. While there are readers, nothing is removed, and `warn` is called.
+        The newest chain always stays, and so does the newest that can be read now. While there are readers,
+        nothing is removed, and `warn` is called.
 
         Args:
             keep: how many restore points to keep. Those of a chain with missing or truncated parts are not
@@ -358,17 +367,19 @@ class Catalog:
         chains = self.chains()
         points = [point for chain in chains if not self.incomplete_parts(chain) for point in chain.points]
         kept = {point.revision for point in points[-keep:]}
+        old = [chain for chain in chains[:-1] if kept.isdisjoint(point.revision for point in chain.points)]
+        readable = (chain for chain in reversed(chains) if not self.why_unreadable(chain))
+        spared = next(readable, None) if old else None
         removed = []
-        for chain in chains[:-1]:
-            if kept.isdisjoint(point.revision for point in chain.points):
-                if not self._remove(chain):
-                    warn(
-                        f"old backups in {self.files.name} were not removed: a restore or `backup verify` is"
-                        " reading there, or was killed less than a day ago. A later backup with --keep"
-                        " removes them"
-                    )
-                    break
-                removed.append(chain)
+        for chain in (each for each in old if each is not spared):
+            if not self._remove(chain):
+                warn(
+                    f"old backups in {self.files.name} were not removed: a restore or `backup verify` is"
+                    " reading there, or was killed less than a day ago. A later backup with --keep removes"
+                    " them"
+                )
+                break
+            removed.append(chain)
         return removed
 
     def _remove(self, chain: Chain) -> bool:

@@ -132,9 +132,8 @@ def _read_frames(
             found = _checksums(chunk[: len(heads) * frame_bytes], stored[:-1], summed, order)
         for at, head in enumerate(heads):
             is_chained = is_current[at] and found[at] == head[2:]
-            may_be_torn = (
-                position + (first + at) * frame_bytes
-            ) % _SECTOR_BYTES + _FRAME.size > _SECTOR_BYTES
+            start = position + (first + at) * frame_bytes
+            may_be_torn = start % _SECTOR_BYTES + _FRAME.size > _SECTOR_BYTES
             yield _Frame(is_chained, head[0] != 0 and (is_chained or not may_be_torn))
         checksum = stored[-1]
 

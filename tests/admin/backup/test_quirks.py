@@ -198,6 +198,31 @@ def test_backups_begin_anew_beside_a_key_file_that_has_a_forgotten_key(site: Sit
 
 
 @pytest.mark.gate
+@pytest.mark.parametrize("is_encrypted", [True])
+def test_another_store_does_not_begin_beside_a_key_file(site: Site, cloud: Cloud) -> None:
+    site.back_up()
+    cloud.expire(".json")
+    before, url = dict(cloud.files), f"sqlite:///{site.folder}/other.db"
+    with connect(url) as other:
+        other.put("a", b"")
+    assert "give another place" in done(site.run("backup", site.place, "--url", url), 1)
+    assert cloud.files == before
+
+
+@pytest.mark.gate
+def test_keep_spares_the_last_backup_that_can_be_read(site: Site, cloud: Cloud) -> None:
+    site.back_up()
+    site.back_up("--full")
+    cloud.archive(max(cloud.paths("/base-")))  # rules may archive only files above some size
+    cloud.before = lambda method, path: method == "PUT" and "/base-" in path and cloud.forbidden.add(path)
+    site.back_up("--keep", 1, code=1)
+    assert site.chains()[0]["readable"]
+    cloud.before = lambda method, path: None
+    site.back_up("--keep", 1)
+    assert [chain["readable"] for chain in site.chains()] == [True]
+
+
+@pytest.mark.gate
 def test_a_place_in_which_everything_is_archived_is_not_taken_for_an_empty_one(
     site: Site, cloud: Cloud
 ) -> None:
