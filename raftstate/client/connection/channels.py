@@ -126,7 +126,8 @@ class Channels:
         # Clients ask for a node's status whenever it is silent.
         with self._names.waiting_for(address) if method.name.endswith("/Status") else nullcontext():
             try:
-                return await self._channel(address).unary(method, request, timeout_s, self._metadata(address))
+                channel = self._channel(address)
+                return await channel.unary(method, request, timeout_s, self._metadata(address, method))
             except RpcFailure as failure:
                 is_tls = failure.error is None and may_be_tls(
                     failure, speaks_tls=self._certificates is not None
@@ -137,9 +138,9 @@ class Channels:
 
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
         """See `transport.Transport.stream`."""
-        return self._channel(address).stream(method, self._metadata(address))
+        return self._channel(address).stream(method, self._metadata(address, method))
 
-    def _metadata(self, address: str) -> Metadata:
+    def _metadata(self, address: str, method: Method[Any, Any]) -> Metadata:
         token = self._token.read()
         return (("authorization", f"Bearer {token}"),) if token else ()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from raftstate._util.logs import get_logger
 from raftstate._util.textfile import decoded
 from raftstate.errors import ConfigError
 
@@ -12,6 +13,8 @@ USER_VARIABLE = "RAFTSTATE_ETCD_USER"
 PASSWORD_VARIABLE = "RAFTSTATE_ETCD_PASSWORD"
 FILE_VARIABLE = "RAFTSTATE_ETCD_PASSWORD_FILE"
 HOW_TO_GIVE = f"set {USER_VARIABLE}, and {PASSWORD_VARIABLE} or {FILE_VARIABLE}"
+
+log = get_logger("raftstate.client")
 
 
 class Credentials:
@@ -34,9 +37,18 @@ class Credentials:
         return self._file or PASSWORD_VARIABLE
 
     def password(self) -> str:
-        """Return the password. Raises `ConfigError` if its file can't be used."""
-        if not self._file:
-            return self._password
+        """Return the password. Raises `ConfigError` if its file has never been usable."""
+        if self._file:
+            try:
+                self._password = self._read()
+            except ConfigError as error:
+                if not self._password:
+                    raise
+                # That may pass: somebody is writing the file, or the process has too many open files.
+                log.warning("the login to etcd uses the last password", reason=error.message)
+        return self._password
+
+    def _read(self) -> str:
         try:
             # Only the line end is dropped: a password may begin or end with a space.
             password = decoded(Path(self._file).read_bytes()).rstrip("\r\n")

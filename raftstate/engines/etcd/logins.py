@@ -8,9 +8,10 @@ token, because members forget tokens one by one, and a silent member must not de
 from __future__ import annotations
 
 import asyncio
+import traceback
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from raftstate._util.tls import Certificates
 from raftstate.client.connection.channels import Channels
@@ -41,6 +42,11 @@ def is_stale(text: str) -> bool:
     return any(sign in text for sign in _STALE)
 
 
+def is_local_read(request: object) -> bool:
+    """Return whether a member answers a request without the others."""
+    return isinstance(request, etcd.RangeRequest) and request.serializable
+
+
 class LoggedIn(Channels):
     """Connections whose calls carry a token. `credentials`: None: there is no login."""
 
@@ -49,6 +55,8 @@ class LoggedIn(Channels):
         self._credentials = credentials
         self._tokens: dict[str, str] = {}
         """By address. Empty: the etcd has no authentication."""
+        self._suspects: set[str] = set()
+        """The addresses whose token is to be replaced; see `_suspect`."""
         self._kept_until_s: dict[str, float] = {}
         self._logins = SharedTasks(self._log_in)
         self._refused: dict[str, tuple[int, float]] = {}
@@ -64,15 +72,22 @@ class LoggedIn(Channels):
     ) -> Response:
         """See `connection.transport.Transport.unary`."""
         call = partial(super().unary, address, method, request)
-        return await self._with_token(address, call, timeout_s if silent_s is None else silent_s)
+        timeout_s = timeout_s if silent_s is None else silent_s
+        return await self._with_token(address, call, timeout_s, is_local=is_local_read(request))
 
     async def renew(self, address: str, lease_id: int, timeout_s: float) -> etcd.KeepAliveResponse:
         """Restart a lease's time to live. Raises `RpcFailure`."""
         return await self._with_token(address, partial(self._keep_alive, address, lease_id), timeout_s)
 
-    async def token(self, address: str, timeout_s: float) -> str:
-        """Return the token that the next stream gets, after a login if necessary. Raises `RpcFailure`."""
-        while self._credentials is not None and address not in self._tokens:
+    async def token(self, address: str, timeout_s: float, *, is_local: bool = False) -> str:
+        """Return the token that the next call gets, after a login if necessary. Raises `RpcFailure`.
+
+        `is_local`: the call needs no quorum. A login does, so a suspect token is used meanwhile.
+        """
+        if is_local and address in self._suspects and address in self._tokens:
+            self._logins.begin(address)
+            return self._tokens[address]
+        while self._credentials is not None and (address not in self._tokens or address in self._suspects):
             await self._logins.run(address, timeout_s)
         return self._tokens.get(address, "")
 
@@ -81,16 +96,18 @@ class LoggedIn(Channels):
         await super().close()
         await self._logins.close()
 
-    def _metadata(self, address: str) -> Metadata:
+    def _metadata(self, address: str, method: Method[Any, Any]) -> Metadata:
         token = self._tokens.get(address)
-        return (("token", token),) if token else ()
+        return (("token", token),) if token and method is not AUTHENTICATE else ()
 
-    async def _with_token(self, address: str, call: Callable[[float], Awaitable[T]], timeout_s: float) -> T:
+    async def _with_token(
+        self, address: str, call: Callable[[float], Awaitable[T]], timeout_s: float, *, is_local: bool = False
+    ) -> T:
         """Make a call, which takes its timeout. If its token is stale, log in and make it once more."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
         for _ in range(2):
-            token = await self.token(address, deadline_s - loop.time())
+            token = await self.token(address, deadline_s - loop.time(), is_local=is_local)
             try:
                 return await call(deadline_s - loop.time())
             except RpcFailure as failure:
@@ -110,15 +127,24 @@ class LoggedIn(Channels):
         raise RpcFailure(address, StatusCode.UNAVAILABLE, text, error)
 
     def _suspect(self, address: str, token: str) -> None:
-        """Drop a token whose call got no answer. A simple token names the log index of its login, and a
+        """Replace a token whose call got no answer. A simple token names the log index of its login, and a
         member waits until it has reached that. A restored etcd may never do so.
         """
         now_s = asyncio.get_running_loop().time()
         if token and self._tokens.get(address) == token and now_s >= self._kept_until_s.get(address, 0):
-            del self._tokens[address]
+            self._suspects.add(address)
             self._kept_until_s[address] = now_s + SUSPECT_S
 
     async def _log_in(self, address: str) -> None:
+        try:
+            self._tokens[address] = await self._new_token(address)
+        except Exception as error:
+            # Error trackers record the variables of each frame, and these hold the password.
+            traceback.clear_frames(error.__traceback__)
+            raise error from None
+        self._suspects.discard(address)
+
+    async def _new_token(self, address: str) -> str:
         assert self._credentials is not None
         loop = asyncio.get_running_loop()
         user, password = self._credentials.user, self._credentials.password()
@@ -126,12 +152,10 @@ class LoggedIn(Channels):
         if refused != hash(password) or loop.time() >= until_s:
             try:
                 request = etcd.AuthenticateRequest(name=user, password=password)
-                self._tokens[address] = (await super().unary(address, AUTHENTICATE, request, LOGIN_S)).token
-                return
+                return (await super().unary(address, AUTHENTICATE, request, LOGIN_S)).token
             except RpcFailure as failure:
                 if "authentication is not enabled" in failure.text:
-                    self._tokens[address] = ""
-                    return
+                    return ""
                 if "authentication failed" not in failure.text:
                     raise
             self._refused[address] = hash(password), loop.time() + REFUSED_S

@@ -12,7 +12,7 @@ from raftstate.client.connection.errors import RpcFailure, StatusCode
 from raftstate.client.connection.transport import Method, Request, Response
 from raftstate.engines.etcd.calls import STATUS, TIME_TO_LIVE
 from raftstate.engines.etcd.credentials import Credentials
-from raftstate.engines.etcd.logins import LoggedIn
+from raftstate.engines.etcd.logins import LoggedIn, is_local_read
 from raftstate.engines.etcd.restores import History
 from raftstate.engines.etcd.tasks import SharedTasks
 from raftstate.pb.etcd import rpc_pb2 as etcd
@@ -52,7 +52,7 @@ class Members(LoggedIn):
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + (timeout_s if silent_s is None else silent_s)
         # A local read may be old, and must not wait for a leader.
-        is_local = isinstance(request, etcd.RangeRequest) and request.serializable
+        is_local = is_local_read(request)
         is_status = isinstance(request, etcd.StatusRequest) or request is _NO_LEASE
         self.history.raise_if_lost()
         if not is_local and not is_status and self._is_due(address, loop.time()):
@@ -124,5 +124,6 @@ class Members(LoggedIn):
         return now_s >= self._trusted_until_s.get(address, -math.inf)
 
     async def _verify(self, address: str) -> None:
+        await self.token(address, VERIFY_S)  # a restored etcd may not answer a suspect one
         await self.history.verify(partial(super().unary, address, timeout_s=VERIFY_S))
         self._trusted_until_s[address] = asyncio.get_running_loop().time() + QUIET_S

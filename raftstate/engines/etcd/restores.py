@@ -54,6 +54,8 @@ class History:
         `key_revision`: when the key was put; 0: it is missing.
         """
         seen = self.seen
+        if not header.cluster_id:
+            return  # etcd's gRPC proxy has made it up, perhaps with a future revision
         if seen.cluster_id not in (0, header.cluster_id):
             return  # the tracker refuses this answer
         if not key or key_revision < seen.key_revision:

@@ -29,12 +29,16 @@ class SharedTasks:
         """Return whether the work for an address is under way."""
         return address in self._tasks and not self._tasks[address].done()
 
-    async def run(self, address: str, timeout_s: float) -> None:
-        """Begin or join the work, and wait for it. Raises its errors, or `RpcFailure` after the timeout."""
+    def begin(self, address: str) -> None:
+        """Begin the work, unless it is under way."""
         if not self.is_running(address):
             self._tasks[address] = asyncio.create_task(self._work(address), name="raftstate-etcd")
             # Mark its error as seen, because every caller may be gone by then.
             self._tasks[address].add_done_callback(lambda task: task.cancelled() or task.exception())
+
+    async def run(self, address: str, timeout_s: float) -> None:
+        """Begin or join the work, and wait for it. Raises its errors, or `RpcFailure` after the timeout."""
+        self.begin(address)
         task = self._tasks[address]
         await asyncio.wait([task], timeout=timeout_s)
         if not task.done():

@@ -149,7 +149,10 @@ class WatchStream:
         if watch_id < 0:
             raise RpcFailure(self._address, StatusCode.UNAVAILABLE, found.cancel_reason, None)
         if found.created:
-            asked = self._asked.pop(watch_id, etcd.WatchCreate())
+            asked = self._asked.pop(watch_id, None)
+            if asked is None:  # so one watch would get the events of another
+                text = "numbers watches by itself, as a gRPC proxy does; name the etcd's members in the URL"
+                raise RpcFailure(self._address, StatusCode.UNAVAILABLE, text, None)
             converted.created.add(watch_id=watch_id, start_revision=asked.start_revision)
         if found.canceled:
             canceled = converted.canceled.add(watch_id=watch_id, compacted_revision=found.compact_revision)

@@ -51,14 +51,19 @@ class WriteStream:
         """Start the commands of a batch. Raises `RpcFailure`."""
         try:
             await self._members.check(self._address, ATTEMPT_S)
+            session = await self._sessions.find_alive(self._address, message.session.index, ATTEMPT_S)
+            if session is None:
+                self._refuse(message, _expired())
+                return
+            await self._block_given_up(session, message.floor, message.given_up)
         except WrongClusterError as error:
             self._refuse(message, not_applied(common_pb2.ERROR_CODE_WRONG_CLUSTER, error.message))
             return
-        session = await self._sessions.find_alive(self._address, message.session.index, ATTEMPT_S)
-        if session is None:
-            self._refuse(message, _expired())
+        except RpcFailure as failure:
+            if failure.error is None:
+                raise
+            self._refuse(message, failure.error)  # a broken stream would make their outcomes unknown
             return
-        await self._block_given_up(session, message.floor, message.given_up)
         for command in message.commands:
             attempts = session.open[command.serial] = session.open.get(command.serial, -1) + 1
             attempt_s = ATTEMPT_S * 2 ** min(attempts, _DOUBLINGS_MAX)

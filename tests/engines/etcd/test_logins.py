@@ -14,7 +14,7 @@ import pytest
 
 import raftstate
 from raftstate.client.connection.channels import Channels
-from raftstate.engines.etcd import logins
+from raftstate.engines.etcd import logins, members
 from raftstate.engines.etcd.calls import AUTHENTICATE
 from raftstate.engines.etcd.credentials import credentials_from_environment
 from tests.engines.etcd.conftest import Network
@@ -25,6 +25,12 @@ from tests.support.etcd_server import EtcdServer, needs_etcd
 def jwt(folder: Path, ttl: str = "1h") -> dict[str, str]:
     (folder / "jwt").write_text("a key for signing tokens")
     return {"auth-token": f"jwt,sign-method=HS256,priv-key={folder / 'jwt'},ttl={ttl}"}
+
+
+def frames_of(error: BaseException) -> str:
+    """Return a traceback with the local variables of raftstate's frames, as error trackers record it."""
+    error.__traceback__ = error.__traceback__.tb_next  # the test's own frame
+    return "".join(traceback.TracebackException.from_exception(error, capture_locals=True).format())
 
 
 @pytest.fixture(params=["simple", "jwt"])
@@ -160,7 +166,7 @@ async def test_a_wrong_password_fails_each_call_and_a_mended_file_is_taken(
         ):
             with pytest.raises(raftstate.UnauthenticatedError, match="refuses the login") as refused:
                 await call()
-            shown += "".join(traceback.format_exception(refused.value))
+            shown += frames_of(refused.value)
         assert len(logins_made) == 1
         file.write_bytes(f"{PASSWORD}\r\n".encode())
         await store.put("app/a", b"")
@@ -168,13 +174,48 @@ async def test_a_wrong_password_fails_each_call_and_a_mended_file_is_taken(
 
 
 @with_etcd
-async def test_a_password_that_was_changed_ends_the_calls_of_a_running_client(server: EtcdServer) -> None:
+@pytest.mark.parametrize("was_idle", [False, True])
+async def test_a_password_that_was_changed_ends_the_calls_of_a_running_client(
+    server: EtcdServer, monkeypatch: pytest.MonkeyPatch, was_idle: bool
+) -> None:
+    if was_idle:
+        monkeypatch.setattr(members, "QUIET_S", 0)
     async with raftstate.connect_async(server.url, timeout=30) as store:
         await store.put("app/a", b"")
         set_password(server, "another")
         for call in (lambda: store.put("app/a", b""), lambda: store.get("app/a")):
             with pytest.raises(raftstate.UnauthenticatedError):
                 await call()
+
+
+@with_etcd
+async def test_a_password_file_that_can_t_be_read_for_a_moment_ends_no_call(
+    etcd: EtcdServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    file = tmp_path / "password"
+    file.write_text(PASSWORD, "utf-8")
+    monkeypatch.delenv("RAFTSTATE_ETCD_PASSWORD")
+    monkeypatch.setenv("RAFTSTATE_ETCD_PASSWORD_FILE", str(file))
+    async with raftstate.connect_async(etcd.url, timeout=30) as store:
+        await store.put("app/a", b"")
+        for damage in (lambda: file.write_text(""), file.unlink):
+            damage()
+            set_password(etcd)
+            await store.put("app/a", b"")
+    assert caplog.text.count("uses the last password") == 2
+
+
+@with_etcd
+async def test_local_reads_go_on_without_a_quorum_although_other_calls_time_out(tmp_path: Path) -> None:
+    """A timeout asks for a new login, and a login needs a quorum."""
+    with EtcdServer(tmp_path, members=2, options={"bcrypt-cost": "4"}) as server:
+        add_users(server)
+        async with raftstate.connect_async(f"etcd://{server.addresses[0]}", timeout=10) as store:
+            await store.put("app/a", b"1")
+            server.kill(server.addresses[1])
+            with pytest.raises(raftstate.RaftstateError):
+                await store.get("app/a", timeout=3)
+            assert (await store.get("app/a", consistency="local")).value == b"1"
 
 
 @with_etcd

@@ -126,6 +126,14 @@ async def test_a_client_goes_on_if_nothing_that_it_has_seen_is_lost(
     assert await store.get("app/a") is None
 
 
+def test_a_header_that_a_proxy_has_made_up_is_no_history() -> None:
+    """etcd's gRPC proxy confirms a watch with its first revision, which the etcd may not have reached."""
+    history, real = History(), etcd.Header(cluster_id=1, revision=9, raft_term=3)
+    history.note(etcd.Header(revision=10))
+    history.note(real)
+    assert not history.seen.is_ahead_of(real)
+
+
 async def test_a_member_that_lags_behind_is_no_restore() -> None:
     history = History()
     history.note(etcd.Header(cluster_id=1, revision=9, raft_term=3), b"a", 9)
