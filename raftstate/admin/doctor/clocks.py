@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 
 from raftstate.admin.doctor.finding import Finding, note, ok, warning
 from raftstate.client import Client, NodeStatus
@@ -16,17 +17,21 @@ _ADVICE = f"run a time service (chrony) everywhere, and give your programs {OFFS
 
 def judge_nodes(nodes_up: Sequence[NodeStatus], asked_ms: int, answered_ms: int) -> Finding:
     """Check that each node's time lies between our request and its response. If not, a clock is wrong."""
-    skews_ms = {
-        node.name: max(asked_ms - node.wall_clock_ms, node.wall_clock_ms - answered_ms, 0)
+    ahead_ms = {
+        node.name: max(node.wall_clock_ms - answered_ms, 0) + min(node.wall_clock_ms - asked_ms, 0)
         for node in nodes_up
         if node.wall_clock_ms
     }
-    skewed = {name: skew_ms for name, skew_ms in skews_ms.items() if skew_ms > CLOCK_MS_MAX}
+    skewed = [f"{name} {_in_words(ms)}" for name, ms in ahead_ms.items() if abs(ms) > CLOCK_MS_MAX]
     if skewed:
-        details = ", ".join(f"{name} by at least {skew_ms:,} ms" for name, skew_ms in skewed.items())
-        return warning(_CHECK, f"off from this machine's: {details}", _ADVICE)
-    within_ms = max(skews_ms.values(), default=0) + answered_ms - asked_ms
+        return warning(_CHECK, f"off from this machine's: {', '.join(skewed)}", _ADVICE)
+    within_ms = max(map(abs, ahead_ms.values()), default=0) + answered_ms - asked_ms
     return ok(_CHECK, f"within {within_ms:,} ms of this machine's")
+
+
+def _in_words(ahead_ms: int) -> str:
+    amount = f"{abs(ahead_ms):,} ms" if abs(ahead_ms) < 60_000 else timedelta(seconds=abs(ahead_ms) // 1_000)
+    return f"by at least {amount} {'ahead' if ahead_ms > 0 else 'behind'}"
 
 
 def check_server(client: Client) -> Finding:

@@ -71,6 +71,6 @@ async def _agent_findings(store: Store, timeout_s: float) -> list[Finding]:
                     f" from {moment(agent.changed_ms)} on"
                 )
                 sending = command("agent send", agent.id, event)
-                advice = f"{IF_RIGHT}, send its event once that time has passed ({sending})"
+                advice = f"{IF_RIGHT}, send its event once it has really waited that long ({sending})"
                 findings.append(warning("agents", found, advice))
     return findings[:_FINDINGS_MAX]

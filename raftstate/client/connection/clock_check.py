@@ -78,11 +78,12 @@ def conclude(clocks: Clocks) -> None:
     clocks.note_compared()
     was_apart, clocks.has_warned = clocks.has_warned, bool(clocks.apart_ms)
     if clocks.has_warned and not was_apart:
+        advice = f". With {OFFSET_VARIABLE}=300, its models' writes would be refused"
         log.warning(
             "%s. Data are kept as long as either clock says, but timers and schedules go by this machine's."
-            " Set the wrong clock right. With %s=300, a program like this writes nothing",
+            " Set the wrong clock right%s",
             describe(clocks.offset_s),
-            OFFSET_VARIABLE,
+            advice if clocks.limit_s == math.inf else "",
         )
     elif was_apart and not clocks.has_warned:
         log.info("this machine's clock agrees with the store's again")

@@ -55,7 +55,8 @@ _HINTS = {
     " --max-txn-ops; split the transaction",
     FULL: "compact and defragment the etcd, disarm its alarm, or raise --quota-backend-bytes",
     "permission denied": "the etcd's user must be allowed to read and write these keys, and all keys with the"
-    " prefix \\xff\\xffraftstate/, where raftstate notes which writes are done",
+    " prefix \\xff\\xffraftstate/, where raftstate notes which writes are done. The keys of models begin"
+    " with \\x07. Give etcdctl these bytes as $'...' in bash",
 }
 
 

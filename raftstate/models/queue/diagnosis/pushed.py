@@ -30,8 +30,8 @@ Cause = Literal["schedule", "retry", "delay", "wait"]
 _ADVICE: dict[Cause, str] = {
     "schedule": "set it to its next time",
     "retry": "let it run now",
-    "delay": "end the delay once that time has passed",
-    "wait": "end the wait once that time has passed",
+    "delay": "end the delay once it has really waited that long",
+    "wait": "end the wait once it has really waited that long",
 }
 
 

@@ -208,6 +208,7 @@ class AsyncWorker:
                 raise error
             log.warning("queue %r: the worker has lost its lease, and its jobs: %s", self._name, error)
             runners = await self._restart()
+            log.info("queue %r: the worker has a new lease, and takes jobs again", self._name)
 
     async def _restart(self) -> Runners:
         while True:
