@@ -34,8 +34,8 @@ sets_no_deadline: ContextVar[bool] = ContextVar("raftstate_sets_no_deadline", de
 on_refusal: ContextVar[Callable[[], None] | None] = ContextVar("raftstate_on_refusal", default=None)
 """Is called before a write is refused. In a job's function it raises, so that no `except` sees the error."""
 
-_KEPT_S = 600.0
-"""How long the time of a node counts while other nodes answer, and it doesn't."""
+_MISSED_MAX = 10
+"""A node's time counts until it has missed this many comparisons."""
 _RESOLUTION_S = 1.0
 """An etcd tells whole seconds. A smaller change of this machine's clock is no jump, either."""
 _CLOCK_REALTIME_COARSE = 5
@@ -153,8 +153,10 @@ class Clocks:
         """Whether the store has answered, even if it has told no time."""
         self.has_warned = False
         """Whether the log says that the clocks are apart."""
-        self._nodes: dict[int, tuple[float, Sample]] = {}
-        """Each node's newest sample, with its `boot_s`. Threads read this, so it is only ever replaced."""
+        self._count = 0
+        """The number of comparisons so far."""
+        self._nodes: dict[int, tuple[int, Sample]] = {}
+        """Each node's newest sample, with `_count` of that time. Threads read it, so it is replaced whole."""
         self._most: Sample | None = None
         """The median of the nodes' clocks. It is only off in a direction if most of them are."""
         self._half: Sample | None = None
@@ -163,13 +165,12 @@ class Clocks:
 
     def note(self, node_id: int, sample: Sample, members: Collection[int] = ()) -> None:
         """Take the time that a node has told. `members`: the ids of all nodes; empty: unknown."""
-        now_s = boot_s()
         nodes = {
             id: noted
             for id, noted in self._nodes.items()
-            if now_s - noted[0] < _KEPT_S and (id in members or not members)
+            if self._count - noted[0] <= _MISSED_MAX and (id in members or not members)
         }
-        self._nodes = nodes = nodes | {node_id: (now_s, sample)}
+        self._nodes = nodes = nodes | {node_id: (self._count, sample)}
         lows, highs = (sorted(each) for each in zip(*(sample for _, sample in nodes.values()), strict=True))
         lower, upper = (len(nodes) - 1) // 2, len(nodes) // 2
         self._most, self._half = Sample(lows[lower], highs[upper]), Sample(lows[upper], highs[lower])
@@ -177,7 +178,7 @@ class Clocks:
     def note_compared(self) -> None:
         """Take note that enough nodes have answered."""
         self._compared_s, self._booted_s = boot_s(), booted_at_s()
-        self.is_compared = True
+        self.is_compared, self._count = True, self._count + 1
 
     @property
     def is_known(self) -> bool:

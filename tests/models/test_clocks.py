@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -347,6 +348,42 @@ def test_a_job_that_has_done_its_work_is_done(url, wrong_clock, monkeypatch, whe
         with queue.worker(lambda job: pay(job) if job.id == "j" else None, threads=2):
             job.result(timeout=60)
     assert [each for each in effects if each != "wrote"] == ["paid"]
+
+
+async def test_a_cancelled_job_does_not_end_while_a_wrong_clock_has_stopped_a_refund(
+    url, wrong_clock, monkeypatch
+):
+    async def branch(job, name):
+        try:
+            await job.receive(raftstate.Topic(name, str))
+        except raftstate.JobCancelled:
+            if name == "card" and not effects:
+                await has_returned.wait()
+                effects.append("jumped")
+                wrong_clock.ahead_s = YEAR_S
+            try:
+                await job.step(f"refund {name}", refund, name)
+            finally:
+                wrong_clock.ahead_s = 0
+            raise
+
+    async def refund(name: str) -> None:
+        refunds.append(name)
+
+    @raftstate.job(cancel_scope="job")
+    async def order(job: raftstate.AsyncJobContext) -> None:
+        with suppress(raftstate.JobCancelled):
+            await asyncio.gather(branch(job, "room"), branch(job, "card"))
+        has_returned.set()
+
+    effects, refunds, has_returned = [], [], asyncio.Event()
+    monkeypatch.setenv(OFFSET_VARIABLE, "300")
+    async with raftstate.connect_async(url, timeout=60) as store:
+        job = await store.queue(order).add()
+        await store.work(order, until_empty=True)
+        await job.cancel(tidy=True)
+        await store.work(order, until_empty=True)
+    assert (effects, sorted(refunds)) == (["jumped"], ["card", "room"])
 
 
 @pytest.mark.parametrize("url", [pytest.param("postgres", marks=ON_POSTGRES)], indirect=True)

@@ -92,6 +92,11 @@ async def test_a_late_majority_counts_and_a_later_minority_does_not_replace_it(c
         nodes.may_answer.set()
         await until_async(lambda: store._clocks.is_over_limit)
         nodes.may_answer.clear()
+        boot_s, system_time_s = clocks.boot_s, clocks.system_time_s  # the client is idle for an hour
+        monkeypatch.setattr(clocks, "boot_s", lambda: boot_s() + 3_600)
+        monkeypatch.setattr(clocks, "system_time_s", lambda: system_time_s() + 3_600)
+        monkeypatch.setattr("raftstate.client.connection.clock_check.boot_s", clocks.boot_s)
+        nodes.ahead_s[cluster.endpoints[0]] = 3_600
         assert await is_refused(store)  # only the first node answers this comparison
 
 

@@ -80,7 +80,7 @@ async def async_order(job):
 
 async def main():
     async with raftstate.connect_async(url, timeout=60) as store:
-        await store.queue("q").work(async_order, until_empty=True)
+        await store.queue("q", retries=0).work(async_order, until_empty=True)
 
 if __name__ == "__main__":
     if pool == "tasks":
@@ -88,7 +88,7 @@ if __name__ == "__main__":
     else:
         with raftstate.connect(url, timeout=60) as store:
             options = {"processes": 1} if pool == "processes" else {}
-            store.queue("q").work(order, until_empty=True, **options)
+            store.queue("q", retries=0).work(order, until_empty=True, **options)
 """
 
 

@@ -156,9 +156,9 @@ async def close(run: JobRun) -> None:
 
 async def conclude(run: JobRun, result: bytes | Failure | Ending | None) -> bytes | Failure | Ending | None:
     """Return the outcome of a run that is closed; None: it has none. A failure prepares a retry."""
-    if run.claim.has_wrong_clock and (run.is_cut_by_clock or not isinstance(result, bytes)):
-        return Requeued(())  # the store refuses that, too, and so the worker gives its lease up
     outcome = None if result is None else outcome_of(run, result)
+    if run.claim.has_wrong_clock and (run.is_cut_by_clock or not isinstance(outcome, bytes)):
+        return Requeued(())
     if not run.has_calls:
         return outcome
     calls = run.calls

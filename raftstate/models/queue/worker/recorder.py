@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TypeVar
 
@@ -57,7 +57,8 @@ class Recorder:
         if isinstance(ending, Requeued):
             requeued = replace(outcomes.after_requeue(job), resumes_after=ending.calls)
             moving = self._rows.move(job, outcomes.delay_until(requeued, ending.not_before_ms))
-            await self._fail_if_unstorable(job, moving, data)
+            with nullcontext() if ending.not_before_ms else without_deadlines():  # or the try would count
+                await self._fail_if_unstorable(job, moving, data)
         elif isinstance(ending, Tidied):
             cancelled = job.with_outcome("cancelled").ended(
                 self._rows.store, "cancelled", self._rules.keep_s, ending.warning
