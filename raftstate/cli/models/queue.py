@@ -323,19 +323,22 @@ def retry(
             jobs = queue_retry.failed_with(listed, error, failed_step)
         if not jobs:
             _require_in_use(queue)
-        if from_step is None and not dry_run:
-            _change_jobs(options, jobs, Job.retry, "retried")
-            return
-        plans = queue_retry.plans_for(jobs, from_step, skips=dead)
-        fields = queue_retry.plan_fields(plans)
-        if dry_run:
-            options.report(fields, queue_retry.plan_text(plans))
-            return
-        if plans:
-            queue_retry.confirm(plans, is_json=options.json, yes=yes)
-        _change_jobs(
-            options, list(plans), lambda job: queue_retry.retry_from(job, from_step), "retried", **fields
-        )
+        fields = {}
+        if from_step is not None or dry_run:
+            plans = queue_retry.plans_for(jobs, from_step, skips=dead)
+            jobs, fields = list(plans), queue_retry.plan_fields(plans)
+            if dry_run:
+                options.report(fields, queue_retry.plan_text(plans))
+                return
+            if plans:
+                queue_retry.confirm(plans, is_json=options.json, yes=yes)
+        if dead:
+            retried = queue_retry.retry_dead(queue, jobs, owner, from_step)
+            _change_jobs(options, jobs, lambda job: job.id in retried, "retried", **fields)
+        else:
+            _change_jobs(
+                options, jobs, lambda job: queue_retry.retry_from(job, from_step), "retried", **fields
+            )
 
 
 @app.command()
@@ -387,6 +390,18 @@ def wake(
     """
     with options.client() as client:
         _change_jobs(options, [_require_job(client.queue(name), id) for id in ids], Job.wake, "woken")
+
+
+@app.command("run-now")
+def run_now(options: ClusterOptions, name: QueueArgument, id: _IdArgument) -> None:
+    """Let a schedule add a job now. Its next time stays as it is.
+
+    Args:
+        id: The schedule's id.
+    """
+    with options.client() as client:
+        added = _require_job(client.queue(name), id).run_now()
+    options.report({"id": added}, f"added job {added!r}")
 
 
 @app.command()

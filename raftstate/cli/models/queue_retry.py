@@ -11,7 +11,7 @@ import typer
 from raftstate.admin.plural import counted
 from raftstate.cli._shared.common import plain, printable
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
-from raftstate.models import Job, RetryPlan
+from raftstate.models import Job, Queue, RetryPlan
 from raftstate.models.queue.listing import has_error
 
 _NAMES_SHOWN = 20
@@ -80,11 +80,17 @@ def confirm(plans: Plans, *, is_json: bool, yes: bool) -> None:
         raise typer.Exit(1)
 
 
+def retry_dead(queue: Queue, jobs: list[Job], owner: str | None, from_step: str | None) -> set[str]:
+    """Retry dead jobs as `Queue.retry_all` does, and return the ids of those that were retried."""
+    retrying = queue._async._retry_jobs([job._async for job in jobs], "dead", owner, from_step, None)
+    return {job.id for job in queue._run(retrying)}
+
+
 def retry_from(job: Job, from_step: str | None) -> bool:
     """Retry a job from a step. Return False if somebody has retried it since its plan was made."""
     try:
         return job.retry(from_step=from_step)
     except FailedPreconditionError:
-        if job.ended_at is not None:
+        if from_step is None or job.ended_at is not None:
             raise
         return False

@@ -282,7 +282,14 @@ def restore(
         if restored is None:
             raise NotFoundError(f"workflow {name!r} has no checkpoint")
         if save:
-            workflow.checkpoint(restored.state, restored.checkpoint.metadata)
+            worker = workflow.owner()
+            workflow.roll_back(restored.checkpoint.id)
+            if worker is not None:
+                typer.echo(
+                    f"raftstate: {printable(worker.encode())} runs this workflow, and may write over the"
+                    " restored state. Stop it, and repeat this command",
+                    err=True,
+                )
     state = plain(restored.state)
     options.report(state, jsonlib.dumps(state, indent=2, ensure_ascii=False))
 

@@ -40,7 +40,7 @@ from raftstate.models.queue.stored.parents import link_in
 from raftstate.models.queue.stored.record import ENDED, Attempt, JobRecord, Overlap, Rules, Status
 from raftstate.models.queue.stored.rounds import Round, earlier_rounds, in_round
 from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.stored.schedules import ScheduledRun, last_runs
+from raftstate.models.queue.stored.schedules import ScheduledRun, last_runs, run_now
 from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import NEVER_MS, JobLink, Wait
 from raftstate.models.queue.stream.follow import StreamEvent, events
@@ -438,6 +438,22 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
                 self._record = woken
                 return True
         return False
+
+    async def run_now(self, *, timeout: Timeout = None) -> str:
+        """Let a schedule add a job now, and return that job's id. The schedule's next time stays as it is.
+
+        Unless `overlap` is "allow", the job begins once the schedule's last job has ended.
+
+        Raises:
+            FailedPreconditionError: this is no schedule, or it was cancelled. For a job, see `wake`.
+        """
+        while (record := await self._read(timeout)).status == "scheduled":
+            if id := await run_now(self._rows, record, timeout):
+                return id
+        raise FailedPreconditionError(
+            f"{self._what} is {record.status}, and only an active schedule can add a job now; to end a"
+            " job's delay, use `wake`"
+        )
 
     async def attempts(self, *, timeout: Timeout = None) -> list[Attempt]:
         """Return its last 20 tries with their workers, times and errors, the oldest first."""

@@ -334,8 +334,7 @@ class AsyncQueue(Generic[In, Out]):
         if failed_step is not None:
             names = await gather_in_batches(lambda job: job.failed_step(timeout=timeout), jobs, _AT_ONCE)
             jobs = [job for job, name in zip(jobs, names, strict=True) if name == failed_step]
-        jobs.sort(key=lambda job: job._record.queued_us)
-        return await self._retry_jobs(jobs, status, owner, from_step, timeout)
+        return len(await self._retry_jobs(jobs, status, owner, from_step, timeout))
 
     async def _retry_jobs(
         self,
@@ -344,7 +343,9 @@ class AsyncQueue(Generic[In, Out]):
         owner: str | None,
         from_step: str | None,
         timeout: Timeout,
-    ) -> int:
+    ) -> list[AsyncJob]:
+        """Retry jobs in the order in which they were added, and return those that were retried."""
+        jobs = sorted(jobs, key=lambda job: job._record.queued_us)
         ids = {job.id for job in jobs}
 
         async def retry(job: AsyncJob) -> bool:
@@ -396,8 +397,8 @@ class AsyncQueue(Generic[In, Out]):
             is_cancelled = await job._cancel(partial(fits, self._rows.store, status, owner), timeout, tidy)
             return is_cancelled or (job.id in child_ids and job.status == "cancelled")
 
-        count = await _change_all([job for job in jobs if job.id not in child_ids], cancel)
-        return count + await _change_all([job for job in jobs if job.id in child_ids], cancel)
+        cancelled = await _change_all([job for job in jobs if job.id not in child_ids], cancel)
+        return len(cancelled + await _change_all([job for job in jobs if job.id in child_ids], cancel))
 
     async def stats(self, *, timeout: Timeout = None) -> QueueStats:
         """Return how many jobs there are of each status, and how long they wait and take."""
@@ -542,8 +543,8 @@ def process_pool(
     return ProcessPool(calls, processes, renew_after)
 
 
-async def _change_all(jobs: list[AsyncJob], change: Callable[[AsyncJob], Awaitable[bool]]) -> int:
-    """Change jobs, many at once, but those of groups in their order. Return how many have changed."""
+async def _change_all(jobs: list[AsyncJob], change: Callable[[AsyncJob], Awaitable[bool]]) -> list[AsyncJob]:
+    """Change jobs, many at once, but those of groups in their order. Return those that have changed."""
 
     async def changed(job: AsyncJob) -> bool:
         try:
@@ -552,8 +553,9 @@ async def _change_all(jobs: list[AsyncJob], change: Callable[[AsyncJob], Awaitab
             return False  # it was deleted, or has expired, since it was listed
 
     ungrouped = [job for job in jobs if job.group is None]
-    count = sum(await gather_in_batches(changed, ungrouped, _AT_ONCE))
-    return count + sum([await changed(job) for job in jobs if job.group is not None])
+    results = await gather_in_batches(changed, ungrouped, _AT_ONCE)
+    done = [job for job, is_changed in zip(ungrouped, results, strict=True) if is_changed]
+    return done + [job for job in jobs if job.group is not None and await changed(job)]
 
 
 def _check_status(status: str, known: tuple[str, ...], field: str = "status") -> None:

@@ -89,6 +89,7 @@ class Job(SyncWrapper[AsyncJob[In, Out]]):
     retry_plan = blocking(AsyncJob.retry_plan)
     failed_step = blocking(AsyncJob.failed_step)
     wake = blocking(AsyncJob.wake)
+    run_now = blocking(AsyncJob.run_now)
     attempts = blocking(AsyncJob.attempts)
     timeline = blocking(AsyncJob.timeline)
     rounds = blocking(AsyncJob.rounds)

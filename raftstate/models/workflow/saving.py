@@ -86,8 +86,8 @@ class Saver:
     ) -> Loaded:
         """Save a checkpoint. Raises the errors of `AsyncWorkflow.checkpoint`.
 
-        `source`: for a fork, the checkpoint whose state it has. `extra`: returns further operations for the
-        transaction, and is called again if that is refused.
+        `source`: for a fork or a rollback, the checkpoint whose state it has. `extra`: returns further
+        operations for the transaction, and is called again if that is refused.
         """
         if self.sequence is None:
             was_expired, _ = await asyncio.gather(
@@ -108,6 +108,9 @@ class Saver:
             )
         sequence = (self.sequence or 0) + 1
         checkpoint_id = f"{sequence}-{self._writer}"
+        origin = None
+        if source is not None and source.record.workflow != self._rows.workflow:
+            origin = source.record.workflow, source.id
         draft = CheckpointRecord(
             workflow=self._rows.workflow,
             parent=self.last.id if self.last is not None else None,
@@ -119,7 +122,7 @@ class Saver:
             metadata=metadata,
             payload=b"",
             tag=tag,
-            origin=None if source is None else (source.record.workflow, source.id),
+            origin=origin,
             schema=schema,
         )
         attempts = 0

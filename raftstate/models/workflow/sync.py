@@ -46,6 +46,7 @@ class Workflow(SyncWrapper[AsyncWorkflow]):
     owner = blocking(AsyncWorkflow.owner)
     prune = blocking(AsyncWorkflow.prune)
     verify = blocking(AsyncWorkflow.verify)
+    roll_back = blocking(AsyncWorkflow.roll_back)
     diff = blocking(AsyncWorkflow.diff)
     merge = blocking(AsyncWorkflow.merge)
     delete = blocking(AsyncWorkflow.delete)

@@ -198,6 +198,34 @@ class AsyncWorkflow(StateCalls):
         fork._expiry.leave_as_stored()
         return fork
 
+    async def roll_back(
+        self, id: str | None = None, *, tag: str | None = None, timeout: Timeout = None
+    ) -> Checkpoint:
+        """Save a copy of a checkpoint as the newest, so that the next worker continues from it.
+
+        The state and the metadata are copied as they are stored, so this needs neither your classes nor your
+        migrations. All checkpoints stay. Finished steps don't run again; to repeat them, use `fork`.
+
+        A worker that runs meanwhile may save a newer state. To rule that out, call this within `claim`.
+
+        Args:
+            id: the checkpoint's id. Without `id` and `tag`: the newest.
+            tag: the checkpoint's tag. The tag stays where it is.
+            timeout: seconds for each request to the store.
+
+        Returns:
+            The new checkpoint. Its parent is the one that was copied.
+
+        Raises:
+            NotFoundError: the checkpoint does not exist.
+        """
+        choice = Choice(id, tag=tag).checked()
+        async with self._lock.here():
+            source = await self._rows.load(await self._id_of(choice, timeout), timeout)
+            self._saver.last, self._saver.sequence = source, None
+            saving = self._saver.save(source.state, source.record.metadata, None, timeout, source)
+            return (await self._reporter.watch("save", saving)).checkpoint
+
     async def diff(
         self, old: str, new: str | None = None, *, timeout: Timeout = None
     ) -> builtins.list[Difference]:

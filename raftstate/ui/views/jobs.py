@@ -285,12 +285,7 @@ class RunJobNow(OnJob, frozen=True):
         """See `Action`."""
         job = await open_job(visitor, self.queue, self.id)
         if job.status == "scheduled":
-            id = f"{job.id}@{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"  # as the schedule names its jobs
-            # In the group of the schedule's other runs, it waits for the last one, and holds the next back.
-            group = job._record.group_of_runs
-            inherited: dict[str, Any] = {"priority": job.priority, "owner": job.owner, "key": job.key}
-            queue = visitor.client.queue(self.queue)
-            await queue.add(job.data, id=id, group=group, labels=await job.labels(), **inherited)
+            await job.run_now()
         elif not await job.wake():
             raise self._not_delayed()
 

@@ -17,7 +17,7 @@ from msgspec import Meta
 
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base.filters import MOMENT_FORMS, Period, parse_moment
-from raftstate.models.base.names import names_in
+from raftstate.models.base.names import gather_in_batches, names_in
 from raftstate.models.base.records import R, Records
 from raftstate.models.base.scan import ListReader, read_keys
 from raftstate.models.base.store import Row, Store, load_keys, refuse_missing_keys
@@ -148,10 +148,9 @@ async def shortest(visitor: Visitor, indexes: list[list[Span]], after: str) -> l
             return spans
 
     async def size(spans: list[Span]) -> int:
-        reads = (
-            read_keys(visitor.store, *part, LOOKS_MAX) for span in spans for part in visitor.readable(span)
-        )
-        return sum(len(page.kvs) for page in await asyncio.gather(*reads))
+        parts = [part for span in spans for part in visitor.readable(span)]
+        pages = await gather_in_batches(lambda part: read_keys(visitor.store, *part, LOOKS_MAX), parts)
+        return sum(len(page.kvs) for page in pages)
 
     sizes = await asyncio.gather(*map(size, indexes))
     return indexes[sizes.index(min(sizes))]

@@ -6,6 +6,9 @@
 
 A note holds none of a thing's contents, but its reason may speak of a person. So on an encrypted store it has
 the owner of its thing, and `forget` takes it along.
+
+One right covers the keys of all notes. So the list itself leaves out those about things that the visitor may
+not read.
 """
 
 from __future__ import annotations
@@ -19,13 +22,16 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, PermissionDeniedError, RaftstateError
+from raftstate.models.agent.rows import AgentRows
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.expiring import Expiring
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.records import ListRow, Record, id_component, now_ms
-from raftstate.models.base.tuples import Element
+from raftstate.models.base.tuples import Element, prefix_range
+from raftstate.models.conversation.keys import component
+from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.ui.logins import Visitor
-from raftstate.ui.spans import Span
+from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views.lists import LIMIT, After, Limit, Page, named, page_of_records
 
 KEYS = named("ui note")
@@ -136,7 +142,7 @@ async def noted(
 
 
 async def notes(visitor: Visitor, *, after: After = "", limit: Limit = LIMIT) -> Page[Note]:
-    """List who has stepped in during the last 90 days, the newest first."""
+    """List who has stepped in during the last 90 days, the newest first: at things that you may read."""
     return await _page(visitor, _Rows(visitor).span("all"), after, limit)
 
 
@@ -151,4 +157,24 @@ def span_about(visitor: Visitor, subject: Subject) -> Span:
 
 
 async def _page(visitor: Visitor, span: Span, after: str, limit: int) -> Page[Note]:
-    return await page_of_records(visitor, _Rows(visitor), span, _Stored.shown, after, limit)
+    def shown(note: _Stored) -> Note | None:
+        needed = _keys_of(visitor, note.subject)
+        return note.shown() if all(each in visitor.readable(each) for each in needed) else None
+
+    return await page_of_records(visitor, _Rows(visitor), span, shown, after, limit)
+
+
+def _keys_of(visitor: Visitor, subject: Subject) -> list[Span]:
+    """Return the keys that a visitor must be allowed to read, to see the notes about a thing."""
+    match subject.view, subject.arguments:
+        case "job" | "jobs", {"queue": queue}:
+            return [named("queue", queue)]
+        case "workflow", {"name": name}:
+            return [prefix_range(CheckpointRows(visitor.store, name).prefix)]
+        case "agent", {"name": name}:
+            return [span_of(AgentRows(visitor.store).key_of(name))]
+        case "conversation", {"name": name}:
+            return [named("conversation", component(name, "conversation"))]
+        case "session", _:
+            return [named("web session")]
+    return [span_of(b"")]  # a forget concerns all models

@@ -39,8 +39,7 @@ Concern = Literal["held", "warning"]
 KEYS = lists.named("queue")
 STATUSES: tuple[Status, ...] = ("dead", "running", "waiting", "scheduled", "done", "cancelled")
 """In the order of lists: those that need somebody come first."""
-_QUEUES_MAX = 500
-"""A list of jobs looks into so many queues."""
+_QUEUES_AT_ONCE = 500
 _SAMPLE, _HINTS_S = 10, 2.0
 
 
@@ -92,13 +91,23 @@ class Jobs(Page[JobLine], frozen=True):
 
 async def queues(visitor: Visitor, *, after: After = "", limit: Limit = LIMIT) -> Page[Queue]:
     """List the queues with their figures."""
-    return await of_each_queue(visitor, lambda name: _queue(visitor, name), after, limit)
+    return await _page_of_queues(visitor, lambda name: _queue(visitor, name), after, limit)
 
 
-async def of_each_queue(
-    visitor: Visitor, read: Callable[[str], Awaitable[T]], after: str = "", limit: int = _QUEUES_MAX
+async def of_each_queue(visitor: Visitor, read: Callable[[str], Awaitable[T]]) -> Page[T]:
+    """Return one item for each queue that the visitor may read, however many. `read` takes its name."""
+    items: list[T] = []
+    damaged: list[lists.Damage] = []
+    after: str | None = ""
+    while after is not None:
+        page = await _page_of_queues(visitor, read, after, _QUEUES_AT_ONCE)
+        items, damaged, after = items + page.items, damaged + page.damaged, page.next
+    return Page(items, damaged, None, len(items), False)
+
+
+async def _page_of_queues(
+    visitor: Visitor, read: Callable[[str], Awaitable[T]], after: str, limit: int
 ) -> Page[T]:
-    """Return a page with one item for each queue that the visitor may read. `read` takes the queue's name."""
     source = lists.first_rows_of(visitor.store)
     return await lists.page(visitor, [KEYS], source, lambda row: read(_queue_of(row)), after, limit)
 

@@ -104,7 +104,6 @@ class RetryDeadGroup(OnQueue, frozen=True):
         dead = [job async for job in queue.jobs(status="dead")]
         wanted, *found = await signatures_of(queue._rows, [job._record for job in (example, *dead)])
         jobs = [job for job, signature in zip(dead, found, strict=True) if signature == wanted]
-        jobs.sort(key=lambda job: job._record.queued_us)
         await queue._retry_jobs(jobs, "dead", None, self.from_step or None, None)
 
 

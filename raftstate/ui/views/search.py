@@ -43,4 +43,4 @@ async def search(visitor: Visitor, *, text: Text = "", limit: Limit = LIMIT) -> 
     await lists.prepare_owner(visitor, text)
     each = await queues.of_each_queue(visitor, found_in) if text else Page([], [], None, 0, False)
     found = sorted((line for lines in each.items for line in lines), key=lambda it: it.added_at, reverse=True)
-    return Found(found[:limit], each.damaged, None, len(found), bool(found[limit:] or each.next), labels)
+    return Found(found[:limit], each.damaged, None, len(found), len(found) > limit, labels)

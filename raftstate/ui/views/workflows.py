@@ -356,8 +356,7 @@ class RestoreWorkflow(_OnCheckpoint, frozen=True):
         """See `Action`."""
         # A worker may have come since `will` has looked.
         async with visitor.client.workflow(self.name).claim(timeout=0, record=False) as run:
-            restored = await _restore(run, self.checkpoint)
-            await run.checkpoint(restored.state, restored.checkpoint.metadata)
+            await run.roll_back((await _restore(run, self.checkpoint)).checkpoint.id)
 
 
 class ForkWorkflow(_OnCheckpoint, frozen=True):

@@ -23,7 +23,7 @@ from raftstate.models.base.tuples import Element, pack
 _CHILD_ID = re.compile(r"[0-9a-f]{18}")
 """Random ids have 16 digits, so a list can tell the two apart without reading records."""
 _RUN_ID = re.compile(r"(.*)@\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z", re.DOTALL)
-"""The runs of the web UI's "Run now" have a fraction of a second."""
+"""The runs of `run_now` have a fraction of a second."""
 
 
 def child_id(parent: tuple[Element, ...], name: str, drops: int) -> str:
@@ -35,6 +35,11 @@ def child_id(parent: tuple[Element, ...], name: str, drops: int) -> str:
 def run_id(schedule_id: str, due_ms: int) -> str:
     """Return the id of the job that a schedule adds for a time."""
     return f"{schedule_id}@{datetime.fromtimestamp(due_ms // 1_000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def extra_run_id(schedule_id: str) -> str:
+    """Return the id of a job that `run_now` adds. No time of the schedule has this id."""
+    return f"{schedule_id}@{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
 
 
 def schedule_id_in(id: str) -> str | None:

@@ -29,7 +29,7 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Timeout
 from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.queue.stored import cron
-from raftstate.models.queue.stored.identity import run_id, schedule_id_in
+from raftstate.models.queue.stored.identity import extra_run_id, run_id, schedule_id_in
 from raftstate.models.queue.stored.labels import prepare_labels, read_labels
 from raftstate.models.queue.stored.limits import NO_LIMITS
 from raftstate.models.queue.stored.record import JobRecord, Overlap, Status, group_component, queued_us
@@ -100,23 +100,39 @@ async def fire(rows: JobRows, schedule: JobRecord) -> bool:
     last_times = (*schedule.last_times, (schedule.due_ms, is_skipped))[-_TIMES_KEPT:]
     change = rows.change(schedule, replace(schedule, due_ms=due_ms, last_times=last_times))
     if not is_skipped:
-        change += await _prepare_run(rows, schedule, group)
+        change += await _prepare_run(rows, schedule, run_id(schedule.id, schedule.due_ms), schedule.due_ms)
     is_fired = bool(await rows.commit(change))
     if is_fired and is_skipped:
         log.info("queue %r: schedule %.200r skips a time: its last run has not ended", rows.name, schedule.id)
     return is_fired
 
 
-async def _prepare_run(rows: JobRows, schedule: JobRecord, group: str | None) -> Change:
-    id, data = run_id(schedule.id, schedule.due_ms), await rows.data_of(schedule)
-    if data is None or await rows.stored(id) is not None:
+async def run_now(rows: JobRows, schedule: JobRecord, timeout: Timeout) -> str | None:
+    """Add a run outside a schedule's times, and return its id; None: something has changed, so read again."""
+    await rows.read_limits(timeout)
+    id = extra_run_id(schedule.id)
+    change = await _prepare_run(rows, schedule, id, now_ms(), timeout)
+    if change.operations:
+        return id if await rows.commit(change + Change((rows.unmoved(schedule),)), timeout) else None
+    has_data = await rows.data_of(schedule, timeout) is not None
+    if not has_data and await rows.get(schedule.id, timeout=timeout) == schedule:
+        raise DataLossError(f"schedule {schedule.id!r:.80} has lost its data; add it again")
+    return None
+
+
+async def _prepare_run(
+    rows: JobRows, schedule: JobRecord, id: str, due_ms: int, timeout: Timeout = None
+) -> Change:
+    """Return the change that adds a run. It copies the stored data, so their notes stay with them."""
+    data = await rows.data_of(schedule, timeout)
+    if data is None or await rows.stored(id, timeout=timeout) is not None:
         return Change()
-    job = replace(schedule, id=id, status="waiting", group=group, due_ms=0, revision=0)
+    job = replace(schedule, id=id, status="waiting", group=schedule.group_of_runs, due_ms=0, revision=0)
     job = replace(job, cron=None, zone="UTC", overlap="allow", queued_us=queued_us())
-    job = job.with_times(schedule.due_ms, now_ms())  # see `identity`
+    job = job.with_times(due_ms, now_ms())  # see `identity`
     job = replace(job, is_restricted=job.is_restricted or rows.limits != NO_LIMITS)
-    labels = await prepare_labels(rows, job, await read_labels(rows, schedule.id))
-    return await rows.prepare(None, job) + rows.put_data(job, data) + labels + rows.same_limits
+    labels = await prepare_labels(rows, job, await read_labels(rows, schedule.id, timeout), timeout)
+    return await rows.prepare(None, job, timeout) + rows.put_data(job, data) + labels + rows.same_limits
 
 
 async def postpone_behind_strays(rows: JobRows, job: JobRecord) -> bool:
