@@ -17,6 +17,7 @@ import typer
 
 from raftstate.cli._shared.common import bytes_field, interrupted_once, print_json, print_text, raw_argument
 from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.cli.data.descendants import Descendants
 from raftstate.client import Lock
 from raftstate.client.coordination.lock_queue import TTL_S_DEFAULT
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, LockLostError
@@ -48,9 +49,12 @@ def lock(
     """Hold the lock NAME while COMMAND runs, and return its exit code: raftstate lock backup -- tar c /srv.
 
     Signals are passed on to the command, and the lock is held until it has ended. If the lock is lost, the
-    command gets SIGTERM, then SIGKILL after 5 s, and the exit code is 1. A command can outlive its lock if it
-    ignores this or if this process is killed. Guard against that with RAFTSTATE_LOCK_TOKEN: the token grows
-    from holder to holder, so the system that the command writes to can refuse older tokens.
+    command and all that it has started get SIGTERM, then SIGKILL after 5 s, and the exit code is 1.
+
+    A program can outlive the lock during those 5 s, if it runs as another user, or if this process is killed.
+    So can a daemon that has cleared its environment, and outside Linux any daemon. Guard against that with
+    RAFTSTATE_LOCK_TOKEN: the token grows from holder to holder, so the system that the command writes to can
+    refuse older tokens.
 
     Without a command, print the token and hold the lock until SIGINT or SIGTERM.
 
@@ -142,25 +146,31 @@ def _supervise(held: Lock, command: list[str], signals: list[int]) -> int:
     at_terminal = _is_in_foreground()
     try:
         # At a terminal, the command must stay in this process group: others can't read from the terminal.
-        process = subprocess.Popen(command, env=environment, process_group=None if at_terminal else 0)
+        started = Descendants(command, environment, has_own_group=not at_terminal)
     except FileNotFoundError as error:
         return _not_started(command, error, _NOT_FOUND)
     except OSError as error:
         return _not_started(command, error, _NOT_EXECUTABLE)
-    with process:
-        try:
-            while process.poll() is None:
-                held.check()
-                while signals:
-                    signum = signals.pop(0)
-                    if not (at_terminal and signum in _TERMINAL_SIGNALS):
-                        _send(process, signum, to_group=not at_terminal)
-                with suppress(subprocess.TimeoutExpired):
-                    process.wait(_POLL_S)
-        except LockLostError as error:
+    process = started.process
+    try:
+        while process.poll() is None:
+            held.check()
+            while signals:
+                signum = signals.pop(0)
+                if not (at_terminal and signum in _TERMINAL_SIGNALS):
+                    started.forward(signum)
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(_POLL_S)
+    except LockLostError as error:
+        with suppress(OSError):  # the terminal may be gone, and the command must end all the same
             typer.echo(f"raftstate: {error.message}; telling the command to end", err=True)
-            _terminate(process, to_group=not at_terminal)
-            raise typer.Exit(1) from error
+        if left := started.end(_END_S):
+            pids = ", ".join(map(str, left))
+            typer.echo(f"raftstate: these processes still run without the lock; end them: {pids}", err=True)
+        raise typer.Exit(1) from error
+    except BaseException:
+        process.wait()  # the caller releases the lock
+        raise
     return process.returncode if process.returncode >= 0 else 128 - process.returncode
 
 
@@ -183,20 +193,3 @@ def _is_in_foreground() -> bool:
         return False
     finally:
         os.close(terminal)
-
-
-def _send(process: subprocess.Popen[bytes], signum: int, *, to_group: bool) -> None:
-    if not to_group:
-        process.send_signal(signum)
-    elif process.poll() is None:
-        os.killpg(process.pid, signum)
-
-
-def _terminate(process: subprocess.Popen[bytes], *, to_group: bool) -> None:
-    _send(process, signal.SIGTERM, to_group=to_group)
-    try:
-        process.wait(_END_S)
-    except subprocess.TimeoutExpired:
-        if sys.platform != "win32":  # there, SIGTERM kills
-            _send(process, signal.SIGKILL, to_group=to_group)
-        process.wait()

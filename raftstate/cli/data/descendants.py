@@ -1,0 +1,121 @@
+"""Finds and ends the processes that a command has started.
+
+A process group is not enough. At a terminal, the command shares its group with this process and perhaps with
+a whole pipeline. And a program may leave its group, as `timeout` and daemons do. So a process counts if its
+parent does, if it is in the command's own group, or, on Linux, if it has inherited a mark in its environment.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+MARKS_VARIABLE = "RAFTSTATE_LOCK_MARKS"
+"""It has one mark for each `raftstate lock` above a process."""
+_POLL_S = 0.05
+
+
+class _Process(NamedTuple):
+    pid: int
+    parent: int
+    group: int
+    environment: bytes
+
+
+class Descendants:
+    """A running command, and all that it has started. Raises OSError if it can't start.
+
+    `has_own_group`: start it in a new process group.
+    """
+
+    def __init__(self, command: list[str], environment: dict[str, str], *, has_own_group: bool) -> None:
+        self._mark = secrets.token_hex(16)
+        marks = f"{environment.get(MARKS_VARIABLE, '')} {self._mark}".strip()
+        self.process = subprocess.Popen(
+            command, env=environment | {MARKS_VARIABLE: marks}, process_group=0 if has_own_group else None
+        )
+        self._own_group = self.process.pid if has_own_group else None
+        self._known: set[int] = set()
+        """The result of the last search. A process stays ours after its parent has ended."""
+
+    def forward(self, signum: int) -> None:
+        """Send a signal to those that are in the command's process group, as a terminal would."""
+        if sys.platform == "win32":
+            self.process.send_signal(signum)
+        elif self._own_group is None:
+            _send([each for each in self._find() if each.group == os.getpgrp()], signum)
+        elif self.process.poll() is None:
+            os.killpg(self._own_group, signum)
+
+    def end(self, grace_s: float) -> list[int]:
+        """Send SIGTERM to all, and SIGKILL to what is left after `grace_s`. Return the ids of survivors."""
+        left: list[_Process] = []
+        if sys.platform == "win32":
+            self.process.kill()
+            self.process.wait()
+        else:
+            # Only once: a handler of SIGTERM may start programs that clean up.
+            _send(self._find(), signal.SIGTERM)
+            kill_at = time.monotonic() + grace_s
+            while (left := self._find()) and time.monotonic() < kill_at + grace_s:
+                if time.monotonic() >= kill_at:
+                    _send(left, signal.SIGKILL)
+                time.sleep(_POLL_S)
+            self.process.poll()  # so that it leaves no zombie
+        return [each.pid for each in left]
+
+    def _find(self) -> list[_Process]:
+        """Return those that run. The command comes first, so a script can't go on after its program's end."""
+        if self.process.poll() is None:
+            self._known.add(self.process.pid)
+        running, mark = list(_processes()), self._mark.encode()
+        found = [
+            each
+            for each in running
+            if each.pid in self._known or each.group == self._own_group or mark in each.environment
+        ]
+        self._known = {each.pid for each in found}
+        while new := [each for each in running if each.parent in self._known and each.pid not in self._known]:
+            found += new
+            self._known |= {each.pid for each in new}
+        return sorted(found, key=lambda each: (each.pid != self.process.pid, each.pid))
+
+
+def _send(processes: list[_Process], signum: int) -> None:
+    for each in processes:
+        with suppress(ProcessLookupError, PermissionError):  # `end` returns those that survive
+            os.kill(each.pid, signum)
+
+
+def _processes() -> Iterator[_Process]:
+    """Yield the processes of this machine, except for zombies."""
+    return _from_proc() if sys.platform == "linux" else _from_ps()
+
+
+def _from_proc() -> Iterator[_Process]:
+    for pid in filter(str.isdecimal, os.listdir("/proc")):
+        try:
+            state, parent, group, *_ = Path("/proc", pid, "stat").read_bytes().rpartition(b")")[2].split()
+        except (FileNotFoundError, ProcessLookupError, PermissionError):
+            continue  # it has ended, or /proc hides other users' processes
+        environment = b""
+        with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+            environment = Path("/proc", pid, "environ").read_bytes()
+        if state != b"Z":
+            yield _Process(int(pid), int(parent), int(group), environment)
+
+
+def _from_ps() -> Iterator[_Process]:
+    columns = ["-o", "pid=", "-o", "ppid=", "-o", "pgid=", "-o", "stat="]
+    for line in subprocess.check_output(["/bin/ps", "-A", *columns], text=True).splitlines():
+        pid, parent, group, state = line.split()
+        if not state.startswith("Z"):
+            yield _Process(int(pid), int(parent), int(group), b"")

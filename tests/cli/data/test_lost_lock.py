@@ -1,0 +1,116 @@
+"""When its lock is lost, `raftstate lock` ends all that its command has started. The processes are real."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from raftstate import Client
+from raftstate.cli.data import descendants
+from tests.cli.test_signals import AT_TERMINAL
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.processes, pytest.mark.gate]
+
+HOLDER = """
+import fcntl, os, signal, sys, time
+if "session" in sys.argv[1]:
+    os.setsid()
+if "deaf" in sys.argv[1]:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+file = open(sys.argv[1], "w")
+fcntl.flock(file, fcntl.LOCK_EX)
+print(os.getpid(), file=file, flush=True)
+time.sleep(300)
+"""
+"""It holds a file's lock as long as it lives."""
+STARTS = {
+    "child": "{} &",
+    "deaf": "{} &",
+    "session": "{} &",
+    "orphan": "({} &)",
+    "orphan in a session": "({} &)",
+    "session without an environment": "env -i {} &",
+}
+
+
+def is_alive(file: Path) -> bool:
+    with file.open() as opened, suppress(BlockingIOError):
+        fcntl.flock(opened, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        return False
+    return True
+
+
+@contextmanager
+def locked(
+    url: str, folder: Path, names: list[str], *, at_terminal: bool
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a script under the lock, and wait for its programs. A bystander is in the group of `lock`."""
+    (folder / "holder.py").write_text(HOLDER)
+    lines = [STARTS[name].format(f"'{sys.executable}' -S holder.py '{name}'") for name in names]
+    (folder / "script").write_text("\n".join([*lines, "wait", "touch 'went on'"]))
+    bystander = "import subprocess, sys; subprocess.Popen([sys.executable, '-S', 'holder.py', 'bystander'])"
+    start = AT_TERMINAL if at_terminal else AT_TERMINAL.replace("fcntl.ioctl", "")
+    files = [folder / name for name in (*names, "bystander")]
+    with ExitStack() as stack:
+        _, theirs = (stack.enter_context(open(each, "r+b", buffering=0)) for each in os.openpty())
+        # Without this, the end of the session's leader would end the others.
+        nohup = "import signal; signal.signal(signal.SIGHUP, signal.SIG_IGN)"
+        command = [
+            sys.executable,
+            "-c",
+            f"{nohup}\n{bystander}\n{start}",
+            "lock",
+            "l",
+            "--url",
+            url,
+            "sh",
+            "script",
+        ]
+        process = stack.enter_context(
+            subprocess.Popen(command, cwd=folder, stdin=theirs, start_new_session=True)
+        )
+        try:
+            until(lambda: all(each.exists() and each.read_text() for each in files))
+            yield process
+        finally:
+            process.kill()
+            for each in files:
+                if each.exists() and is_alive(each):
+                    os.kill(int(each.read_text()), signal.SIGKILL)
+
+
+def survivors(folder: Path, names: list[str]) -> list[str]:
+    return [name for name in (*names, "bystander") if is_alive(folder / name)]
+
+
+@pytest.mark.parametrize("at_terminal", [True, False])
+def test_a_lost_lock_ends_all_that_the_command_has_started_and_nothing_else(
+    url: str, store: Client, tmp_path: Path, at_terminal: bool
+) -> None:
+    with locked(url, tmp_path, [*STARTS], at_terminal=at_terminal) as process:
+        store.delete("l/", prefix=True)
+        assert process.wait(60) == 1
+        assert (survivors(tmp_path, [*STARTS]), (tmp_path / "went on").exists()) == (["bystander"], False)
+
+
+@pytest.mark.parametrize("at_terminal", [True, False])
+def test_sigterm_reaches_the_programs_of_a_script(url: str, tmp_path: Path, at_terminal: bool) -> None:
+    with locked(url, tmp_path, ["child"], at_terminal=at_terminal) as process:
+        process.terminate()
+        assert process.wait(60) == 128 + signal.SIGTERM
+        until(lambda: survivors(tmp_path, ["child"]) == ["bystander"])
+
+
+def test_ps_and_proc_agree_about_a_process() -> None:
+    for source in (descendants._from_ps, descendants._from_proc):
+        found = [each[:3] for each in source() if each.pid == os.getpid()]
+        assert found == [(os.getpid(), os.getppid(), os.getpgrp())]
