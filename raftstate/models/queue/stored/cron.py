@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import datetime
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -18,6 +19,16 @@ _NICKNAMES = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
+_FIELDS = (
+    ("minute", (60,)),
+    ("hour", (60,)),
+    ("day", (24,)),
+    ("month", (28, 29, 30, 31)),
+    ("year", (12,)),
+    ("week", (7,)),
+)
+"""For each of six fields: the period in which it begins anew, and how many values that may have."""
+_STEP = re.compile(r"(?:(\d+)-(\d+)|\*|\w+)/(\d+)")
 
 
 def next_ms(cron: str, zone: str, after_ms: int) -> int:
@@ -48,14 +59,35 @@ def next_ms(cron: str, zone: str, after_ms: int) -> int:
 
 
 def doubt_about(cron: str, zone: str, after_ms: int) -> str | None:
-    """Return a warning for a valid expression that other tools read in another way; None: there is none."""
-    if len(cron.split()) != 6:
+    """Return a warning for a valid expression that may not mean what its author thinks; None: it is clear."""
+    fields, doubts = cron.split(), []
+    if len(fields) == 6:
+        doubts.append(
+            "has six fields, and the first is the second. If you meant the last field as the second or the"
+            " year, leave it out"
+        )
+    for field, (period, sizes) in zip(fields, _FIELDS[-len(fields) :], strict=True):
+        doubts += [
+            f"has the step {term}, which does not fit its field: it begins anew each {period}, so it is no"
+            " interval. List the values that you mean, or let one job sleep in a loop"
+            for term in field.split(",")
+            if _misses_its_interval(term, sizes)
+        ]
+    if not doubts:
         return None
     times = []
     for _ in range(3):
         after_ms = next_ms(cron, zone, after_ms)
         times.append(f"{datetime.fromtimestamp(after_ms // 1_000, ZoneInfo(zone)):%Y-%m-%d %H:%M:%S}")
-    return (
-        f"cron {cron!r} has six fields, and the first is the second. Its next times are {', '.join(times)}"
-        f" ({zone}). If you meant the last field as the second or the year, leave it out"
-    )
+    return f"cron {cron!r} {'. It also '.join(doubts)}. Its next times are {', '.join(times)} ({zone})"
+
+
+def _misses_its_interval(term: str, sizes: tuple[int, ...]) -> bool:
+    """Return whether a term has a step that leaves uneven gaps, or that its range has no room for."""
+    match = _STEP.fullmatch(term)
+    if match is None:
+        return False
+    low, high, step = match.groups()
+    if low is not None:
+        return int(step) > max(1, int(high) - int(low)) and (int(step),) != sizes
+    return any(size % int(step) for size in sizes)
