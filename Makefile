@@ -157,7 +157,7 @@ $(VENV)/.peers: $(VENV)/.dev
 test-peers: $(VENV)/.peers  ## Play the schedules on pysyncobj that are played on raftstate.
 	@$(PY) -m pytest -q tests/proofs/peers
 
-test-ui: $(VENV)/.dev  ## Run all tests of `raftstate ui`; those in a browser need Debian's chromium and chromium-driver.
+test-ui: $(VENV)/.dev  ## Run all tests of `raftstate ui`; those in a browser need Debian's chromium and chromium-driver, and some need nginx-light.
 	@$(PY) -m pytest -q -m 'not prove' tests/ui
 
 test-postgres: postgres-tests postgres-comparison  ## Run the tests on PostgreSQL, and compare it with etcd; needs Debian's postgresql and pgbouncer.

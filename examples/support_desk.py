@@ -114,6 +114,7 @@ def serve(store: raftstate.Client, port: int) -> None:
             updates = store.conversation(self.path[1:]).follow(after=self.headers["Last-Event-ID"])
             self.send_response(200)
             self.send_header("Content-Type", "text/event-stream")
+            self.send_header("X-Accel-Buffering", "no")  # nginx would hold the events back
             self.end_headers()
             with suppress(ConnectionError):  # the browser has left
                 for text in updates.sse():

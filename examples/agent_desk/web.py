@@ -14,6 +14,7 @@ from world import Billing, Subscription, Turn
 
 import raftstate
 
+UNBUFFERED = {"X-Accel-Buffering": "no"}  # nginx would hold the events back
 store = raftstate.connect_async()
 
 
@@ -44,7 +45,7 @@ async def say(turn: Turn) -> None:
 @app.get("/chat/{customer}/events")
 async def events(customer: str, last_event_id: str | None = Header(None)) -> StreamingResponse:
     updates = store.conversation(customer).follow(after=last_event_id)
-    return StreamingResponse(updates.sse(), media_type="text/event-stream")
+    return StreamingResponse(updates.sse(), media_type="text/event-stream", headers=UNBUFFERED)
 
 
 @app.get("/approvals")

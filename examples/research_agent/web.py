@@ -63,6 +63,6 @@ async def cancel(id: str) -> None:
 
 @app.get("/runs/{id}/events")
 async def events(id: str, last_event_id: str | None = Header(None)) -> StreamingResponse:
-    return StreamingResponse(
-        (await find(id)).events(after=last_event_id).sse(), media_type="text/event-stream"
-    )
+    stream = (await find(id)).events(after=last_event_id).sse()
+    headers = {"X-Accel-Buffering": "no"}  # nginx would hold the events back
+    return StreamingResponse(stream, media_type="text/event-stream", headers=headers)

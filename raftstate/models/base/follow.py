@@ -329,7 +329,8 @@ class AsyncFollower(AsyncClosing, Generic[U]):
     def sse(self, keep_alive: float | timedelta = KEEP_ALIVE_S) -> AsyncIterator[str]:
         """Yield the updates as server-sent events, for the body of a `text/event-stream` response.
 
-        It begins with a comment, so that the browser sees the stream open.
+        It begins with a comment, so that the browser sees the stream open. Give the response the header
+        `X-Accel-Buffering: no`, or nginx holds the events back.
 
         Args:
             keep_alive: send a comment after this many seconds without an update. That keeps proxies from
