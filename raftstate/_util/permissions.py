@@ -6,13 +6,13 @@ The modes are set on creation, so no umask can widen them, even for a moment.
 from __future__ import annotations
 
 import os
-import shlex
 import stat
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from raftstate._util.shell import quoted
 from raftstate.errors import FailedPreconditionError
 
 if sys.platform != "win32":
@@ -124,7 +124,7 @@ def command_to_make(folder: Path) -> str:
     root's.
     """
     owner = f"-o {_name(os.getuid())} -g {os.getgid()}"
-    return f"install -d {owner} -m {FOLDER_MODE:04o} {shlex.quote(str(folder.absolute()))}"
+    return f"install -d {owner} -m {FOLDER_MODE:04o} {quoted(folder.absolute())}"
 
 
 def as_owner(folder: Path) -> str:
@@ -158,13 +158,13 @@ def require_access(folder: Path, *, write: bool = True) -> None:
     found = nearest.stat()
     user, owner = _name(os.getuid()), _name(found.st_uid)
     if user == owner:
-        advice = f"allow it by `chmod {'-R u+rwX' if nearest == folder else 'u+rwx'} {nearest}`"
+        advice = f"allow it by `chmod {'-R u+rwX' if nearest == folder else 'u+rwx'} {quoted(nearest)}`"
     elif nearest == folder and found.st_uid == 0:
-        advice = f"make {user} the owner, as root: `chown -R {user} {folder}`"
+        advice = f"make {user} the owner, as root: `chown -R {user} {quoted(folder)}`"
     elif nearest == folder:  # a node of that user may work there, and would lose its rights
         advice = f"run this as {owner}: `sudo -u {owner}` before the command"
     elif not os.access(nearest, os.X_OK):
-        advice = f"let {user} enter it by `chmod a+x {nearest}`, or give another directory"
+        advice = f"let {user} enter it by `chmod a+x {quoted(nearest)}`, or give another directory"
     else:
         advice = f"give another directory, or make this one as root: `{command_to_make(folder)}`"
     raise FailedPreconditionError(

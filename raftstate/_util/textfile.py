@@ -2,10 +2,26 @@
 
 from __future__ import annotations
 
+import errno
 import json
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+
+FILE_BYTES_MAX = 64 << 20
+"""The limit for a file with settings, keys, a token or certificates."""
+
+
+def read_limited(path: Path) -> bytes:
+    """Return such a file's bytes. Raises OSError, also if it is too large. A pipe's size can't be asked."""
+    content = bytearray()
+    with path.open("rb") as file:
+        while chunk := file.read(1 << 16):
+            content += chunk
+            if len(content) > FILE_BYTES_MAX:
+                why = f"it is larger than the limit of {FILE_BYTES_MAX >> 20} MiB"
+                raise OSError(errno.EFBIG, f"{why}; check that it is the right file")
+    return bytes(content)
 
 
 def decoded(raw: bytes) -> str:

@@ -22,6 +22,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from raftstate._util.shell import quoted
+from raftstate._util.textfile import read_limited
 from raftstate.errors import ConfigError
 
 CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.crt", "tls.crt", "tls.key"
@@ -202,7 +204,7 @@ def _why_not_valid(error: ssl.SSLCertVerificationError) -> str:
 
 def _read(file: Path) -> bytes:
     try:
-        return file.read_bytes()
+        return read_limited(file)
     except OSError as error:
         raise ConfigError(
             f"can't read {file}: {error.strerror}; `raftstate certs issue` makes a folder"
@@ -223,7 +225,7 @@ def _variable_hint(path: Path) -> str:
 
 def _check_mode(key: Path) -> None:
     if os.name == "posix" and stat.S_IMODE(key.stat().st_mode) & stat.S_IROTH:
-        advice = f"`chmod 600 {key}`, and issue a new one if others have been here"
+        advice = f"`chmod 600 {quoted(key)}`, and issue a new one if others have been here"
         if os.path.lexists(key.parent / _KUBERNETES):
             advice = "give its volume `defaultMode: 0440`, and the pod an `fsGroup`"
         raise ConfigError(

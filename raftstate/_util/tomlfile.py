@@ -9,11 +9,13 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from raftstate._util.textfile import decoded
+from raftstate._util.textfile import decoded, read_limited
 from raftstate.errors import ConfigError
 
 _CURLY_QUOTES = "\u201c\u201d\u201e"
 """Quotation marks as word processors write them."""
+_QUOTED_MAX = 200
+"""How many characters of a wrong line an error shows."""
 
 
 def dump_toml(values: Mapping[str, object]) -> str:
@@ -28,7 +30,7 @@ def read_toml(file: Path) -> dict[str, Any]:
     """
     text = ""
     try:
-        text = decoded(file.read_bytes())
+        text = decoded(read_limited(file))
         return tomllib.loads(text)
     except OSError as error:
         raise ConfigError(
@@ -38,6 +40,11 @@ def read_toml(file: Path) -> dict[str, Any]:
         raise ConfigError(
             f"{file} is not valid TOML: {error}{_hint(text, str(error))}", detail={"file": str(file)}
         ) from error
+    except RecursionError:
+        raise ConfigError(
+            f"{file} is nested too deeply; check that it is the right file",
+            detail={"file": str(file)},
+        ) from None
 
 
 def _hint(text: str, error: str) -> str:
@@ -47,7 +54,7 @@ def _hint(text: str, error: str) -> str:
     at = re.search(r"at line (\d+)", error)
     if at is None:
         return ""
-    line = text.splitlines()[int(at[1]) - 1].strip()
+    line = text.splitlines()[int(at[1]) - 1].strip()[:_QUOTED_MAX]
     value = re.sub(r"\s+#.*", "", line.partition("=")[2]).strip()
     if value.lower() in ("true", "false"):
         advice = f"; write {value.lower()} in small letters"

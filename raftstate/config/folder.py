@@ -31,7 +31,8 @@ from raftstate._util.permissions import (
     opener,
     require_access,
 )
-from raftstate._util.textfile import decoded
+from raftstate._util.shell import quoted
+from raftstate._util.textfile import decoded, read_limited
 from raftstate._util.tomlfile import dump_toml
 from raftstate.config.settings import ClusterConfig, MemberConfig, NodeSettings
 from raftstate.config.sources import environment, load_settings
@@ -137,7 +138,7 @@ def keep_settings(file: Path, new_values: Mapping[str, str | bool]) -> None:
         ConfigError: the file has a form that this function can't change.
         OSError: it can't be written.
     """
-    before = decoded(file.read_bytes()).replace("\r\n", "\n")
+    before = decoded(read_limited(file)).replace("\r\n", "\n")
     lines = before.splitlines(keepends=True)
     first_table = next((n for n, line in enumerate(lines) if line.lstrip().startswith("[")), len(lines))
     replaced = re.compile(rf"\s*({'|'.join(new_values)})\s*=")
@@ -198,7 +199,7 @@ def check_unused(folder: Path, own: Collection[str]) -> None:
     if "CURRENT" in foreign and (folder.parent / "node.toml").exists():
         raise FailedPreconditionError(
             f"{folder} is not empty: it has the data of the node in {folder.parent}; to run that node, use"
-            f" `raftstate serve --data {folder.parent}`"
+            f" `raftstate serve --data {quoted(folder.parent)}`"
         )
     if foreign:
         shown = ", ".join(foreign[:_FOREIGN_FILES_SHOWN])

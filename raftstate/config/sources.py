@@ -112,6 +112,11 @@ def _is_collection(field: FieldInfo) -> bool:
 def _from_json(variable: str, text: str) -> Any:
     try:
         return json.loads(text)
+    except RecursionError:
+        raise ConfigError(
+            f"environment variable {variable} is nested too deeply; correct it, or unset it",
+            field="environment",
+        ) from None
     except ValueError as error:
         raise ConfigError(
             f"environment variable {variable} is not valid JSON: {error}; give a JSON object or list in a"

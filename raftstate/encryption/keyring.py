@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from zlib import crc32
 
-from raftstate._util.textfile import decoded
+from raftstate._util.textfile import decoded, read_limited
 from raftstate.errors import ConfigError, InvalidArgumentError
 
 KEYS_VARIABLE, KEYS_FILE_VARIABLE = "RAFTSTATE_KEYS", "RAFTSTATE_KEYS_FILE"
@@ -208,7 +208,7 @@ def _checksum(key: bytes) -> bytes:
 
 def _read_keys(file: Path, source: str) -> dict[str, bytes]:
     try:
-        text = decoded(file.read_bytes())
+        text = decoded(read_limited(file))
     except (OSError, ValueError) as error:
         why = error.strerror if isinstance(error, OSError) else "it is no text"
         raise ConfigError(f"can't read the master keys in {source}: {why}", field="keys") from None

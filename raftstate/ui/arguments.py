@@ -68,7 +68,9 @@ def from_json(text: str | bytes, what: str) -> Any:
     """Decode JSON that a visitor has sent. Raises InvalidArgumentError."""
     try:
         return msgspec.json.decode(text)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+    except RecursionError:
+        raise InvalidArgumentError(f"{what} is nested too deeply; keep it within 300 levels") from None
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidArgumentError(f"{what} must be JSON: {error}") from None
 
 

@@ -18,6 +18,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 
+from raftstate._util.shell import with_commands
 from raftstate.admin.follower_lag import lag_text
 from raftstate.admin.plural import counted
 from raftstate.models import Wait
@@ -31,10 +32,10 @@ _COMPARED_LINES_MAX = 1_500
 """Comparing takes time with the square of the lines."""
 _CONTEXT_LINES = 4
 _DUMP_BYTES_MAX = 4_096
-_REVEALED = {code: f"\\u{code:04x}" for code in (*range(0x202A, 0x202F), *range(0x2066, 0x206A))}
-"""These characters reorder text. With them, a model could make an argument read as another one."""
+_DIRECTION_MARK = r"[\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]"
+"""These characters reorder text. With them, an account number that a person approves reads as another one."""
+_FIELD_OR_MARK = re.compile(rf"<(?:input|option) [^>]*>|({_DIRECTION_MARK})")
 _CALL_FIELDS = {"tool", "arguments"}
-_COMMAND = re.compile(r"\((raftstate [^()]+)\)")
 
 
 base_path: ContextVar[str] = ContextVar("base_path", default="")
@@ -170,11 +171,6 @@ def dump(value: Any) -> str:
     return "\n".join(lines + ["…"] * (value.size > _DUMP_BYTES_MAX))
 
 
-def with_commands(advice: str) -> list[str]:
-    """Split advice into a list in which text and commands alternate."""
-    return _COMMAND.split(advice)
-
-
 class Said(NamedTuple):
     """A message. `rest`: what it has besides its role and its text, such as calls of tools."""
 
@@ -229,7 +225,14 @@ def tool_arguments(arguments: object) -> list[tuple[str, str]]:
         ]
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         pairs = [("", text)]
-    return [(name.translate(_REVEALED), value.translate(_REVEALED)) for name, value in pairs]
+    return pairs
+
+
+def revealed(html: str) -> str:
+    """Return HTML in which marks of direction are visible escapes. Values that a form sends back stay."""
+    if not re.search(_DIRECTION_MARK, html):
+        return html
+    return _FIELD_OR_MARK.sub(lambda found: f"\\u{ord(found[1]):04x}" if found[1] else found[0], html)
 
 
 def waiting_for(wait: Wait) -> str:

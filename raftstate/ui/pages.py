@@ -111,4 +111,4 @@ def manual(document: dict[str, Any], frame: Frame) -> str:
 
 def _render(template: str, frame: Frame, **values: Any) -> str:
     defaults = {"frame": frame, "layout": "page.html", "live": None, "api": None}
-    return _templates.get_template(f"{template}.html").render(defaults | values)
+    return formats.revealed(_templates.get_template(f"{template}.html").render(defaults | values))

@@ -534,3 +534,59 @@ def test_a_user_logs_in_and_sees_only_what_the_token_may_read(browser, tmp_path)
             assert {each.partition("?")[0] for each in seen} == {"/", "/keys", "/key"}
             browser.click("Log out")
             browser.sees("Log in", "h1")
+
+
+DRAWN = """(() => {
+  const walker = document.createTreeWalker(document.querySelector(arguments[0]), NodeFilter.SHOW_TEXT);
+  const found = [];
+  while (walker.nextNode()) {
+    const node = walker.currentNode, at = node.data.indexOf("6543");
+    if (at < 0 || !node.parentElement.checkVisibility()) continue;
+    const box = (offset) => {
+      const range = document.createRange();
+      range.setStart(node, at + offset);
+      range.setEnd(node, at + offset + 1);
+      return range.getBoundingClientRect();
+    };
+    found.push(box(0).top < box(3).top || box(0).left < box(3).left);
+  }
+  return found;
+})()"""
+"""For each place that shows the digits 6543, whether the browser draws them in that order."""
+
+
+def test_a_question_is_drawn_in_the_order_in_which_the_job_reads_it(browser, tmp_path):
+    account, url = "DE12 \u202e6543\u202c", f"sqlite:///{tmp_path}/state.db"
+    questions = {
+        "tool": {"question": "Allow pay?", "tool": "pay", "arguments": {"account": account}},
+        "own": {"question": "Pay?", "account": account},
+        account: f"Pay to {account}?",
+    }
+
+    @raftstate.job
+    def pay(job: raftstate.JobContext) -> bool:
+        return job.receive(raftstate.Topic("ok", bool), question=questions[job.id])
+
+    with raftstate.connect(url, timeout=TIMEOUT_S) as store, serving(url, "--timeout", TIMEOUT_S) as server:
+        jobs = [store.queue(pay).add(id=id) for id in questions]
+        store.work(pay, until_empty=True)
+        browser.open(server.url + link("search", text=account))
+        assert browser.find("input[name=text]").get_property("value") == account  # a form sends it back
+        for page in ("/", link("jobs", queue="pay"), *(link("job", queue="pay", id=id) for id in questions)):
+            browser.open(server.url + page)
+            browser.sees("6543")
+            assert set(browser.js(DRAWN, "body")) == {True}, page
+        for id in questions:
+            browser.open(server.url + link("job", queue="pay", id=id))
+            browser.click("Yes…")
+            browser.sees("will get yes", "dialog")
+            assert set(browser.js(DRAWN, "dialog")) == {True}, id
+            browser.click("Answer yes", "dialog")
+            browser.until(lambda id=id: not store.queue(pay).job(id).waiting_for, "it has no answer")
+        store.work(pay, until_empty=True)
+        assert [job.result(0) for job in jobs] == [True] * 3
+
+
+def test_home_has_a_space_between_its_first_sentences(browser, server):
+    browser.open(server.url)
+    browser.sees("n1 leads. The store holds")

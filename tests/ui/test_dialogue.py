@@ -181,8 +181,9 @@ def test_the_commands_show_the_dialogue_and_how_to_answer(cluster, store, run):
     reply = desk(LOOK, CREDIT, DONE, has_chat=True)
     job = start(store, reply, "cli")
     [line] = [each for each in queue("show", "desk", "cli").splitlines() if each.startswith("to answer")]
-    assert line == "to answer   raftstate queue send desk cli 'approve credit c20' true  # or false"
-    queue(*shlex.split(line, comments=True)[4:])
+    send = f"raftstate queue send --url {shlex.quote(cluster.url)}"
+    assert line == f"to answer   {send} desk cli 'approve credit c20' true"
+    run(*shlex.split(line)[3:])
     JobDriver().run(store, reply)
     assert job.result(0) == "Done."
     table = " ".join(queue("timeline", "desk", "cli").split())
@@ -221,7 +222,6 @@ def test_a_user_s_step_that_looks_like_ours_is_left_alone(name, result):
         ('{"a": 0.5, "b": "x\\ny", "c": ""}', [("a", "0.5"), ("b", "x\ny"), ("c", '""')]),
         ({"a": [1, float("nan")]}, [("a", '[1, "NaN"]')]),
         ("", []),
-        ('{"to": "\u202egro.live"}', [("to", "\\u202egro.live")]),
         *((text, [("", text)]) for text in ('{"cut', "[1]", '{"a": "\\ud800"}')),
         pytest.param('{"a":' + "[" * 200_000, [("", '{"a":' + "[" * 99_995 + "…")], id="deep"),
     ],

@@ -11,6 +11,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from raftstate._connect import connect
+from raftstate._util.shell import command
 from raftstate.admin.doctor.finding import Finding, note, ok, warning
 from raftstate.admin.looking import allow_making
 from raftstate.errors import RaftstateError
@@ -18,7 +19,6 @@ from raftstate.models.agent.rows import TIMEOUT, AgentRows
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.store import Store
 from raftstate.models.queue.all_queues import queues
-from raftstate.models.queue.diagnosis.held import command
 from raftstate.models.queue.diagnosis.hints import Hint, distinct, hints_for_queue
 from raftstate.models.queue.diagnosis.pushed import IF_RIGHT, moment, sample_ahead
 from raftstate.models.queue.stored.rows import JobRows

@@ -166,6 +166,18 @@ def raw_argument(argument: str) -> bytes:
     return os.fsencode(argument)
 
 
+def parse_json(text: str, what: str) -> Any:
+    """Parse an argument. Raises JSONDecodeError, or InvalidArgumentError if it is too deep."""
+    try:
+        return json.loads(text)
+    except RecursionError:
+        raise InvalidArgumentError(f"{what} is nested too deeply; keep it within 300 levels") from None
+    except json.JSONDecodeError:
+        raise
+    except ValueError:
+        raise json.JSONDecodeError("a number has too many digits", text, 0) from None
+
+
 def interval_arguments(
     start: str | None, end: str | None, prefix: str | None
 ) -> tuple[bytes | None, bytes | None, bytes | None]:
@@ -221,7 +233,11 @@ def write_lines(lines: Iterable[str]) -> None:
 
 def printable(raw: bytes) -> str:
     """Return bytes as text on one line, with Python escapes for anything unprintable."""
-    text = raw.replace(b"\\", b"\\\\").decode("utf-8", errors="backslashreplace")
+    return one_line(raw.replace(b"\\", b"\\\\").decode("utf-8", errors="backslashreplace"))
+
+
+def one_line(text: str) -> str:
+    """Escape what is unprintable in a text. Backslashes stay single, so a command in it still works."""
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator
@@ -13,6 +14,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftstate._connect import connect
+from raftstate._util.address import hide_secrets
+from raftstate._util.shell import quoted
 from raftstate.admin.looking import allow_making, missing_store
 from raftstate.cli._shared.common import JsonOption, new_table, print_json, print_table, print_text
 from raftstate.client import Client
@@ -54,6 +57,12 @@ class ClusterOptions:
     url: UrlOption = None
     timeout: TimeoutOption = TIMEOUT_S_DEFAULT
     json: JsonOption = False
+
+    def url_option(self) -> str:
+        """Return what a printed command needs to reach this store, with a space before it; or nothing."""
+        if self.url is None or self.url == os.environ.get("RAFTSTATE_URL"):
+            return ""
+        return f" --url {quoted(hide_secrets(self.url))}"
 
     def client(self) -> Client:
         """Return a client of the cluster, to be used in `with`."""

@@ -11,9 +11,10 @@ import typer
 from rich.markup import escape
 from rich.table import Table
 
+from raftstate._util.shell import with_commands
 from raftstate.admin.doctor import cluster, disk, master_keys
 from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note
-from raftstate.cli._shared.common import JsonOption, console, print_json
+from raftstate.cli._shared.common import JsonOption, console, print_json, print_text
 from raftstate.cli._shared.remote import TimeoutOption
 from raftstate.client.connection.postgres_url import SCHEME
 from raftstate.client.connection.url import SQLITE_SCHEME
@@ -102,8 +103,17 @@ def _show(findings: Iterable[Finding]) -> None:
     table = Table(box=None, header_style="bold")
     for heading in ("check", "verdict", "found"):
         table.add_column(heading, no_wrap=heading != "found", overflow="fold")
+    commands = []
     for finding in findings:
+        commands += with_commands(finding.advice)[1::2]
         style = _STYLES[finding.verdict]
         advice = f"\n[{style}]{escape(finding.advice)}[/]" if finding.advice else ""
         table.add_row(finding.check, f"[{style}]{finding.verdict}[/]", f"{escape(finding.found)}{advice}")
-    console().print(table)
+    output = console()
+    output.print(table)
+    with output.capture() as drawn:
+        output.print(table)
+    if folded := [each for each in dict.fromkeys(commands) if each not in drawn.get()]:
+        print_text("\nThe commands that the table has wrapped, for pasting:")
+        for each in folded:
+            print_text(f"  {each}")

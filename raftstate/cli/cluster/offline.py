@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftstate._util.permissions import as_owner
+from raftstate._util.shell import quoted
 from raftstate._util.tomlfile import dump_toml
 from raftstate.cli._shared.common import JsonOption, print_json
 from raftstate.config.platforms import ON_ITS_MACHINE, require_node_platform
@@ -151,9 +152,9 @@ def recover(
                 typer.echo(f"  RAFTSTATE_CLUSTER__MEMBERS='[{jsonlib.dumps(member)}]'")
             home = found.data.absolute().parent
             start = as_owner(found.data) + (
-                f"raftstate serve --data {home}"
+                f"raftstate serve --data {quoted(home)}"
                 if (home / "node.toml").exists()
-                else f"RAFTSTATE_DATA_DIR={found.data.absolute()} raftstate serve --config FILE"
+                else f"RAFTSTATE_DATA_DIR={quoted(found.data.absolute())} raftstate serve --config FILE"
             )
             if found.salvage is None:
                 typer.echo(f"Next: start its service, or `{start}`. Then add nodes (`raftstate member add`).")

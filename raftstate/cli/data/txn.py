@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+import re
 import shlex
 from typing import Annotated
 
@@ -10,6 +11,7 @@ import typer
 
 from raftstate.cli._shared.common import (
     interval_arguments,
+    one_line,
     pair_fields,
     pair_line,
     print_json,
@@ -39,6 +41,9 @@ _ATTRIBUTES = {
     "value": "value",
 }
 _OPERATORS = {"=": operator.eq, "==": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
+_PIECE = re.compile(r"""'[^']*'|"(?:\\.|[^"\\])*"|\\.|[^ \t\r\n'"\\]+""", re.DOTALL)
+"""A part of a word: in quotes, escaped, or bare."""
+_WORD = re.compile(f"(?:{_PIECE.pattern})+", re.DOTALL)
 _LINES_SHOWN = 1_000
 """How many pairs a scan prints at once. This saves writes, and the first ones still appear soon."""
 
@@ -61,6 +66,9 @@ def txn(
 
     Each option is one argument, which is split like in a shell: raftstate txn --when "jobs/1 value = queued"
     --then "put jobs/1 running" --else "get jobs/1". You can give each option several times.
+
+    Splitting drops quotes and backslashes, and warns if they are within a word. So put JSON or a Windows path
+    in single quotes of its own.
 
     Args:
         otherwise: An operation to run if a condition does not hold.
@@ -139,9 +147,25 @@ def scan(
 
 def _words(text: str, form: str) -> list[str]:
     try:
-        return shlex.split(text)
+        words = shlex.split(text)
     except ValueError as error:
         raise InvalidArgumentError(f"{text!r}: {error}; the form is {form}") from error
+    for typed in _WORD.findall(text):
+        if _loses_characters(typed):
+            warning = (
+                f"raftstate: {typed:.80} is read as {shlex.split(typed)[0]:.80}, as a shell would read it. To"
+                " keep its quotes and backslashes, put the whole word in single quotes"
+            )
+            typer.echo(one_line(warning), err=True)
+    return words
+
+
+def _loses_characters(word: str) -> bool:
+    """Return whether splitting drops quotes or backslashes that look like a part of the word itself."""
+    pieces = _PIECE.findall(word)
+    has_quotes = any(each[0] in "'\"" for each in pieces)
+    has_bare = any(each[0] not in "'\"\\" for each in pieces)
+    return (has_quotes and has_bare) or any(each[0] == "\\" and each[1] not in " '\"" for each in pieces)
 
 
 def _compare(text: str) -> Compare:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json as jsonlib
 from datetime import UTC, datetime
 from itertools import islice
+from json import JSONDecodeError
 from typing import Annotated, Any
 
 import msgspec
@@ -17,6 +18,7 @@ from raftstate.cli._shared.common import (
     group,
     json_text,
     new_table,
+    parse_json,
     plain,
     print_json,
     print_table,
@@ -257,8 +259,8 @@ def _not_found(name: str) -> NotFoundError:
 
 def _parse_data(data: str | None) -> object:
     try:
-        return None if data is None else jsonlib.loads(data)
-    except ValueError as error:
+        return None if data is None else parse_json(data, "--data")
+    except JSONDecodeError as error:
         raise InvalidArgumentError(
             f"""--data takes JSON, such as '{{"number": 7}}': {error}""", field="data"
         ) from None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable
 from itertools import islice
 from typing import Annotated, Any, Literal
@@ -10,6 +9,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 import typer
 
+from raftstate._util.shell import command
 from raftstate.admin import answers
 from raftstate.admin.agent_steps import AgentSteps, agent_result
 from raftstate.admin.plural import counted
@@ -19,6 +19,7 @@ from raftstate.cli._shared.common import (
     group,
     json_text,
     new_table,
+    one_line,
     plain,
     print_json,
     print_table,
@@ -150,10 +151,10 @@ def _show_job(options: ClusterOptions, job: Job) -> None:
     for run in runs:
         _print_field("run", printable(f"{format_time(run.due_at)}  {run.status}  {run.id or ''}".encode()))
     for wait in job.waiting_for:
-        _print_wait(job, wait)
+        _print_wait(job, wait, f"queue send{options.url_option()}")
     for hint in hints:
         if (hint.kind, hint.queue, hint.id) != ("held", job.queue, job.id):  # its fields have said that
-            _print_field("hint", printable(str(hint).encode()))
+            _print_field("hint", one_line(str(hint)))
     for each in attempts:
         outcome = f"{each.outcome}  {each.worker}  {each.error or ''}".rstrip()
         print_text(f"{format_time(each.started_at)}  try {each.number}  {printable(outcome.encode())}")
@@ -164,16 +165,16 @@ def _show_job(options: ClusterOptions, job: Job) -> None:
         print_text(printable(text.encode()))
 
 
-def _print_wait(job: Job, wait: Wait) -> None:
+def _print_wait(job: Job, wait: Wait, send: str) -> None:
     if wait.topic == HELD:
         _print_field("to free it", "roll back the deploy, or let it go on with this code:")
-        for command in answer_commands(job.queue, job.id, wait.name):
-            _print_field("", printable(command.encode()))
+        for each in answer_commands(job.queue, job.id, wait.name, send):
+            _print_field("", each)
         return
     _print_field("waits for", printable(_describe_wait(wait).encode()))
     if wait.topic is not None and wait.schema == {"type": "boolean"}:
-        command = shlex.join(("raftstate", "queue", "send", job.queue, job.id, wait.topic))
-        _print_field("to answer", f"{printable(command.encode())} true  # or false")
+        for name, answer in (("to answer", "true"), ("or", "false")):
+            _print_field(name, command(send, job.queue, job.id, wait.topic, answer))
 
 
 def _print_field(name: str, text: str) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import json as jsonlib
 from contextlib import suppress
+from json import JSONDecodeError
 from typing import Annotated, Any
 
 import typer
 
+from raftstate.cli._shared.common import parse_json
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import RaftstateError
 from raftstate.models import Queue
@@ -25,8 +26,8 @@ def labels_argument(label: list[str] | None) -> dict[str, str] | None:
 def json_argument(data: str) -> Any:
     """Return the value of the argument DATA."""
     try:
-        return jsonlib.loads(data)
-    except ValueError:
+        return parse_json(data, "DATA")
+    except JSONDecodeError:
         if data.lstrip().startswith(("{", "[")):
             advice = """names and texts need double quotes, as in '{"to": "ann"}'"""
         elif data.lower() in ("yes", "no", "true", "false"):

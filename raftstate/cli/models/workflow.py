@@ -15,6 +15,7 @@ from raftstate.cli._shared.common import (
     group,
     json_text,
     new_table,
+    parse_json,
     plain,
     print_json,
     print_table,
@@ -373,8 +374,8 @@ def _filters(metadata: list[str] | None, since: str | None, until: str | None) -
         if not equals:
             raise InvalidArgumentError(f"--metadata takes KEY=VALUE, got {pair!r:.80}", field="metadata")
         try:
-            wanted[key] = jsonlib.loads(text)
-        except ValueError:
+            wanted[key] = parse_json(text, "--metadata")
+        except jsonlib.JSONDecodeError:
             wanted[key] = text
     return {"metadata": wanted, **period_of(since, until)._asdict()}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from raftstate._util.textfile import decoded
+from raftstate._util.textfile import decoded, read_limited
 from raftstate.errors import ConfigError, InvalidArgumentError
 
 TOKEN_VARIABLE = "RAFTSTATE_TOKEN"
@@ -30,7 +30,7 @@ class Token:
         if not self._file:
             return self._token
         try:
-            text = decoded(Path(self._file).read_bytes())
+            text = decoded(read_limited(Path(self._file)))
         except (OSError, ValueError) as error:
             raise ConfigError(f"can't read the token in {self._file}: {error}", field="token") from error
         return _check_token(text.strip(), f"the file {self._file}")

@@ -16,6 +16,7 @@ from raftstate._util import job_process, unix_socket
 from raftstate._util.exit_cleanup import at_end
 from raftstate._util.logs import get_logger
 from raftstate._util.loop_calls import Call, CallQueue, Outcome
+from raftstate._util.shell import quoted
 from raftstate._util.shortages import shortage_behind
 from raftstate._util.threads import OwnThread
 from raftstate.client.connection.engine import EMBEDDED
@@ -219,8 +220,8 @@ class EmbeddedNode:
             return f"process {pid} hosts the folder, and this user may not connect to {self.socket}"
         return (
             f"process {pid} hosts the folder. It may be stopped, in a debugger, or in a call that keeps the"
-            f" GIL: let it go on, or end it. `raftstate serve --data {self.folder}` is a host that does"
-            " nothing else"
+            f" GIL: let it go on, or end it. `raftstate serve --data {quoted(self.folder)}` is a host that"
+            " does nothing else"
         )
 
     async def undo_share(self, sharing: Call[bool]) -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftstate._util.address import join_address, split_address
 from raftstate._util.logs import get_logger
-from raftstate._util.textfile import decoded
+from raftstate._util.textfile import decoded, read_limited
 from raftstate._util.tls_listener import Security
 from raftstate.config.owner_token import owner_token
 from raftstate.config.settings import NodeSettings
@@ -116,7 +116,7 @@ def _metrics_token(settings: NodeSettings) -> str:
         return ""
     path = (settings.config_file.parent if settings.config_file else Path()) / file
     try:
-        token = decoded(path.read_bytes()).strip()
+        token = decoded(read_limited(path)).strip()
     except (OSError, ValueError) as error:
         raise ConfigError(f"can't read the token in {path}: {error}", field="metrics_token_file") from error
     if not token:

@@ -43,10 +43,11 @@ class _OnWait(OnJob, frozen=True):
         return self._open_wait(await open_job(visitor, self.queue, self.id)).to_public()
 
     def _will_get(self, wait: Wait, what: str) -> str:
-        calls = [f"\n{formats.brief(each, 300)}" for each in formats.calls_in(wait.question)]
-        asked = formats.asked(wait.question).text if calls else wait.question
-        question = f"“{asked:.300}”" if isinstance(asked, str) else f"its wait “{self.wait}”"
-        return f"Job “{self.id}” will get {what} as the answer to {question}, and will go on.{''.join(calls)}"
+        text, rest = formats.asked(wait.question)
+        shown = formats.calls_in(wait.question) or ([] if rest is None else [rest])
+        details = "".join(f"\n{formats.brief(each, 300)}" for each in shown)
+        question = f"“{formats.cut(text, 300)}”" if text else f"its wait “{self.wait}”"
+        return f"Job “{self.id}” will get {what} as the answer to {question}, and will go on.{details}"
 
     async def _answer(self, visitor: Visitor, data: object) -> None:
         rows, encoded = JobRows(visitor.store, self.queue), encode_data(data)

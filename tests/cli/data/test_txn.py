@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+import shlex
 
 import pytest
 
-from raftstate import Delete, Get, Put, Range, where
+from raftstate import Client, Delete, Get, Put, Range, where
 from raftstate.client import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
 from tests.cli.fake_client import FakeClient
 from tests.support.commands import Run
@@ -167,3 +168,26 @@ def test_scan_as_json_prints_one_object_per_line(run: Run, client: FakeClient) -
     lines = run("scan", "--json").out.splitlines()
     assert [json.loads(line).get("value_base64") for line in lines] == ["/w==", None]
     assert "value" not in json.loads(run("scan", "--json", "--keys-only").out.splitlines()[1])
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    ("typed", "value", "warns"),
+    [
+        ('{"a":"b"}', "{a:b}", True),
+        ("C:\\new", "C:new", True),
+        ('"a":"b"', "a:b", True),
+        ("""'{"a": "b"}'""", '{"a": "b"}', False),
+        ('"two \\"words\\""', 'two "words"', False),
+        ("two\\ words", "two words", False),
+        (shlex.quote("it's"), "it's", False),
+        ("''", "", False),
+    ],
+)
+def test_dropping_quotes_or_backslashes_within_a_value_warns(
+    run: Run, url: str, store: Client, typed: str, value: str, warns: bool
+) -> None:
+    store.put("k", b"old")
+    code, _, said = run("txn", "--then", f"put k {typed}", "--url", url)
+    assert (code, store.get("k").value) == (0, value.encode())
+    assert said.partition(", as a shell")[0] == f"raftstate: {typed} is read as {value}" * warns

@@ -12,11 +12,11 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import raftstate
+from raftstate._util.shell import with_commands
 from raftstate.admin.doctor import jobs
 from raftstate.models import Job
 from raftstate.models.queue.stored import record
 from raftstate.models.queue.stored.limits import Usage
-from raftstate.ui.formats import with_commands
 from tests.support.commands import Run
 from tests.support.waiting import until
 

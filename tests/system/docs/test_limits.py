@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftstate._util.textfile import FILE_BYTES_MAX
 from raftstate.config.settings import VOTERS_MAX, NodeSettings
 from raftstate.server.machine import limits
 from raftstate.server.node.members.change_rules import LEARNERS_MAX
@@ -18,6 +19,7 @@ ANSWERS = f"{limits.ANSWERS_BYTES_MAX >> 20} MiB, {limits.COMMAND_PAIRS_MAX:,} p
 LIMITS = {
     "key": f"1 to {limits.KEY_BYTES_MAX} bytes",
     "value": f"{limits.VALUE_BYTES_MAX >> 20} MiB",
+    "file with settings, master keys, a token or certificates": f"{FILE_BYTES_MAX >> 20} MiB",
     "gRPC message": f"{server.RECEIVE_BYTES_MAX >> 20} MiB",
     "transaction": f"{limits.TXN_OPERATIONS_MAX:,} compares and operations",
     "pairs that one transaction returns": f"{ANSWERS}; {limits.BATCH_PAIRS_MAX:,} for each batch",

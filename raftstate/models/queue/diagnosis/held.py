@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import shlex
-
+from raftstate._util.shell import command
 from raftstate.errors import DataLossError
 from raftstate.models.base.scan import read_keys
 from raftstate.models.codec import codec
@@ -24,15 +23,9 @@ def hold_reason(job: JobRecord) -> str | None:
         return "The reason can't be read."
 
 
-def command(words: str, *arguments: str) -> str:
-    """Return a command for a shell."""
-    end_of_options = ["--"] if any(each.startswith("-") for each in arguments) else []
-    return f"raftstate {words} {shlex.join((*end_of_options, *arguments))}"
-
-
-def answer_commands(queue: str, id: str, wait_name: str) -> list[str]:
+def answer_commands(queue: str, id: str, wait_name: str, words: str = "queue send") -> list[str]:
     """Return a command for each answer that lets a held job go on with the present code."""
-    return [command("queue send", queue, id, HELD, str(answer).lower()) for answer in answers_to(wait_name)]
+    return [command(words, queue, id, HELD, str(answer).lower()) for answer in answers_to(wait_name)]
 
 
 async def oldest_held(rows: JobRows) -> list[JobRecord]:

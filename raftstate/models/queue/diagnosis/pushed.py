@@ -10,10 +10,10 @@ from collections.abc import AsyncIterator, Sequence
 from datetime import timedelta
 from typing import Literal, NamedTuple, cast
 
+from raftstate._util.shell import command
 from raftstate.models.base.filters import ms_of, time_of
 from raftstate.models.base.records import R, Records, now_ms
 from raftstate.models.base.store import Row, Store
-from raftstate.models.queue.diagnosis.held import command
 from raftstate.models.queue.stored.identity import schedule_id_in
 from raftstate.models.queue.stored.limits import QueueLimits, latest_until_ms, rate_of, starts_in
 from raftstate.models.queue.stored.record import JobRecord

@@ -1,0 +1,55 @@
+"""Input that is far too deep or too large gets one clear line."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from raftstate._util.textfile import FILE_BYTES_MAX
+from tests.support.commands import Run
+
+DEEP = "[" * 100_000
+TOO_DEEP, TOO_LARGE = "is nested too deeply", "is larger than the limit of 64 MiB"
+CASES = {
+    "job": (["queue", "add", "q", DEEP], {}, TOO_DEEP),
+    "message": (["queue", "send", "q", "j", "t", DEEP], {}, TOO_DEEP),
+    "event": (["agent", "send", "a", "e", "--data", DEEP], {}, TOO_DEEP),
+    "metadata": (["workflow", "list", "--metadata", f"k={DEEP}"], {}, TOO_DEEP),
+    "deep settings": (["serve", "--config", "deep"], {}, TOO_DEEP),
+    "deep variable": (["serve", "--config", "empty"], {"RAFTSTATE_PEER_ADDRESSES": DEEP}, TOO_DEEP),
+    "huge settings": (["serve", "--config", "huge"], {}, TOO_LARGE),
+    "keys": (["put", "k", "v"], {"RAFTSTATE_KEYS_FILE": "huge"}, TOO_LARGE),
+    "token": (["put", "k", "v", "--url", "127.0.0.1:1"], {"RAFTSTATE_TOKEN_FILE": "huge"}, TOO_LARGE),
+    "long line": (["serve", "--config", "long"], {}, "is not valid TOML"),
+}
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RAFTSTATE_URL", f"sqlite:///{tmp_path}/state.db")
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("name", CASES)
+def test_it_is_refused_in_one_short_line(name: str, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    words, variables, expected = CASES[name]
+    for file, text in {"deep": f"name = {DEEP}", "empty": "", "long": "name = " + "x" * 100_000}.items():
+        Path(file).write_text(text)
+    with Path("huge").open("wb") as huge:
+        huge.truncate(FILE_BYTES_MAX + 1)
+    Path("huge").chmod(0o600)
+    for variable, value in variables.items():
+        monkeypatch.setenv(variable, value)
+    code, _, said = run(*words)
+    [line] = [each for each in said.splitlines() if "a new store begins" not in each]
+    assert (code, expected in line, len(line) < 1_000) == (2, True, True), line
+
+
+@pytest.mark.gate
+def test_the_300_levels_of_the_manual_work(run: Run) -> None:
+    for id, data in (("lists", "[" * 300 + "]" * 300), ("dicts", '{"a":' * 300 + "1" + "}" * 300)):
+        assert run("queue", "add", "q", data, "--id", id).code == 0
+        assert json.loads(run("queue", "show", "q", id, "--json").out)["data"] == json.loads(data)
