@@ -16,7 +16,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raftstate._util.permissions import make_folder, require_access
-from raftstate._util.tomlfile import read_toml
 from raftstate.admin.local_ports import free_ports, wait_for_ports
 from raftstate.config.folder import (
     HOST,
@@ -28,6 +27,7 @@ from raftstate.config.folder import (
 )
 from raftstate.config.settings import VOTERS_MAX, ClusterConfig, MemberConfig, NodeSettings
 from raftstate.config.sources import load_settings
+from raftstate.config.tomlfile import read_toml
 from raftstate.errors import (
     ConfigError,
     FailedPreconditionError,

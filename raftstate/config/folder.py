@@ -33,9 +33,9 @@ from raftstate._util.permissions import (
 )
 from raftstate._util.shell import quoted
 from raftstate._util.textfile import decoded, read_limited
-from raftstate._util.tomlfile import dump_toml
 from raftstate.config.settings import ClusterConfig, MemberConfig, NodeSettings
 from raftstate.config.sources import environment, load_settings
+from raftstate.config.tomlfile import dump_toml
 from raftstate.errors import ConfigError, FailedPreconditionError, StorageError
 
 if sys.platform != "win32":

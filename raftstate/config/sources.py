@@ -18,8 +18,8 @@ from typing import Any, get_origin
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
-from raftstate._util.tomlfile import read_toml
 from raftstate.config.settings import ENV_PREFIX, ClusterConfig, MemberConfig, NodeSettings
+from raftstate.config.tomlfile import read_toml
 from raftstate.errors import ConfigError
 
 _TABLES: dict[tuple[str, ...], tuple[type[BaseModel], str]] = {

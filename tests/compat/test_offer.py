@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from raftstate._util.tomlfile import dump_toml
 from raftstate.config.sources import load_settings
+from raftstate.config.tomlfile import dump_toml
 from raftstate.protocol import backup_note
 from tests.compat import offer
 from tests.compat.lost import check_kept, lost

@@ -10,9 +10,9 @@ import pytest
 from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
-from raftstate._util.tomlfile import dump_toml
 from raftstate.config.settings import ClusterConfig, NodeSettings
 from raftstate.config.sources import load_settings
+from raftstate.config.tomlfile import dump_toml
 
 MEMBER = {"id": 1, "name": "n1", "peer_address": "127.0.0.1:7101", "client_address": "127.0.0.1:7001"}
 BASE: dict[str, Any] = {

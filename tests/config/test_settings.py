@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from raftstate._util.tomlfile import dump_toml
 from raftstate.config.folder import keep_settings
 from raftstate.config.settings import NodeSettings
 from raftstate.config.sources import load_settings, mistyped_variables
+from raftstate.config.tomlfile import dump_toml
 from raftstate.errors import ConfigError
 from raftstate.server.app import peer_addresses
 from raftstate.server.app.parameters import with_advertised_addresses

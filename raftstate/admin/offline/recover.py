@@ -34,7 +34,6 @@ from pathlib import Path
 import msgspec
 
 from raftstate._util.permissions import leave_to_owner
-from raftstate._util.tomlfile import dump_toml, read_toml
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.joiner_folder import member_config
 from raftstate.admin.offline.check import Examination, LogContent, examine, unused
@@ -45,6 +44,7 @@ from raftstate.admin.offline.salvage.rebuild import Salvage, gather, install
 from raftstate.admin.offline.salvage.replay import apply_entry
 from raftstate.config.folder import LOG_FOLDER, new_cluster_id
 from raftstate.config.settings import MemberConfig, NodeSettings
+from raftstate.config.tomlfile import dump_toml, read_toml
 from raftstate.encryption.keyring import Keyring
 from raftstate.errors import ConfigError, DataLossError, WrongClusterError
 from raftstate.server.machine.machine import Machine

@@ -17,7 +17,6 @@ from raftstate._connect import certificates_for
 from raftstate._util.address import is_loopback, is_wildcard, join_address, split_address
 from raftstate._util.permissions import make_folder, require_access
 from raftstate._util.port_check import is_elsewhere
-from raftstate._util.tomlfile import read_toml
 from raftstate.admin.joiner_folder import write_joiner
 from raftstate.cli._shared.common import group, new_table, print_json, program
 from raftstate.cli._shared.remote import ClusterOptions
@@ -26,6 +25,7 @@ from raftstate.client.connection.url import parse_url
 from raftstate.config.folder import PEER_PORT_OFFSET, check_joinable, keep_settings
 from raftstate.config.settings import OFF
 from raftstate.config.sources import load_settings
+from raftstate.config.tomlfile import read_toml
 from raftstate.errors import InvalidArgumentError, StorageError
 
 _LISTENERS = ("listen_client", "listen_peer", "listen_metrics", "listen_streams")

@@ -14,10 +14,10 @@ import typer
 
 from raftstate._util.permissions import as_owner
 from raftstate._util.shell import quoted
-from raftstate._util.tomlfile import dump_toml
 from raftstate.cli._shared.common import JsonOption, print_json
 from raftstate.config.platforms import ON_ITS_MACHINE, require_node_platform
 from raftstate.config.sources import environment
+from raftstate.config.tomlfile import dump_toml
 
 if TYPE_CHECKING:
     from raftstate.admin.offline.check import Report

@@ -16,7 +16,6 @@ from pydantic import ValidationError
 
 from raftstate._connect import connect, connect_async
 from raftstate._util.address import check_new_address, is_loopback, join_address, split_address
-from raftstate._util.tomlfile import dump_toml
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import open_place
 from raftstate.admin.backup.reader import Selection, select, time_text
@@ -32,6 +31,7 @@ from raftstate.client.runtime.event_loops import run_for
 from raftstate.config.folder import CLIENT_PORT_DEFAULT, HOST, NAME_DEFAULT, PEER_PORT_OFFSET, new_cluster_id
 from raftstate.config.platforms import ON_ITS_MACHINE, require_node_platform
 from raftstate.config.settings import ClusterConfig, MemberConfig
+from raftstate.config.tomlfile import dump_toml
 from raftstate.errors import ConfigError, DataLossError, InvalidArgumentError
 from raftstate.models.base.tuples import pack
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT

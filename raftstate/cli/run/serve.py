@@ -16,13 +16,13 @@ from raftstate._util.lifeline import watch
 from raftstate._util.logs import get_logger, name_nodes, to_stderr
 from raftstate._util.permissions import require_access
 from raftstate._util.port_check import is_elsewhere, require_free
-from raftstate._util.tomlfile import read_toml
 from raftstate.cli import EXIT_FAILED, exit_code
 from raftstate.cli._shared.common import JsonOption, print_json
 from raftstate.config.folder import keep_settings, settings_alone, settings_of
 from raftstate.config.platforms import require_node_platform
 from raftstate.config.settings import NodeSettings
 from raftstate.config.sources import mistyped_variables
+from raftstate.config.tomlfile import read_toml
 from raftstate.errors import ConfigError, RaftstateError
 
 if sys.platform != "win32":

@@ -16,9 +16,9 @@ from unittest.mock import patch
 import pytest
 
 from raftstate import Client, Keyring, connect
-from raftstate._util.tomlfile import read_toml
 from raftstate.admin.offline.check import check, examine
 from raftstate.admin.offline.recover import look, recover
+from raftstate.config.tomlfile import read_toml
 from raftstate.errors import ClosedError, DataLossError, RaftstateError
 from raftstate.models.queue.stored import adding
 from raftstate.server.machine.rows import layout

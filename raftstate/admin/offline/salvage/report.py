@@ -14,10 +14,10 @@ from tempfile import TemporaryDirectory
 import msgspec
 
 from raftstate._util.permissions import leave_to_owner
-from raftstate._util.tomlfile import dump_toml
 from raftstate.admin.offline.salvage.repair import Losses
 from raftstate.config.embedded import without_member_variables
 from raftstate.config.settings import MemberConfig
+from raftstate.config.tomlfile import dump_toml
 from raftstate.encryption.keyring import Keyring
 from raftstate.errors import RaftstateError
 from raftstate.server.app.auto_recover import ASIDE, UNREPAIRED
