@@ -18,8 +18,8 @@ from typing import Any, get_origin
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
-from raftstate._util.tomlfile import read_toml
 from raftstate.config.settings import ENV_PREFIX, ClusterConfig, MemberConfig, NodeSettings
+from raftstate.config.tomlfile import read_toml
 from raftstate.errors import ConfigError
 
 _TABLES: dict[tuple[str, ...], tuple[type[BaseModel], str]] = {
@@ -112,6 +112,11 @@ def _is_collection(field: FieldInfo) -> bool:
 def _from_json(variable: str, text: str) -> Any:
     try:
         return json.loads(text)
+    except RecursionError:
+        raise ConfigError(
+            f"environment variable {variable} is nested too deeply; correct it, or unset it",
+            field="environment",
+        ) from None
     except ValueError as error:
         raise ConfigError(
             f"environment variable {variable} is not valid JSON: {error}; give a JSON object or list in a"

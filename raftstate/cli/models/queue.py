@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable
 from itertools import islice
 from typing import Annotated, Any, Literal
@@ -10,6 +9,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 import typer
 
+from raftstate._util.shell import command
 from raftstate.admin import answers
 from raftstate.admin.agent_steps import AgentSteps, agent_result
 from raftstate.admin.plural import counted
@@ -19,6 +19,7 @@ from raftstate.cli._shared.common import (
     group,
     json_text,
     new_table,
+    one_line,
     plain,
     print_json,
     print_table,
@@ -150,10 +151,10 @@ def _show_job(options: ClusterOptions, job: Job) -> None:
     for run in runs:
         _print_field("run", printable(f"{format_time(run.due_at)}  {run.status}  {run.id or ''}".encode()))
     for wait in job.waiting_for:
-        _print_wait(job, wait)
+        _print_wait(job, wait, f"queue send{options.url_option()}")
     for hint in hints:
         if (hint.kind, hint.queue, hint.id) != ("held", job.queue, job.id):  # its fields have said that
-            _print_field("hint", printable(str(hint).encode()))
+            _print_field("hint", one_line(str(hint)))
     for each in attempts:
         outcome = f"{each.outcome}  {each.worker}  {each.error or ''}".rstrip()
         print_text(f"{format_time(each.started_at)}  try {each.number}  {printable(outcome.encode())}")
@@ -164,16 +165,16 @@ def _show_job(options: ClusterOptions, job: Job) -> None:
         print_text(printable(text.encode()))
 
 
-def _print_wait(job: Job, wait: Wait) -> None:
+def _print_wait(job: Job, wait: Wait, send: str) -> None:
     if wait.topic == HELD:
         _print_field("to free it", "roll back the deploy, or let it go on with this code:")
-        for command in answer_commands(job.queue, job.id, wait.name):
-            _print_field("", printable(command.encode()))
+        for each in answer_commands(job.queue, job.id, wait.name, send):
+            _print_field("", each)
         return
     _print_field("waits for", printable(_describe_wait(wait).encode()))
     if wait.topic is not None and wait.schema == {"type": "boolean"}:
-        command = shlex.join(("raftstate", "queue", "send", job.queue, job.id, wait.topic))
-        _print_field("to answer", f"{printable(command.encode())} true  # or false")
+        for name, answer in (("to answer", "true"), ("or", "false")):
+            _print_field(name, command(send, job.queue, job.id, wait.topic, answer))
 
 
 def _print_field(name: str, text: str) -> None:
@@ -323,19 +324,22 @@ def retry(
             jobs = queue_retry.failed_with(listed, error, failed_step)
         if not jobs:
             _require_in_use(queue)
-        if from_step is None and not dry_run:
-            _change_jobs(options, jobs, Job.retry, "retried")
-            return
-        plans = queue_retry.plans_for(jobs, from_step, skips=dead)
-        fields = queue_retry.plan_fields(plans)
-        if dry_run:
-            options.report(fields, queue_retry.plan_text(plans))
-            return
-        if plans:
-            queue_retry.confirm(plans, is_json=options.json, yes=yes)
-        _change_jobs(
-            options, list(plans), lambda job: queue_retry.retry_from(job, from_step), "retried", **fields
-        )
+        fields = {}
+        if from_step is not None or dry_run:
+            plans = queue_retry.plans_for(jobs, from_step, skips=dead)
+            jobs, fields = list(plans), queue_retry.plan_fields(plans)
+            if dry_run:
+                options.report(fields, queue_retry.plan_text(plans))
+                return
+            if plans:
+                queue_retry.confirm(plans, is_json=options.json, yes=yes)
+        if dead:
+            retried = queue_retry.retry_dead(queue, jobs, owner, from_step)
+            _change_jobs(options, jobs, lambda job: job.id in retried, "retried", **fields)
+        else:
+            _change_jobs(
+                options, jobs, lambda job: queue_retry.retry_from(job, from_step), "retried", **fields
+            )
 
 
 @app.command()
@@ -387,6 +391,18 @@ def wake(
     """
     with options.client() as client:
         _change_jobs(options, [_require_job(client.queue(name), id) for id in ids], Job.wake, "woken")
+
+
+@app.command("run-now")
+def run_now(options: ClusterOptions, name: QueueArgument, id: _IdArgument) -> None:
+    """Let a schedule add a job now. Its next time stays as it is.
+
+    Args:
+        id: The schedule's id.
+    """
+    with options.client() as client:
+        added = _require_job(client.queue(name), id).run_now()
+    options.report({"id": added}, f"added job {added!r}")
 
 
 @app.command()

@@ -15,6 +15,7 @@ from raftstate.cli._shared.common import (
     group,
     json_text,
     new_table,
+    parse_json,
     plain,
     print_json,
     print_table,
@@ -282,7 +283,14 @@ def restore(
         if restored is None:
             raise NotFoundError(f"workflow {name!r} has no checkpoint")
         if save:
-            workflow.checkpoint(restored.state, restored.checkpoint.metadata)
+            worker = workflow.owner()
+            workflow.roll_back(restored.checkpoint.id)
+            if worker is not None:
+                typer.echo(
+                    f"raftstate: {printable(worker.encode())} runs this workflow, and may write over the"
+                    " restored state. Stop it, and repeat this command",
+                    err=True,
+                )
     state = plain(restored.state)
     options.report(state, jsonlib.dumps(state, indent=2, ensure_ascii=False))
 
@@ -366,8 +374,8 @@ def _filters(metadata: list[str] | None, since: str | None, until: str | None) -
         if not equals:
             raise InvalidArgumentError(f"--metadata takes KEY=VALUE, got {pair!r:.80}", field="metadata")
         try:
-            wanted[key] = jsonlib.loads(text)
-        except ValueError:
+            wanted[key] = parse_json(text, "--metadata")
+        except jsonlib.JSONDecodeError:
             wanted[key] = text
     return {"metadata": wanted, **period_of(since, until)._asdict()}
 
