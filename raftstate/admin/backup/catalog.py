@@ -28,9 +28,11 @@ from raftstate.admin.backup.layout import (
     is_chain_folder,
     is_part,
     kind_of,
+    last_revision_of,
     seal,
     unpack,
     unseal,
+    writer_of,
 )
 from raftstate.admin.backup.locations import ArchivedError, Files, RefusedError
 from raftstate.admin.backup.proof import place_id_of
@@ -66,6 +68,14 @@ def _written_order(path: str) -> tuple[str, str]:
     return name, folder
 
 
+def _newest_files(paths: Iterable[str], kind: str) -> list[str]:
+    """Return the valid `chain` or `begun` file of each folder in a listing, sorted by folder.
+
+    The listing is sorted, so the last file of a folder has the highest token.
+    """
+    return list({_folder_of(path): path for path in paths if kind_of(path) == kind}.values())
+
+
 def _is_leftover(path: str) -> bool:
     """Return whether a backup wrote a file. It is of no use once all lists have expired."""
     return path.startswith(PLACE_FILE) or is_part(path) or is_key_file(path)
@@ -86,7 +96,8 @@ def _map(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
 class Catalog:
     """The chains in a place.
 
-    A chain whose `chain` file is damaged or archived is skipped, and its files stay.
+    A chain whose `chain` file is damaged or archived is skipped, and its files stay. So is the newest chain
+    if that file is missing, but the next backup removes its files.
 
     Args:
         files: the files of the place.
@@ -94,11 +105,13 @@ class Catalog:
 
     Attributes:
         skipped: why the last call of `chains` skipped a chain, by the chain's folder.
+        doubts: that call's warnings of folders that may be unfinished copies, or may have lost their lists.
     """
 
     def __init__(self, files: Files, warn: Callable[[str], None] | None = None) -> None:
         self.files = files
         self.skipped: dict[str, str] = {}
+        self.doubts: list[str] = []
         self._warn = warn
         self._warned: set[str] = set()
 
@@ -236,10 +249,11 @@ class Catalog:
             unreadable: a file that the previous attempt found in the listing, but could not read.
 
         Raises:
-            DataLossError: the `chain` file that was written last can't be read, and there is no `warn`.
+            DataLossError: the `chain` file that was written last is lost or damaged, and there is no `warn`.
             StorageError: the place failed, or lists the file `unreadable` again.
         """
-        paths = self._newest_files("chain")
+        listing = self.files.list()
+        paths = _newest_files(listing, "chain")
         found, skipped = [], {}
         for path in paths:
             try:
@@ -259,12 +273,53 @@ class Catalog:
                     )
                 return self.chains(unreadable=path)
             found.append(chain)
-        self.skipped = skipped
+        lost, self.doubts = self._judge_unlisted(listing, found)
+        if lost and self._warn is None:
+            raise DataLossError(lost[max(lost)])
+        self.skipped = skipped = skipped | lost
         for folder, message in skipped.items():
             if self._warn is not None and folder not in self._warned:
                 self._warned.add(folder)
                 self._warn(message)
         return sorted(found, key=attrgetter("last"))
+
+    def _judge_unlisted(self, listing: list[str], chains: list[Chain]) -> tuple[dict[str, str], list[str]]:
+        """Look at the folders that have no `chain` file, but later revisions than all chains.
+
+        Returns a message for each folder that has lost that file, and warnings of those that may have.
+        """
+        last = max((chain.last for chain in chains), default=0)
+        writer = max((chain.writer for chain in chains), default=0)
+        # A backup saves the newest list under its own token before it removes the files of earlier ones.
+        later = (path for path in filter(is_part, listing) if writer_of(path) >= writer)
+        folders = {_folder_of(path) for path in later if last_revision_of(path) > last}
+        lost, doubts = {}, []
+        for folder in sorted(folders - set(map(_folder_of, _newest_files(listing, "chain")))):
+            paths = self.files.list(folder)  # again, because a listing can miss a list that is being replaced
+            begun = _newest_files(paths, "begun")
+            if not paths or _newest_files(paths, "chain") or any(map(self._lacks_keys, begun)):
+                continue
+            found = f"{self.files.name}/{folder} has no list of its files (chain-*.json)"
+            # A copy gets a list before it gets changes, and a removal begins with the base.
+            if not begun and all(any(name in path for path in paths) for name in ("/base-00000", "/changes")):
+                lost[folder] = (
+                    f"{found}, so the newest backup can't be restored. Move {folder} away to go on with the"
+                    " other backups in this place. The next backup removes that folder"
+                )
+            else:
+                doubts.append(
+                    f"{found}, and is left out. It is a copy that is under way or was interrupted, or the"
+                    " newest backup has lost its list"
+                )
+        return lost, doubts
+
+    def _lacks_keys(self, path: str) -> bool:
+        """Return whether a `begun` file proves that its copy was never finished."""
+        try:
+            begun = self._read_list(path)
+        except DataLossError:
+            return False
+        return begun is not None and sum(part.records for part in begun.base) < begun.base_keys
 
     def current(self, chain: Chain) -> Chain | None:
         """Return the list that a chain has now; None: the chain was removed. Raises as `chains`."""
@@ -272,8 +327,8 @@ class Catalog:
 
     def begun(self) -> Chain | None:
         """Return the newest unfinished copy that can be continued, because all its stored parts are there."""
-        finished = set(map(_folder_of, self._newest_files("chain")))
-        for path in reversed(self._newest_files("begun")):
+        finished = set(map(_folder_of, _newest_files(self.files.list(), "chain")))
+        for path in reversed(_newest_files(self.files.list(), "begun")):
             with suppress(DataLossError):  # a damaged one can't be continued
                 chain = None if _folder_of(path) in finished else self._read_list(path)
                 if chain is not None and not self.incomplete_parts(chain):
@@ -283,14 +338,6 @@ class Catalog:
     def _read_list(self, path: str) -> Chain | None:
         file = self.files.read(path)
         return None if file is None else unseal(f"{self.files.name}/{path}", file, Chain)
-
-    def _newest_files(self, kind: str) -> list[str]:
-        """Return the valid `chain` or `begun` file of each folder, sorted by folder.
-
-        The listing is sorted, so the last file of a folder has the highest token.
-        """
-        newest = {_folder_of(path): path for path in self.files.list() if kind_of(path) == kind}
-        return list(newest.values())
 
     def save(self, chain: Chain) -> None:
         """Write the list of a chain's parts. From then on, the chain can be restored."""
@@ -338,7 +385,9 @@ class Catalog:
         needed, chains = {PLACE_FILE}, self.chains()
         for chain in chains:
             needed |= {chain.file("chain"), *map(chain.path, chain.parts)}
-        damaged = set(map(_folder_of, self._newest_files("chain"))) - {each.folder for each in chains}
+        damaged = set(map(_folder_of, _newest_files(self.files.list(), "chain"))) - {
+            each.folder for each in chains
+        }
         if begun is not None:
             needed |= {begun.file("begun"), *map(begun.path, begun.parts)}
         ours = (path for path in paths if is_chain_folder(_folder_of(path)) or path.startswith(PLACE_FILE))

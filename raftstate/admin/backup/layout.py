@@ -17,7 +17,7 @@ has several chain-W.json, only the one with the highest token is valid.
 
 Revisions and tokens in file names have 20 digits, so that the names sort by number. A listed part never
 changes: if new changes are merged with it, the result is a new file. Parts that no valid chain-W.json lists
-are ignored.
+are ignored. A finished chain keeps its begun-W.json until the next backup.
 
 A part is MessagePack compressed with zstd. The JSON files contain a checksum of their content, because a
 flipped digit in a size or a revision would otherwise go unnoticed.
@@ -221,6 +221,18 @@ def base_name(number: int, writer: int) -> str:
 def changes_name(last: int, writer: int) -> str:
     """Return the name of a part with the changes up to a revision."""
     return f"changes-{last:0{_REVISION_DIGITS}}-{writer:0{_REVISION_DIGITS}}"
+
+
+def writer_of(path: str) -> int:
+    """Return the token in the path of a part."""
+    return int(path[-_REVISION_DIGITS:])
+
+
+def last_revision_of(path: str) -> int:
+    """Return the last revision of the part with a path."""
+    folder, _, name = path.partition("/")
+    kind, number, _ = name.split("-")
+    return int(number if kind == "changes" else folder)
 
 
 def seal(content: PlaceNote | Chain) -> bytes:

@@ -233,8 +233,18 @@ def _check_changes(chain: Chain, note: PartNote, records: Sequence[BackupRecord]
         at = record.mod_revision
 
 
-def verify(catalog: Catalog) -> tuple[list[Chain], list[str]]:
+def verify(
+    catalog: Catalog,
+    *,
+    warn: Callable[[str], None] = lambda what: None,
+    damaged: Callable[[Chain], None] = lambda chain: None,
+) -> tuple[list[Chain], list[str]]:
     """Read and check all backups. Return the chains whose lists are readable, and a message for each problem.
+
+    Args:
+        catalog: the catalog of the place.
+        warn: called for each folder that may have lost its list, or may be an unfinished copy.
+        damaged: called with each returned chain that has a problem.
 
     Raises:
         FailedPreconditionError: there is no backup.
@@ -250,6 +260,8 @@ def verify(catalog: Catalog) -> tuple[list[Chain], list[str]]:
         problems.append(f"{error.message}. {outlook}")
     with catalog.reading():
         chains = catalog.chains()
+        for doubt in catalog.doubts:
+            warn(doubt)
         if not chains and not problems:
             raise _nothing_finished(catalog)
         for chain in tuple(chains):
@@ -258,8 +270,9 @@ def verify(catalog: Catalog) -> tuple[list[Chain], list[str]]:
                 chains.remove(chain)
             elif problem:
                 problems.append(problem)
+                damaged(chain)
         if not chains and not problems:
-            return verify(catalog)  # newer chains have replaced all of them
+            return verify(catalog, warn=warn, damaged=damaged)  # newer chains have replaced all of them
         problems += check_key_file(catalog.files, chains)
     return chains, problems
 

@@ -10,7 +10,7 @@ from contextlib import closing
 from raftstate.admin.doctor.finding import Finding, failed, ok, warning
 from raftstate.engines.sql.changes import POSITION_BITS
 from raftstate.engines.sqlite import hidden_keys, litestream
-from raftstate.engines.sqlite.connection import RESTORE, Connection
+from raftstate.engines.sqlite.connection import Connection, remedy
 from raftstate.engines.sqlite.snapshot import Snapshot
 from raftstate.errors import DataLossError, RaftstateError
 
@@ -36,22 +36,24 @@ def diagnose(path: str, *, verifies: bool) -> list[Finding]:
             with connection as db:
                 db.execute("begin")
                 state = Snapshot(db)
-                return [*([_verify(state)] if verifies else ()), *_judge(state, path)]
+                return [*([_verify(state, path)] if verifies else ()), *_judge(state, path)]
     except RaftstateError as error:
         found, _, advice = error.message.partition("; ")
         return [failed("sqlite", found, advice or "check the file and its disk")]
 
 
-def _verify(state: Snapshot) -> Finding:
+def _verify(state: Snapshot, path: str) -> Finding:
     verdict = state.one("pragma integrity_check(1)").decode(errors="replace")
     if verdict != "ok":
-        raise DataLossError(f"the file is damaged: {' '.join(verdict.split())}; {RESTORE}")
+        raise DataLossError(f"the file is damaged: {' '.join(verdict.split())}; {remedy(path)}")
     state.leases("1")
     hidden_keys.check_all(state)
     with state.logged("1", with_values=True) as changes:
         change_count = sum(1 for _ in changes)
     if state.one(_UNINDEXED, (state.swept + 1) << POSITION_BITS):
-        raise DataLossError(f"the file is damaged: its tables disagree, so rows have vanished; {RESTORE}")
+        raise DataLossError(
+            f"the file is damaged: its tables disagree, so rows have vanished; {remedy(path)}"
+        )
     return ok("checksums", f"{state.key_count:,} keys and {change_count:,} changes are whole")
 
 

@@ -12,6 +12,7 @@ import asyncio
 import fcntl
 import secrets
 import sqlite3
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -22,13 +23,14 @@ from msgspec.structs import astuple
 from raftstate._util.fsync import sync_file
 from raftstate._util.permissions import inherit_owner, make_folder
 from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.reader import select
 from raftstate.admin.offline.salvage import keys, report
 from raftstate.admin.offline.salvage.repair import NO_LOSS, UNNAMED, Losses
 from raftstate.admin.offline.salvage.sqlite_rows import Found, read_file
 from raftstate.engines.sql.changes import signed
 from raftstate.engines.sqlite import schema, wal
 from raftstate.engines.sqlite.commands import Machine, clock_ms
-from raftstate.errors import FailedPreconditionError, RaftstateError, WrongClusterError
+from raftstate.errors import DataLossError, FailedPreconditionError, RaftstateError, WrongClusterError
 from raftstate.server.machine.bulk_load import LEASE_TTL_MS_UNKNOWN
 from raftstate.server.storage.files import disk_errors, durable_remove, durable_write
 
@@ -38,6 +40,7 @@ _MARK = b"recover it again"
 """As long as the text with which a SQLite file begins."""
 _LOCKS_START, _LOCKS_BYTES = 1 << 30, 512
 """The bytes that SQLite locks. Each open connection holds some of them."""
+_SIDE_FILES = ("-wal", "-shm", "-lock")
 _LOST_COMMITS = "the last writes: the -wal file is damaged, and the commits behind the damage are lost"
 _NEW_STORE = (
     "the history: past values can't be read any more, and watches start over. Revisions and lock tokens"
@@ -45,16 +48,29 @@ _NEW_STORE = (
 )
 
 
-def recover_file(path: Path, backup: Catalog | None, *, accepts_loss: bool) -> list[str]:
+def recover_file(
+    path: Path,
+    backup: Catalog | None,
+    *,
+    accepts_loss: bool,
+    backup_is_newer: Callable[[str], None] = lambda sentence: None,
+) -> list[str]:
     """Describe the losses of a SQLite store. `accepts_loss`: also replace it by its undamaged data.
 
+    `backup_is_newer` is called before anything is changed, if the backup has later commits than the file.
+
     Raises:
-        FailedPreconditionError: a program has the file open, or a newer release has written it.
+        FailedPreconditionError: a program has the file open, a newer release has written it, or it is only
+            a side file of the store, such as its WAL.
         DataLossError: there is nothing to recover from.
         WrongClusterError: the backup is of another store.
         StorageError: the disk failed. The next call continues.
     """
     path = path.resolve()
+    for suffix in _SIDE_FILES:
+        main = Path(str(path).removesuffix(suffix))
+        if main != path and main.is_file():
+            raise FailedPreconditionError(f"{path} is only the store's {suffix} file; give {main} instead")
     ready = Path(f"{path}-recovered")
     # The lock ends when this process closes any descriptor of the file, so there is only this one.
     with disk_errors("recovering the store", path), path.open("r+b") as file:
@@ -66,8 +82,14 @@ def recover_file(path: Path, backup: Catalog | None, *, accepts_loss: bool) -> l
             sentences = [f"this recovery was begun earlier; its report is {path}-damaged-*/lost.txt"]
         else:
             with TemporaryDirectory(prefix=f"{path.name}-recovering-", dir=path.parent) as scratch:
-                found = read_file(_copy(file, path, Path(scratch)))
+                found = _read(_copy(file, path, Path(scratch)), path)
                 losses = _gather(found, backup)
+                last = 0 if backup is None else select(backup, with_keys=False).revision
+                if last > found.revision:
+                    backup_is_newer(
+                        f"the backup is newer than what can be recovered: it ends at revision {last:,}, and"
+                        f" the file at {found.revision:,}"
+                    )
                 if wal.has_lost_commits(str(path)):
                     losses.sentences.append(_LOST_COMMITS)
                     losses.lacks_writes = True
@@ -96,6 +118,19 @@ def _copy(file: BinaryIO, path: Path, folder: Path) -> Path:
     if wal_file.exists() and wal_file.stat().st_size:
         durable_write(folder / wal_file.name, wal_file.read_bytes())
     return folder / path.name
+
+
+def _read(copy: Path, path: Path) -> Found:
+    """Read the copy of a file. If it has nothing to recover, the error says how to go on."""
+    try:
+        return read_file(copy)
+    except DataLossError as error:
+        names = [f"{path}{suffix}" for suffix in ("", *_SIDE_FILES)]
+        raise DataLossError(
+            f"{error.message}. If this is your store's file, restore a backup into a new file:"
+            ' `raftstate restore PLACE --into sqlite:///NEW.db --prefix ""`. Or, to start empty, delete'
+            f" {', '.join(name for name in names if Path(name).exists())}"
+        ) from error
 
 
 def _gather(found: Found, backup: Catalog | None) -> Losses:

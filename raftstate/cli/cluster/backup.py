@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 import signal
 import sys
 from collections.abc import Callable, Coroutine, Iterator
@@ -17,7 +18,7 @@ from raftstate.admin.backup.catalog import PLACE_LOST, Catalog
 from raftstate.admin.backup.chain_writer import Progress
 from raftstate.admin.backup.layout import Chain
 from raftstate.admin.backup.locations import Files, NoRoomError, open_place
-from raftstate.admin.backup.reader import time_text, verify
+from raftstate.admin.backup.reader import select, time_text, verify
 from raftstate.admin.backup.status_notes import note_failure
 from raftstate.admin.backup.writer import STORE_S, PlaceInUseError, begin_backup
 from raftstate.admin.looking import allow_making, require_store
@@ -71,8 +72,8 @@ def backup(
     something is damaged.
 
     Each backup reads the first byte of each file that a restore needs. If one is missing or archived, it
-    copies everything again. So after exit code 0, the backup can be restored. --follow and --every check that
-    at least once an hour.
+    copies everything again. So after exit code 0, each needed file is there and can be read. --follow and
+    --every check that at least once an hour. Only `verify` finds damage inside a file.
 
     During a new full copy, the old one keeps getting changes, and can be restored. The cluster records the
     outcome of each backup under raftstate/backup/. The alert about a failure ends when a backup into the same
@@ -108,8 +109,8 @@ def backup(
         follow: Keep running, and store each change within seconds of its commit.
         keep: Keep the newest N backups, and remove what they don't need.
         full: Copy everything again, not only what has changed.
-        full_every: Copy everything again once the full copy is this old, such as 7d. Give less than the age
-            at which the bucket archives or deletes files.
+        full_every: Copy everything again at the first backup that finds the full copy this old, such as 7d.
+            For a bucket, give less than the age at which it archives or deletes files.
     """
     if place is None:
         if to in ("list", "verify"):
@@ -269,9 +270,11 @@ def _fields(chain: Chain) -> dict[str, object]:
 
 
 def warn_of_skipped(catalog: Catalog) -> None:
-    """Name the older chains that a catalog has left out, because it can't read their lists."""
+    """Name the folders that a catalog has left out, because it can't read their lists."""
     for why in catalog.skipped.values():
         _warn(f"an older backup is left out: {why}")
+    for doubt in catalog.doubts:
+        _warn(doubt)
 
 
 def _list(catalog: Catalog, *, json: bool) -> None:
@@ -302,8 +305,9 @@ def _list(catalog: Catalog, *, json: bool) -> None:
 
 
 def _verify(catalog: Catalog, *, json: bool) -> None:
+    damaged: list[Chain] = []
     with interrupted_once():
-        chains, problems = verify(catalog)
+        chains, problems = verify(catalog, warn=_warn, damaged=damaged.append)
     if json:
         print_json({"ok": not problems, "problems": problems, "chains": [_fields(chain) for chain in chains]})
     else:
@@ -314,6 +318,21 @@ def _verify(catalog: Catalog, *, json: bool) -> None:
         if not problems:
             typer.echo("no damage found")
         elif not any(PLACE_LOST in problem for problem in problems):
-            typer.echo(f"To copy everything again:  {program()} backup {catalog.files.name} --full")
+            typer.echo(_remedy(catalog, chains, damaged))
     if problems:
         raise typer.Exit(1)
+
+
+def _remedy(catalog: Catalog, chains: list[Chain], damaged: list[Chain]) -> str:
+    """Return the next step after `verify` has found damage."""
+    command = f"{program()} backup {shlex.quote(catalog.files.name)}"
+    if not chains or chains[-1] in damaged:
+        return f"To copy everything again:  {command} --full"
+    try:
+        select(catalog)
+    except DataLossError:  # the newest list or the key file is lost, as `verify` has said
+        return f"To make a backup that can be restored:  {command}"
+    whole = f"The newest backup is whole: revisions {chains[-1].base_revision:,} to {chains[-1].last:,}."
+    if damaged:
+        return f"{whole}\nTo remove all older backups, and the damaged ones with them:  {command} --keep 1"
+    return whole

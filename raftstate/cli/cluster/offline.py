@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json as jsonlib
 import os
+import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -14,11 +15,12 @@ import typer
 
 from raftstate._util.permissions import as_owner
 from raftstate._util.tomlfile import dump_toml
-from raftstate.cli._shared.common import JsonOption, print_json
+from raftstate.cli._shared.common import JsonOption, print_json, program
 from raftstate.config.platforms import ON_ITS_MACHINE, require_node_platform
 from raftstate.config.sources import environment
 
 if TYPE_CHECKING:
+    from raftstate.admin.backup.catalog import Catalog
     from raftstate.admin.offline.check import Report
 
 _QUIET_S = 1.0
@@ -94,7 +96,8 @@ def recover(
     A recovery holds the data in memory, several times over. A SQLite file also needs room for three copies;
     if its recovery is interrupted, run it again. If its WAL is damaged, the commits behind the damage are
     lost, and all jobs that wait or run are dead until you retry them. Don't open such a file with an earlier
-    release or another SQLite program first: they drop those commits, and leave no sign of the loss.
+    release or another SQLite program first: they drop those commits, and leave no sign of the loss. If the
+    backup has later commits than the file, the command says so first, and shows how to restore it instead.
 
     If the store went back to an old copy, --backup gives no value of the lost past. It relies on the store's
     note of its last backup. So leave --backup out if the store has since been backed up only elsewhere, or
@@ -112,24 +115,10 @@ def recover(
     from raftstate.admin.backup.locations import open_place
     from raftstate.admin.offline.recover import look
     from raftstate.admin.offline.recover import recover as recover_node
-    from raftstate.admin.offline.sqlite_file import recover_file
 
     catalog = None if backup is None else Catalog(open_place(backup))
     if os.path.isfile(folder):
-        losses = recover_file(folder, catalog, accepts_loss=accept_loss)
-        if json:
-            print_json({"recovered": accept_loss, "losses": losses})
-        else:
-            _show_losses(losses, accept_loss)
-            done = "Next: start your programs. Back the store up into a new place."
-            advice = (
-                ""
-                if backup
-                else " If you have a backup, also add --backup PLACE: it may have the lost values."
-            )
-            typer.echo(
-                done if accept_loss else f"Nothing was changed. To go ahead, add --accept-loss.{advice}"
-            )
+        _recover_file(folder, catalog, accept_loss=accept_loss, json=json)
         raise typer.Exit(0 if accept_loss else 1)
     found = recover_node(folder, catalog) if accept_loss else look(folder, catalog)
     cluster_id, name = found.identity.cluster_id, found.identity.name
@@ -163,6 +152,32 @@ def recover(
             typer.echo("Nothing was changed. If no other node can be brought back, add --accept-loss.")
     if not accept_loss:
         raise typer.Exit(1)
+
+
+def _recover_file(file: Path, backup: Catalog | None, *, accept_loss: bool, json: bool) -> None:
+    from raftstate.admin.offline.sqlite_file import recover_file
+
+    warnings = []
+
+    def advise_restore(sentence: str) -> None:
+        assert backup is not None
+        command = f'{program()} restore {shlex.quote(backup.files.name)} --into sqlite:///NEW.db --prefix ""'
+        warnings.append(f"{sentence}. To get those commits, restore the backup into a new file:  {command}")
+        typer.echo(f"raftstate: {warnings[-1]}", err=True)
+
+    losses = recover_file(file, backup, accepts_loss=accept_loss, backup_is_newer=advise_restore)
+    if json:
+        print_json({"recovered": accept_loss, "losses": [*losses, *warnings]})
+        return
+    _show_losses(losses, accept_loss)
+    if not accept_loss:
+        typer.echo("Nothing was changed. To go ahead, add --accept-loss.")
+    if warnings:
+        typer.echo("Next: restore the backup instead, as shown above. It has commits that this file lacks.")
+    elif accept_loss:
+        typer.echo("Next: start your programs. Back the store up into a new place.")
+    elif backup is None:
+        typer.echo("If you have a backup, also add --backup PLACE: it may have the lost values, or be newer.")
 
 
 def _show_losses(losses: Sequence[str], is_recovered: bool) -> None:

@@ -8,6 +8,7 @@ first, and their next use opens them again.
 from __future__ import annotations
 
 import os
+import shlex
 import sqlite3
 import sys
 import threading
@@ -31,7 +32,9 @@ from raftstate.errors import (
     WrongClusterError,
 )
 
-RESTORE = "run `raftstate recover FILE`, or restore a backup into a new file"
+_REMEDY = "run `raftstate recover {}`, or restore a backup into a new file"
+RESTORE = _REMEDY.format("FILE")
+"""For code that doesn't know the file's path. Other code calls `remedy`."""
 WAL_BYTES_MAX = 64 << 20
 _PRAGMAS = ("synchronous = full", "fullfsync = on", "cell_size_check = on", "temp_store = memory")
 """Readers need these, too: the last connection that closes makes a checkpoint. A container may have no folder
@@ -161,7 +164,7 @@ class Connection:
         if wal.has_lost_commits(self.path):
             raise DataLossError(
                 f"{self.path}-wal is damaged, and the commits behind the damage can't be read, so finished"
-                f" jobs could run again; keep that file, stop all programs, and {RESTORE}"
+                f" jobs could run again; keep that file, stop all programs, and {remedy(self.path)}"
             )
         try:
             return self._connect(_PRAGMAS + _WRITER_PRAGMAS if self._writes else _PRAGMAS)
@@ -190,13 +193,18 @@ class Connection:
             self.pin = pins.pin(self.path) if self._stays_open else None
         except UnicodeDecodeError as error:  # SQLite's message quotes the damaged bytes
             db.close()
-            raise DataLossError(f"the schema of {self.path} is damaged; {RESTORE}") from error
+            raise DataLossError(f"the schema of {self.path} is damaged; {remedy(self.path)}") from error
         except BaseException:
             self.close()
             db.close()
             raise
         self._db = db
         return db
+
+
+def remedy(path: str) -> str:
+    """Return the advice for a damaged file."""
+    return _REMEDY.format(shlex.quote(path))
 
 
 def overwritten(path: str) -> str:
@@ -227,9 +235,11 @@ def error_of(error: sqlite3.Error | OSError, path: str) -> RaftstateError:
     if extended in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE) or number in FULL:
         return ResourceExhaustedError(f"the disk of {path} is full; nothing was written; make room")
     if code == sqlite3.SQLITE_CORRUPT:  # a read that fails with EIO has this code, too
-        return DataLossError(f"{path} is damaged, or its disk fails ({error}); if that stays so, {RESTORE}")
+        return DataLossError(
+            f"{path} is damaged, or its disk fails ({error}); if that stays so, {remedy(path)}"
+        )
     if code == sqlite3.SQLITE_NOTADB:
-        return FailedPreconditionError(f"{path} is not a SQLite file; check the URL, or {RESTORE}")
+        return FailedPreconditionError(f"{path} is not a SQLite file; check the URL, or {remedy(path)}")
     used = filter(os.path.exists, (folder, path, f"{path}-wal", f"{path}-shm"))
     if isinstance(error, PermissionError) or not all(map(_may_write, used)):
         return PermissionDeniedError(

@@ -292,6 +292,45 @@ def test_verify_says_where_a_new_backup_can_go(tmp_path: Path, run: Run) -> None
 
 
 @pytest.mark.gate
+def test_the_advice_of_verify_leads_to_a_place_without_damage(tmp_path: Path, run: Run) -> None:
+    place, url = tmp_path / "backup", new_store(tmp_path)
+    done(run("backup", place, "--url", url))
+    (base,) = place.glob("*/base-*")
+    base.unlink()
+    told = done(run("backup", "verify", place), 1)
+    assert (f"backup {place} --full" in told, "is whole" in told) == (True, False)
+    done(run("backup", place, "--full", "--url", url))
+    told = done(run("backup", "verify", place), 1)
+    assert "The newest backup is whole" in told
+    assert (f"backup {place} --keep 1" in told, "--full" in told) == (True, False)
+    done(run("backup", place, "--keep", 1, "--url", url))
+    done(run("backup", "verify", place))
+    (place / "backup.json").unlink()
+    told = done(run("backup", "verify", place), 1)
+    assert ("--keep" in told, "--full" in told) == (False, False)
+    done(run("backup", place, "--url", url))
+    done(run("backup", "verify", place))
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(("later_backups", "code"), [(1, 1), (0, 0)])
+def test_each_reader_names_the_newest_backup_if_it_has_lost_its_list(
+    tmp_path: Path, run: Run, later_backups: int, code: int
+) -> None:
+    """Until a later backup has removed its `begun` file, the folder looks like an interrupted copy."""
+    place, url = tmp_path / "backup", new_store(tmp_path)
+    for options in ([], ["--full"], *[[]] * later_backups):
+        done(run("backup", place, *options, "--url", url))
+    newest = max(place.glob("*/chain-*"))
+    newest.unlink()
+    into = ["--into", f"sqlite:///{tmp_path / 'new.db'}", "--prefix", ""]
+    for command in (["backup", "list", place], ["backup", "verify", place], ["restore", place, *into]):
+        assert f"{newest.parent} has no list" in done(run(*command), code)
+    done(run("backup", place, "--url", url))
+    assert "has no list" not in done(run("backup", "verify", place))
+
+
+@pytest.mark.gate
 @pytest.mark.parametrize("command", [["backup", "verify"], ["restore"]])
 def test_a_terminated_reader_removes_its_mark(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, command: list[str]

@@ -13,7 +13,18 @@ import pytest
 from msgspec.structs import replace
 
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.layout import BackupRecord, Chain, Moment, Part, PartNote, PlaceNote, pack, unseal
+from raftstate.admin.backup.layout import (
+    BackupRecord,
+    Chain,
+    Moment,
+    Part,
+    PartNote,
+    PlaceNote,
+    base_name,
+    changes_name,
+    pack,
+    unseal,
+)
 from raftstate.admin.backup.locations import open_place
 from raftstate.admin.backup.reader import Selection, read_parts, select, verify
 from raftstate.admin.backup.restore_into import restore_into
@@ -165,6 +176,40 @@ def test_verify_names_a_damaged_list_and_reads_the_other_backups(
     assert chains == [whole]
     assert damaged.file("chain") in problem
     assert f"Move {damaged.folder} away" in problem
+
+
+@pytest.mark.parametrize(
+    ("folder", "names", "verdict"),
+    [
+        (50, [base_name(0, 1), changes_name(60, 1)], "lost"),
+        (30, [base_name(0, 1), changes_name(60, 2)], "lost"),
+        (50, [base_name(0, 1)], "doubtful"),  # a copy has just begun
+        (50, [changes_name(60, 1)], "doubtful"),  # an unfinished copy is half removed
+        (50, [base_name(0, 0), changes_name(60, 0)], "old"),  # a later backup has begun to remove it
+        (40, [base_name(0, 1)], "old"),  # a copy has just begun beside a chain that is up to date
+        (5, [base_name(0, 1), changes_name(40, 1)], "old"),  # --keep was interrupted
+    ],
+)
+def test_a_folder_without_a_list_is_a_loss_only_if_nothing_else_explains_it(
+    catalog: Catalog, overlapping: tuple[Chain, Chain], folder: int, names: list[str], verdict: str
+) -> None:
+    for name in names:
+        catalog.files.write(f"{folder:020}/{name}", b"part")
+    warnings: list[str] = []
+    chains, problems = verify(catalog, warn=warnings.append)
+    assert chains == list(overlapping)
+    assert (len(problems), len(warnings)) == (verdict == "lost", verdict == "doubtful")
+
+
+@pytest.mark.parametrize(("base_keys", "warning_count"), [(2, 0), (1, 1)])
+def test_a_begun_copy_may_have_lost_its_list_only_if_it_has_all_keys(
+    catalog: Catalog, overlapping: tuple[Chain, Chain], base_keys: int, warning_count: int
+) -> None:
+    begun = replace(overlapping[1], base_revision=50, changes=(), base_keys=base_keys)
+    catalog.files.write(f"{begun.folder}/{base_name(0, 1)}", b"part")
+    catalog.save_begun(begun)
+    assert select(catalog).revision == 40
+    assert len(catalog.doubts) == warning_count
 
 
 def test_verify_fails_if_there_is_only_an_unfinished_backup(catalog: Catalog) -> None:

@@ -124,6 +124,53 @@ def test_a_recovery_names_the_lost_commits_of_a_damaged_wal_and_holds_the_jobs(f
     assert job.startswith("job letter of queue mail is dead until you retry it")
 
 
+@pytest.mark.gate
+def test_a_recovery_points_to_a_backup_that_has_the_lost_commits(file, tmp_path, run):
+    running, place, new = tmp_path / "running.db", tmp_path / "backup", tmp_path / "new.db"
+    with opened(running) as store:
+        store.put("early", b"1")
+    with opened(running) as store:
+        for number in range(5):
+            store.put(f"late {number}", b"2")
+        assert run("backup", place, "--url", f"sqlite:///{running}").code == 0
+        for suffix in ("", "-wal"):  # this process must not open the files
+            subprocess.run(["cp", f"{running}{suffix}", f"{file}{suffix}"], check=True)
+    wal = file.with_name("state.db-wal")
+    assert "newer" not in run("recover", file, "--backup", place).err
+    wal.write_bytes(flipped(wal.read_bytes(), 5_000))
+    command = f'restore {place} --into sqlite:///NEW.db --prefix ""'
+    looked = run("recover", file, "--backup", place, "--json")
+    assert command in json.loads(looked.out)["losses"][-1]
+    with patch.object(sqlite_file, "_build", side_effect=FailedPreconditionError("before any change")):
+        assert command in run("recover", file, "--backup", place, "--accept-loss").err
+    done = run("recover", file, "--backup", place, "--accept-loss")
+    assert (done.code, b"Next: restore the backup" in done.out) == (0, True)
+    assert run("restore", place, "--into", f"sqlite:///{new}", "--prefix", "").code == 0
+    assert (b"late 4" in values_of(file), b"late 4" in values_of(new)) == (False, True)
+
+
+@pytest.mark.gate
+def test_a_store_that_is_lost_with_its_wal_can_start_empty(file, run):
+    wal, _ = crashed_with_a_job(file)
+    wal.write_bytes(flipped(wal.read_bytes(), 200))
+    told = " ".join(run("recover", file).err.split())
+    assert "restore a backup into a new file" in told
+    assert f"to start empty, delete {file}, {wal}" in told
+    file.unlink()
+    wal.unlink()
+    assert values_of(file) == {}
+
+
+@pytest.mark.parametrize("suffix", ["-wal", "-shm", "-lock"])
+def test_a_side_file_is_refused_with_the_name_of_the_store(file, suffix):
+    side = file.with_name(file.name + suffix)
+    file.touch()
+    side.touch()
+    with pytest.raises(FailedPreconditionError) as raised:
+        recover(side)
+    assert raised.value.message.endswith(f"give {file} instead")
+
+
 @pytest.mark.parametrize("table", ["log", "keys", "replaced"])
 def test_the_root_page_of_a_table_costs_nothing(file, table):
     with opened(file) as store:

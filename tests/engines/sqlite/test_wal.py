@@ -128,8 +128,9 @@ def test_each_call_refuses_a_damaged_wal_and_leaves_it(url, path):
     before = image(path.parent)
     with raftstate.connect(url) as store:
         for call in (lambda: store.put("a", b""), lambda: store.get("a"), lambda: store.put("a", b"")):
-            with pytest.raises(raftstate.DataLossError, match=r"-wal is damaged.*raftstate recover FILE"):
+            with pytest.raises(raftstate.DataLossError, match="-wal is damaged") as raised:
                 call()
+            assert f"`raftstate recover {path}`" in raised.value.message
     assert image(path.parent) == before
 
 

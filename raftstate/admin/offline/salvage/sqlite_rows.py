@@ -48,10 +48,10 @@ def read_file(copy: Path) -> Found:
         log_count, keys_count = _count_if_sound(db, "log"), _count_if_sound(db, "keys")
     # Closing has moved the commits of the WAL into the file, unless SQLite could not read it at all.
     if Path(f"{copy}-wal").exists():
-        raise DataLossError("nothing can be recovered: SQLite can't read the -wal file. Restore a backup")
+        raise DataLossError("nothing can be recovered: SQLite can't read the -wal file")
     changes, index, key_count = _rows_of(copy.read_bytes())
     if not changes:
-        raise DataLossError("nothing can be recovered: the file has no row of a store. Restore a backup")
+        raise DataLossError("nothing can be recovered: the file has no row of a store")
     listed, lost = _match_index(index, changes)
     newest = {row.key: row for row in changes.values()}
     is_log_whole, is_index_whole = log_count == len(changes), keys_count == len(index)
