@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 from datetime import datetime
@@ -16,6 +15,7 @@ from pydantic import ValidationError
 
 from raftstate._connect import connect, connect_async
 from raftstate._util.address import check_new_address, is_loopback, join_address, split_address
+from raftstate._util.shell import quoted
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import open_place
 from raftstate.admin.backup.reader import Selection, select, time_text
@@ -186,7 +186,7 @@ def restore(
 
 def _explain_other_engines(source: str, folder: Path) -> None:
     """Refuse a DIR that is a store's URL. If it is named like a SQLite file, say how to get one."""
-    command = f'{program()} restore {shlex.quote(source)} --prefix "" --into'
+    command = f'{program()} restore {quoted(source)} --prefix "" --into'
     if _URL_AS_PATH.match(folder.as_posix()):
         raise InvalidArgumentError(f"DIR is a folder for a new node; for a URL, run:  {command} URL")
     if folder.suffix.lower() in _SQLITE_SUFFIXES:
@@ -346,8 +346,8 @@ def _report(folder: Path, selection: Selection, config: ClusterConfig, *, json: 
     # `dev` finds several nodes by these names alone.
     names = [member.name for member in config.members]
     if is_here and (not others or names == [f"n{number}" for number in range(1, len(names) + 1)]):
-        typer.echo(f"To look at it:  {program()} dev --data {folder}")
-    serve = f"{program()} serve --data {'FOLDER' if others else folder}"
+        typer.echo(f"To look at it:  {program()} dev --data {quoted(folder)}")
+    serve = f"{program()} serve --data {'FOLDER' if others else quoted(folder)}"
     safely = "" if is_here else ", with --tls DIR or --insecure"
     then = "copy each folder to its machine first" if others else f"then add nodes ({program()} member add)"
     typer.echo(f"To serve it:    {serve}{safely}; {then}")

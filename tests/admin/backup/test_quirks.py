@@ -213,10 +213,13 @@ def test_another_store_does_not_begin_beside_a_key_file(site: Site, cloud: Cloud
 def test_keep_spares_the_last_backup_that_can_be_read(site: Site, cloud: Cloud) -> None:
     site.back_up()
     site.back_up("--full")
+    truncated = max(cloud.paths("/base-"))
+    cloud.files[truncated] = cloud.files[truncated][:-1]  # its first byte can still be read
+    site.back_up("--full")
     cloud.archive(max(cloud.paths("/base-")))  # rules may archive only files above some size
     cloud.before = lambda method, path: method == "PUT" and "/base-" in path and cloud.forbidden.add(path)
     site.back_up("--keep", 1, code=1)
-    assert site.chains()[0]["readable"]
+    assert min(cloud.paths("/base-")) < truncated
     cloud.before = lambda method, path: None
     site.back_up("--keep", 1)
     assert [chain["readable"] for chain in site.chains()] == [True]
