@@ -180,7 +180,7 @@ def restore(
         except DataLossError as error:
             raise DataLossError(
                 f"{error.message}. To see which revisions can be restored:  {program()} backup verify"
-                f" {catalog.files.name}"
+                f" {quoted(catalog.files.name)}"
             ) from error
 
 
