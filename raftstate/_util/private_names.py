@@ -30,6 +30,7 @@ NEWEST_TRIED = {
     "openai-agents": "0.28.0",
     "py-key-value-aio": "0.5.0",
     "pydantic": "2.14.3",
+    "pydantic-ai-slim": "2.82.0",
 }
 """A test keeps these equal to the pins in constraints.txt."""
 

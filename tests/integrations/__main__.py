@@ -91,7 +91,9 @@ FRAMEWORKS = {
         ),
     ),
     "pydantic-ai": Framework(
-        "tests/integrations/pydantic_ai/test_*.py", suite=("suite_pydantic_ai.py",), packages=("fastmcp",)
+        "tests/integrations/pydantic_ai/test_*.py",
+        suite=("suite_pydantic_ai.py",),
+        packages=("fastmcp", "openai"),
     ),
 }
 """By the name of the extra that installs the framework."""

@@ -13,6 +13,8 @@ from raftstate.client import AsyncClient
 from raftstate.integrations._shared import retry
 from tests.support.stores import emptied
 
+pytest.register_assert_rewrite("tests.integrations.dialogues.both", "tests.integrations.dialogues.comparison")
+
 
 @pytest.fixture
 def url(url: str) -> str:

@@ -94,7 +94,9 @@ async def test_openai_s_client_sends_the_same_requests_and_we_follow_retry_after
     [wait] = job.waiting_for
     assert (wait.kind, wait.until - wait.since) == ("sleep", timedelta(hours=1))
     await JobDriver(replay=True).run_async(async_store, reply)
-    assert (await job.result(0), effects, api.bodies) == ("Done.", Counter(mail=1), alone.bodies)
+    usage = {"stream_options": {"include_usage": True}} if streams and not uses_responses else {}
+    bodies = [each | usage for each in alone.bodies]
+    assert (await job.result(0), effects, api.bodies) == ("Done.", Counter(mail=1), bodies)
     assert reply.result.to_input_list() == expected.to_input_list()
     assert reply.result.context_wrapper.usage == expected.context_wrapper.usage
     assert "".join([each.data async for each in job.events() if each.kind == "token"]) == "Done."

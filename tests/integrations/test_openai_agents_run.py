@@ -374,7 +374,7 @@ async def test_a_replay_leaves_an_agent_that_is_a_tool_where_it_has_timed_out(as
     assert "timed out" in script.told[0]
 
 
-async def test_a_guardrail_runs_in_each_replay_and_its_tripwire_fails_the_try(async_store):
+async def test_a_guardrail_runs_in_each_replay_and_its_tripwire_fails_the_job(async_store):
     verdicts = [False, True]
     guardrail = agents.input_guardrail(run_in_parallel=False)(
         lambda ctx, agent, input: agents.GuardrailFunctionOutput(None, verdicts.pop(0))

@@ -105,6 +105,11 @@ FEATURES = {
         "agents",
         lambda module: module.RaftSession("s", raftstate.connect(URL)),
     ),
+    "integrations.openai_agents.streams": ("agents", lambda module: module.server_for(None)),
+    "integrations.pydantic_ai.operations": (
+        "pydantic_ai",
+        lambda module: module.install(None, None).send(None),
+    ),
     "integrations.fastmcp": (
         "key_value.aio",
         lambda module: module.RaftKeyValue(raftstate.connect_async(URL)),

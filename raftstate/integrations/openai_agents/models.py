@@ -4,28 +4,17 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing
 from typing import Any
 
-from agents import ItemHelpers, Model, ModelBehaviorError, ModelResponse, Usage
-from agents.models.fake_id import normalize_response_id
+from agents import ItemHelpers, Model, ModelResponse
 from agents.usage import deserialize_usage, serialize_usage
 from openai.types.responses import Response, ResponseCompletedEvent
 
 from raftstate.integrations._shared.agents.run import Write
+from raftstate.integrations.openai_agents.streams import POSITIONAL, streamed
 from raftstate.models.queue.timeline.dialogue import ModelTurn, ToolCall
 
 _CALLS = "function_call", "mcp_approval_request"
-_POSITIONAL = (
-    "system_instructions",
-    "input",
-    "model_settings",
-    "tools",
-    "output_schema",
-    "handoffs",
-    "tracing",
-)
-"""The SDK gives these to `stream_response` by position, so a model may call them otherwise."""
 
 
 @Model.register
@@ -47,15 +36,15 @@ class ModelProxy:
 
     async def stream_response(self, *args: Any, **request: Any) -> AsyncIterator[Any]:
         """Give the `on_stream` of an agent that is a tool the whole answer at once."""
-        answer = await self.get_response(**dict(zip(_POSITIONAL, args, strict=False)), **request)
+        answer = await self.get_response(**dict(zip(POSITIONAL, args, strict=False)), **request)
         usage = vars(answer.usage) if answer.usage.requests else None
         response = Response.model_construct(id=answer.response_id, output=answer.output, usage=usage)
         yield ResponseCompletedEvent(type="response.completed", response=response, sequence_number=0)
 
 
-async def ask(model: Any, request: dict[str, Any], stream: bool, write: Write) -> ModelTurn:
-    """Send a request to a model, and return the answer in our form."""
-    answer = await (_streamed(model, request, write) if stream else model.get_response(**request))
+async def ask(model: Any, request: dict[str, Any], write: Write | None) -> ModelTurn:
+    """Send a request to a model, and return the answer in our form. With `write`, ask for a stream."""
+    answer = await (streamed(model, request, write) if write else model.get_response(**request))
     output = [each.to_dict(mode="json", warnings=False) for each in answer.output]
     return ModelTurn(
         model=str(getattr(model, "model", "")),
@@ -76,26 +65,3 @@ def response_of(turn: ModelTurn) -> Any:
     fields = json.loads(turn.native)
     output = Response.model_construct(output=fields["output"]).output
     return ModelResponse(**fields | {"output": output, "usage": deserialize_usage(fields["usage"])})
-
-
-async def _streamed(model: Any, request: dict[str, Any], write: Write) -> Any:
-    items, response, named = [], None, dict(request)
-    async with aclosing(model.stream_response(*[named.pop(each) for each in _POSITIONAL], **named)) as events:
-        async for event in events:
-            if event.type == "response.output_text.delta":
-                await write(event.delta)
-            elif event.type == "response.output_item.done":
-                items.append(event.item)  # some servers leave the items out of the last event
-            elif event.type == "response.completed":
-                response = event.response
-            elif event.type in ("response.failed", "response.incomplete", "response.error", "error"):
-                ended = getattr(event, "response", None)
-                cause = (ended.error or ended.incomplete_details) if ended else event
-                error = ModelBehaviorError(f"the model's stream has ended with {event.type}: {cause}")
-                error.code = getattr(cause, "code", None)  # tells whether to ask again
-                raise error
-    if response is None:
-        raise ConnectionError("the model's stream has ended before its answer was complete")
-    usage = deserialize_usage(response.usage.to_dict(warnings=False)) if response.usage else Usage()
-    usage.requests = 1
-    return ModelResponse(response.output or items, usage, normalize_response_id(response.id))

@@ -3,26 +3,37 @@
 from __future__ import annotations
 
 import json
-from contextlib import AsyncExitStack
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager
 from copy import copy
 from functools import partial
 from typing import Any, Generic
 
+import agents
 from agents import Agent, ItemHelpers, RunConfig, Runner, RunResult, TResponseInputItem
 from pydantic import TypeAdapter
 from pydantic_core import to_jsonable_python
 from typing_extensions import TypeVar
 
-from raftstate.integrations._shared.agents.chat import PlainMessage
-from raftstate.integrations._shared.agents.run import MODEL_RETRIES, TIMED_OUT, AgentRun, ask_all
+from raftstate.integrations._shared.agents.chat import PlainMessage, Turn
+from raftstate.integrations._shared.agents.model_errors import causes_of
+from raftstate.integrations._shared.agents.run import MODEL_RETRIES, TIMED_OUT, AgentRun, History, ask_all
 from raftstate.integrations.openai_agents.steps import Steps
+from raftstate.integrations.openai_agents.turn_session import TurnSession
 from raftstate.models import AsyncConversation
+from raftstate.models.base.steps.kept import make_final
 from raftstate.models.queue.run.calls import Time
 from raftstate.models.queue.timeline.dialogue import ToolCall
 from raftstate.models.queue.typed.context import AsyncJobContext
 
 Context = TypeVar("Context")
 Out = TypeVar("Out", default=Any)
+_TRIPWIRES = (
+    agents.InputGuardrailTripwireTriggered,
+    agents.OutputGuardrailTripwireTriggered,
+    agents.ToolInputGuardrailTripwireTriggered,
+    agents.ToolOutputGuardrailTripwireTriggered,
+)
 
 
 class AgentResult(RunResult, Generic[Out]):
@@ -45,6 +56,7 @@ async def run_agent(
     context: Context | None = None,
     output_type: type[Out] | None = None,
     chat: AsyncConversation | None = None,
+    history: History = "chat",
     message_id: str | None = None,
     name: str = "",
     stream: bool = True,
@@ -77,6 +89,8 @@ async def run_agent(
         context: for the tools. A replay doesn't repeat their changes to it.
         output_type: the type that `final_output` must have. It doesn't change what the model is asked for.
         chat: the conversation that has the history. It gets the prompt, the growing text, and the answer.
+        history: with "framework", the chat acts as a session of the SDK: it also keeps what a stopped turn
+            has done, and `session_input_callback` and `session_settings` shorten what the model gets.
         message_id: the id of the user's message in the chat. If there is none with this id, it is appended.
             None: the job's id, if such a message is pending.
         name: the run's name. A job that runs several agents gives each run its own.
@@ -92,6 +106,7 @@ async def run_agent(
         "openai-agents",
         name=name,
         chat=chat,
+        history=history,
         approval_timeout=approval_timeout,
         model_retries=model_retries,
     )
@@ -113,22 +128,43 @@ async def run_agent(
     async with run, AsyncExitStack() as cleanup:
         if isinstance(given, dict) and "model_provider" not in given:  # as the SDK closes one of its own
             cleanup.push_async_callback(config.model_provider.aclose)
-        history = [item for each in await run.history(_text_of(asked), message_id) for item in _items(each)]
-        result = await resume(history + asked if history else prompt, context=context)
+        cleanup.enter_context(_final_tripwires())
+        earlier = [item for each in await run.history(_text_of(asked), message_id) for item in _items(each)]
+        session = TurnSession(run.id, earlier) if history == "framework" else None
+        if session is not None:
+            resume, earlier = partial(resume, session=session), []
+            run.turn_so_far = lambda: _turn(session.added)
+        result = await resume(earlier + asked if earlier else prompt, context=context)
         while result.interruptions:
             result = await resume(await _decided(result, origins))
+        await run.require_approved_calls()
         if output_type is not None:
             result.final_output = TypeAdapter(output_type).validate_python(result.final_output)
         if chat is not None:
             turn = copy(result)
             turn.input = asked  # a handoff's filter may have changed the input
             output = to_jsonable_python(result.final_output, fallback=str, bytes_mode="base64")
-            await run.finish(output, json.dumps(to_jsonable_python(turn.to_input_list())))
+            await run.finish(output, _turn(turn.to_input_list() if session is None else session.added))
     # The result must name the user's agents, and not our copies.
     for item in result.new_items:
         vars(item).update({key: origins[id(it)][0] for key, it in vars(item).items() if id(it) in origins})
     result._users_agent, result.__class__ = origins[id(result.last_agent)][0], AgentResult
     return result  # type: ignore[no-any-return]
+
+
+@contextmanager
+def _final_tripwires() -> Iterator[None]:
+    """Let a tripwire end the job. Each further try would ask the guardrail anew, until it once says yes."""
+    try:
+        yield
+    except Exception as error:
+        if any(isinstance(each, _TRIPWIRES) for each in causes_of(error)):  # the SDK wraps a tool's errors
+            make_final(error)
+        raise
+
+
+def _turn(items: list[Any]) -> Turn:
+    return Turn(json.dumps(to_jsonable_python(items)))
 
 
 def _items(message: str | PlainMessage) -> Any:

@@ -12,10 +12,11 @@ from typing import Any, NoReturn
 
 from agents import Agent, Model, ModelResponse, RunConfig, RunContextWrapper, RunState, Usage, handoff
 from agents import tool as sdk_tools
+from agents.mcp import MCPServerStdio
 from openai.types.responses import ResponseFunctionToolCall
 
 from raftstate.integrations._shared.agents.run import AgentRun
-from raftstate.integrations.openai_agents import models, tools
+from raftstate.integrations.openai_agents import models, streams, tools
 from raftstate.models.queue.timeline.dialogue import ToolCall, ToolResult
 
 _NO_OUTPUT = ToolResult(text="", native="")
@@ -64,6 +65,9 @@ class Steps:
         if id(agent) not in self._copies:
             own = self._copies[id(agent)] = copy(agent)
             self._origins[id(own)] = agent, self._run
+            self._run.stdio_servers.update(
+                it.name for it in agent.mcp_servers if isinstance(it, MCPServerStdio)
+            )
 
             async def get_all_tools(ctx: Any) -> list[Any]:  # these include the tools of MCP servers
                 return [self._tool(each) for each in await type(agent).get_all_tools(own, ctx)]
@@ -79,7 +83,8 @@ class Steps:
         return models.ModelProxy(model, self._ask) if isinstance(model, Model) else model
 
     async def _ask(self, model: Any, request: dict[str, Any]) -> Any:
-        turn = await self._run.model(partial(models.ask, model, request, self._stream))
+        server = streams.server_for(model) if self._stream else None
+        turn = await self._run.model(partial(models.ask, model, request), server)
         self._calls = turn.calls
         return models.response_of(turn)
 

@@ -25,8 +25,8 @@ from pydantic_ai.messages import (
 from pydantic_ai.output import OutputSpec
 from pydantic_core import to_jsonable_python
 
-from raftstate.integrations._shared.agents.chat import PlainMessage
-from raftstate.integrations._shared.agents.run import MODEL_RETRIES, TIMED_OUT, AgentRun
+from raftstate.integrations._shared.agents.chat import PlainMessage, Turn
+from raftstate.integrations._shared.agents.run import MODEL_RETRIES, TIMED_OUT, AgentRun, History
 from raftstate.integrations.pydantic_ai.steps import Steps, call_of
 from raftstate.models import AsyncConversation
 from raftstate.models.queue.run.calls import Time
@@ -46,6 +46,7 @@ async def run_agent(
     output_type: None = None,
     deps: Deps = ...,
     chat: AsyncConversation | None = None,
+    history: History = "chat",
     message_id: str | None = None,
     name: str = "",
     stream: bool = True,
@@ -62,6 +63,7 @@ async def run_agent(
     output_type: OutputSpec[Out],
     deps: Deps = ...,
     chat: AsyncConversation | None = None,
+    history: History = "chat",
     message_id: str | None = None,
     name: str = "",
     stream: bool = True,
@@ -75,6 +77,7 @@ async def run_agent(
     prompt: Prompt,
     *,
     chat: AsyncConversation | None = None,
+    history: History = "chat",
     message_id: str | None = None,
     name: str = "",
     stream: bool = True,
@@ -101,6 +104,8 @@ async def run_agent(
         agent: any agent. It needs no name and no capability of ours.
         prompt: the user's message.
         chat: the conversation that has the history. It gets the prompt, the growing text, and the answer.
+        history: with "framework", the next turn begins with `all_messages()` of this one. So the chat keeps a
+            shortened history, and what a stopped turn has done.
         message_id: the id of the user's message in the chat. If there is none with this id, it is appended.
             None: the job's id, if such a message is pending.
         name: the run's name. A job that runs several agents gives each run its own.
@@ -115,6 +120,7 @@ async def run_agent(
         "pydantic-ai",
         name=name,
         chat=chat,
+        history=history,
         approval_timeout=approval_timeout,
         model_retries=model_retries,
     )
@@ -122,27 +128,46 @@ async def run_agent(
         raise job._misuse(f"this run_agent is for Pydantic AI, and got a {type(agent)}", "agent")
     if chat is not None and (prompt is None or options.keys() & {"message_history", "conversation"}):
         raise job._misuse("with a chat, give a prompt and no other history", "chat")
+    steps = Steps(run, stream)
     capabilities = [
         *(options.pop("capabilities", None) or ()),
-        Steps(run, stream),
+        steps,
         HandleDeferredToolCalls(partial(_approve, run)),
     ]
     async with run:
-        if history := await run.history(_text_of(prompt), message_id):
-            messages = [message for each in history for message in _messages(each)]
-            if isinstance(history[0], PlainMessage):  # Pydantic AI adds a system prompt only to a first turn
+        if earlier := await run.history(_text_of(prompt), message_id):
+            messages = [message for each in earlier for message in _messages(each)]
+            if isinstance(earlier[0], PlainMessage):  # Pydantic AI adds a system prompt only to a first turn
                 given = {key: options[key] for key in options.keys() & {"deps", "model"}}
                 if parts := await agent.system_prompt_parts(prompt=prompt, **given):
                     messages.insert(0, ModelRequest(parts))
             # The last turn may have ended with external calls, and without results it refuses a new prompt.
             is_over = options.get("deferred_tool_results") is None
             options["message_history"] = repair_messages(messages, repair_last_response=is_over)
+        if history == "framework":
+            before = _dump(options.get("message_history", []))  # a processor may change them in place
+            run.turn_so_far = lambda: _turn(before, *steps.messages())
         with replay_scope():
             result = await agent.run(prompt, capabilities=capabilities, **options)
+        await run.require_approved_calls()
         if chat is not None:
             output = to_jsonable_python(result.output, fallback=str, bytes_mode="base64")
-            await run.finish(output, result.new_messages_json().decode())
+            turn = Turn(_dump(result.new_messages()))
+            if history == "framework":
+                turn = _turn(before, result.all_messages(), result.new_messages())
+            await run.finish(output, turn)
     return result
+
+
+def _turn(before: str, messages: list[Any], new: list[Any]) -> Turn:
+    """Return a turn's new messages. If the turn has changed those `before` it, return all messages, too."""
+    is_unchanged = _dump(messages[: len(messages) - len(new)]) == before
+    return Turn(_dump(new), None if is_unchanged else _dump(messages))
+
+
+def _dump(messages: list[Any]) -> str:
+    dumped: bytes = ModelMessagesTypeAdapter.dump_json(messages)
+    return dumped.decode()
 
 
 async def _approve(run: AgentRun, ctx: Any, requests: Any) -> Any:

@@ -6,6 +6,7 @@ can store, such as `Path`.
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -59,6 +60,11 @@ def dump_model(model: Any) -> object:
 
 def _fix_dump(value: Any, dump: Any) -> object:
     """Return a dump with the fields that Pydantic has cut off, and with URLs, paths and the like as text."""
+    if is_model(value) and _is_table(type(value)) and _is_expired(value):
+        raise ValueError(
+            f"a commit has emptied this {type(value).__name__}. Call `session.refresh(row)` before you return"
+            " it, or give the session `expire_on_commit=False`"
+        )
     if is_model(value) and is_sdk_class(value.__class__) and isinstance(dump, dict):
         dump = values_of(value) | dump  # an SDK excludes a field only to keep it out of its requests
     if _is_dumped_as_base(value, dump):
@@ -193,6 +199,9 @@ def _validate(kind: Any, saved: Any) -> object:
     """
     # Not strict, since a date, a set or an enum is saved as plain data.
     options = {"strict": False, "by_alias": True, "by_name": True}
+    if not _takes_by_name(kind):
+        options = {"strict": False}
+        saved = _by_aliases(kind, saved) if isinstance(saved, dict) else saved
     try:
         return kind.model_validate(saved, **options)
     except sys.modules["pydantic_core"].ValidationError as error:
@@ -202,6 +211,33 @@ def _validate(kind: Any, saved: Any) -> object:
             if model is not None and all(_is_none(model, path) for path in none_paths):
                 return model
         raise
+
+
+@lru_cache(maxsize=1_024)
+def _takes_by_name(kind: Any) -> bool:
+    """Return whether `model_validate` has that argument. SQLModel overrides the method without it."""
+    parameters = inspect.signature(kind.model_validate).parameters.values()
+    return any(each.name == "by_name" or each.kind is each.VAR_KEYWORD for each in parameters)
+
+
+def _by_aliases(kind: Any, data: dict[Any, Any]) -> dict[Any, Any]:
+    """Return data for a class with the aliases of its fields in place of their names."""
+    known = kind.model_fields
+    aliases = {
+        name: it.validation_alias for name, it in known.items() if isinstance(it.validation_alias, str)
+    }
+    return {aliases.get(key, key): value for key, value in data.items()}
+
+
+def _is_table(kind: Any) -> bool:
+    """Return whether a model is a table of SQLModel. Its `__init__` validates nothing."""
+    return bool(kind.model_config.get("table")) and hasattr(kind, "__table__")
+
+
+def _is_expired(row: Any) -> bool:
+    """Return whether SQLAlchemy has dropped fields of a row, which would come back as their defaults."""
+    state = sys.modules["sqlalchemy"].inspect(row, raiseerr=False)
+    return state is not None and not state.expired_attributes.isdisjoint(type(row).model_fields)
 
 
 def _without_keys(saved: Any, places: set[tuple[Any, ...]], here: tuple[Any, ...] = ()) -> Any:
@@ -230,12 +266,14 @@ def restore_valid_model(kind: Any, data: dict[str, Any], stored: dict[str, Any])
     others = {name: part for name, part in data.items() if name not in stored}
     if is_sdk_class(kind) and not others:  # the SDK has not validated it either
         return kind.model_construct()
+    if _is_table(kind) and not others:  # `model_construct` would leave out SQLAlchemy's state
+        return kind(**stored)
     try:
         return restore_model(kind, data["root"] if kind.__pydantic_root_model__ else data)
     except Exception as error:  # a validator may raise anything
         if any(each.is_required() and name not in data for name, each in kind.model_fields.items()):
             raise
-        model = kind.model_construct(**stored)
+        model = kind(**stored) if _is_table(kind) else kind.model_construct(**stored)
         try:
             for name, part in others.items():
                 kind.__pydantic_validator__.validate_assignment(model, name, part, strict=False)

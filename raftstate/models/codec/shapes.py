@@ -24,6 +24,7 @@ from raftstate.models.codec.hints import name_of, unwrap_hint
 from raftstate.models.codec.input_schemas import input_schema
 from raftstate.models.codec.note_bytes import note_in, with_note
 from raftstate.models.codec.notes import Note, split
+from raftstate.models.codec.parsed_calls import parse_arguments, tool_classes
 from raftstate.models.codec.plain import SavedInstance, UnsupportedError, encode_plain, is_plain
 from raftstate.models.codec.restorable import certainly_comes_back
 from raftstate.models.codec.round_trip import compare
@@ -152,6 +153,19 @@ class _Annotated(Shape):
         return as_hint(from_json(plain, self._hint.hint), self._hint)
 
 
+class _WithTools(_Annotated):
+    """Takes the answer to a request whose tools have classes; see `parsed_calls`."""
+
+    def __init__(self, shape: _Annotated, classes: dict[str, Any]) -> None:
+        vars(self).update(vars(shape))
+        self._classes = classes
+
+    def _convert(self, plain: object) -> Any:
+        answer = super()._convert(plain)
+        parse_arguments(answer, self._classes)
+        return answer
+
+
 def _reason(error: Exception) -> str:
     if isinstance(error, msgspec.ValidationError | AmbiguousError):
         return str(error)
@@ -206,6 +220,8 @@ def result_shape(
     shape = _shape_in(function, RESULT, args, named or {}, what)
     if is_fixed and inspect.unwrap(function) is not asyncio.to_thread:
         _results[function] = shape
+    if named and isinstance(shape, _Annotated) and (classes := tool_classes(named)):
+        return _WithTools(shape, classes)
     return shape
 
 

@@ -93,6 +93,8 @@ def _annotation(
             names = _local_names(function, get_origin(owner) or owner)
             bound = _bound_by_owner(owner, function.__name__) | _bound_by_call(function, classes, names)
             hint = bind(_resolve(written, function, names), {typing.Self: owner or Any, **bound})
+            if name == RESULT and classes:
+                hint = _refined_by_overload(hint, function, classes, names)
         return _awaited_type(hint) if name == RESULT else hint
     except Exception as error:  # noqa: BLE001 - the text of an annotation is code
         raise UnsupportedError(
@@ -100,6 +102,22 @@ def _annotation(
             " function is your own, define or import its classes at the top of the module, and not under"
             " `if TYPE_CHECKING`. Otherwise call it from an annotated function"
         ) from None
+
+
+def _refined_by_overload(
+    hint: Any, function: types.FunctionType, classes: tuple[tuple[str, Any], ...], names: dict[str, Any]
+) -> Any:
+    """Return `Answer[Invoice]` for a result `Answer[Any]`, if an overload takes that class from the call."""
+    generic = getattr(hint, "__pydantic_generic_metadata__", {})
+    if Any not in generic.get("args", ()):
+        return hint
+    overloads: Any = typing.get_overloads(function)
+    for each in overloads:
+        if RESULT in _annotations(each) and (bound := _bound_by_call(each, classes, names)):
+            refined = bind(_resolve(_annotations(each)[RESULT], each, names), bound)
+            if isinstance(refined, type) and issubclass(refined, generic["origin"]):
+                return refined
+    return hint
 
 
 def _resolve(written: Any, function: types.FunctionType, names: dict[str, Any]) -> Any:

@@ -48,7 +48,21 @@ class Message(AppendResult, frozen=True):
     answers: tuple[str, ...] = ()
 
 
-class Native(msgspec.Struct, frozen=True):
+class Shortened(msgspec.Struct, frozen=True):
+    """The whole history as an agent's framework has shortened it, up to the end of a turn.
+
+    Attributes:
+        messages: in the framework's format, as JSON.
+        replaces: how many parts of the history before the turn it stands for.
+        checksum: that of those parts. After an edit they differ, and then this no longer counts.
+    """
+
+    messages: str
+    replaces: int
+    checksum: str
+
+
+class Native(msgspec.Struct, frozen=True, omit_defaults=True):
     """An agent's turn in its framework's own format, stored with the answer.
 
     It has instructions and the results of tools, so `Message` leaves it out, and no browser gets it.
@@ -57,11 +71,13 @@ class Native(msgspec.Struct, frozen=True):
         framework: the framework's name.
         question: the id of the message that has begun the turn.
         messages: all messages of the turn, also that one, as JSON.
+        shortened: what later turns begin with, if they ask for it. Release 434de23a ignores it.
     """
 
     framework: str
     question: str
     messages: str
+    shortened: Shortened | None = None
 
 
 class Version(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):

@@ -3,23 +3,29 @@
 A *turn* is two messages that a browser can show: the user's question and the agent's answer. The answer also
 holds the whole turn in the framework's format; see `Native`. The job stores only where the turn begins, and
 each replay reads the history from the conversation.
+
+A *part* of the history is one turn in the framework's format, or one other message.
 """
 
 from __future__ import annotations
 
 import json
+from functools import partial
+from hashlib import blake2b
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from raftstate.errors import InvalidArgumentError
+from raftstate.integrations._shared.agents.logs import warn
 from raftstate.models import AsyncConversation
 from raftstate.models.base.outages import OutageProofStore
 from raftstate.models.base.ownership import unowned
 from raftstate.models.base.steps.running import idempotency_key, log
 from raftstate.models.conversation.conversation import PAGE
 from raftstate.models.conversation.formats import field_of, role_of
-from raftstate.models.conversation.messages import Message, Native, message_of, versions_of
+from raftstate.models.conversation.messages import Message, Native, Shortened, message_of, versions_of
 from raftstate.models.queue.typed.context import AsyncJobContext
 
 
@@ -28,6 +34,13 @@ class PlainMessage(NamedTuple):
 
     role: str
     text: str
+
+
+class Turn(NamedTuple):
+    """A turn's messages as the framework's JSON. `shortened`: the whole history, if that has changed."""
+
+    messages: str
+    shortened: str | None = None
 
 
 class Start(msgspec.Struct, frozen=True):
@@ -48,10 +61,16 @@ class Chat:
     """A conversation of a job's owner. Its requests wait out an outage, as the job's calls do.
 
     `id`: for a question that it appends. A retry from a step must not change it.
+    `takes_shortened`: whether a shortened history stands for the messages before it.
     """
 
     def __init__(
-        self, job: AsyncJobContext, conversation: AsyncConversation, framework: str, id: str
+        self,
+        job: AsyncJobContext,
+        conversation: AsyncConversation,
+        framework: str,
+        id: str,
+        takes_shortened: bool,
     ) -> None:
         if not isinstance(conversation, AsyncConversation):
             expected = "chat must be a conversation, as `job.store.conversation(name)` returns it"
@@ -61,6 +80,9 @@ class Chat:
             store, conversation.name, job.owner or conversation._owner, **conversation._options
         )
         self._job, self._framework, self._id = job, framework, id
+        self._takes_shortened = takes_shortened
+        self._whole: list[str | PlainMessage] = []
+        """The parts before this turn, without any shortening."""
 
     async def begin(self, text: str, message_id: str | None) -> Start:
         """Find the question, or append it. This is the function of a step."""
@@ -89,6 +111,7 @@ class Chat:
         """
         chat, position = self.conversation, 0
         found: dict[str, str | PlainMessage] = {}
+        shortened: dict[str, Shortened] = {}
         edited: set[str] = set()
         has_question = False
         while position < start.length and (page := await chat._log.page(after=position, limit=PAGE)):
@@ -105,24 +128,62 @@ class Chat:
                     # The framework's messages include the question, so they take its place.
                     found.pop(native.question, None)
                     found[native.question] = native.messages
+                    shortened.pop(native.question, None)
+                    if native.shortened is not None and self._takes_shortened:
+                        shortened[native.question] = native.shortened
                 elif (plain := _plain(message)) is not None:
                     found[message.id] = plain
-        return list(found.values()) if has_question else []  # without it, the conversation was deleted
+        if not has_question:  # the conversation was deleted
+            return []
+        self._whole = list(found.values())
+        for question, each in reversed(shortened.items()):
+            if each.checksum == _checksum(self._whole[: each.replaces]):
+                later = list(found.items())[each.replaces :]
+                return [each.messages, *(part for id, part in later if id != question)]
+        return self._whole
 
-    async def finish(self, start: Start, content: Any, messages: str) -> None:
+    async def finish(self, start: Start, content: Any, turn: Turn) -> None:
         """Append the answer. This is the function of a step."""
         chat, question = self.conversation, start.question
         if await chat._index.has_expired(None) or await chat._log.find(question) is None:
             log.warning("%s was deleted, so the answer of %s is not added", chat._what, self._job._job._what)
             return
-        await chat._append(
-            {"role": "assistant", "content": content},
-            idempotency_key(),
-            answers=[question] if question in await chat._pending_ids(None, None) else None,
-            by=None,
-            native=Native(self._framework, question, messages),
-            timeout=None,
-        )
+        answers = [question] if question in await chat._pending_ids(None, None) else None
+        await self._append({"role": "assistant", "content": content}, idempotency_key(), answers, start, turn)
+
+    async def keep_stopped(self, start: Start, id: str, turn: Turn) -> None:
+        """Append what a stopped turn has done. Its question stays pending, for a later answer."""
+        chat = self.conversation
+        if not await chat._index.has_expired(None) and start.question in await chat._pending_ids(None, None):
+            await self._append({"role": "assistant", "content": "", "stopped": True}, id, None, start, turn)
+
+    async def _append(
+        self, content: Any, id: str, answers: list[str] | None, start: Start, turn: Turn
+    ) -> None:
+        """Append a message with as much of the framework's messages as fits. The answer is paid for."""
+        append = partial(self.conversation._append, content, id, answers=answers, by=None, timeout=None)
+        choices = {"": Native(self._framework, start.question, turn.messages)}
+        if turn.shortened is not None:
+            shortened = Shortened(turn.shortened, len(self._whole), _checksum(self._whole))
+            choices = {"": replace(choices[""], shortened=shortened), "its shortened history": choices[""]}
+        for lost, native in (*choices.items(), ("its tool calls and files", None)):
+            try:
+                await append(native=native)
+            except InvalidArgumentError:  # too large; any other cause comes again with the last choice
+                if native is None:
+                    raise
+                continue
+            if lost:
+                await warn(
+                    self._job,
+                    f"the turn is too large for {self.conversation._what}, so later turns won't see {lost}."
+                    " Keep large data elsewhere, and let tools return their addresses",
+                )
+            return
+
+
+def _checksum(parts: list[str | PlainMessage]) -> str:
+    return blake2b(msgspec.msgpack.encode(parts), digest_size=16).hexdigest()
 
 
 def _plain(message: Message) -> PlainMessage | None:

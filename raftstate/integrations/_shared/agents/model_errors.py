@@ -26,7 +26,7 @@ _PASSING_CODES = frozenset({"server_error", "rate_limit_exceeded", "overloaded_e
 
 def is_passing(error: BaseException) -> bool:
     """Return whether the same request may work later."""
-    for each in _chain(error):
+    for each in causes_of(error):
         codes = {str(getattr(each, name, "")) for name in ("code", "provider_error_code", "type")}
         if "insufficient_quota" in codes:  # it comes as 429, but lasts until somebody pays
             return False
@@ -39,9 +39,14 @@ def is_passing(error: BaseException) -> bool:
     return False
 
 
+def is_refusal(error: BaseException) -> bool:
+    """Return whether the server has refused the request's arguments. Such a request costs nothing."""
+    return any(getattr(each, "status_code", None) in (400, 422) for each in causes_of(error))
+
+
 def retry_after_s(error: BaseException, attempt: int) -> float | None:
     """Return how long the provider has asked us to wait; None: it has not."""
-    for each in _chain(error):
+    for each in causes_of(error):
         headers = getattr(getattr(each, "response", None), "headers", None) or {}
         for text, unit_s in (
             (getattr(each, "retry_after", None), 1),
@@ -56,7 +61,7 @@ def retry_after_s(error: BaseException, attempt: int) -> float | None:
     return None
 
 
-def _chain(error: BaseException | None) -> Iterator[BaseException]:
+def causes_of(error: BaseException | None) -> Iterator[BaseException]:
     """Yield an error, its cause, and so on."""
     for _ in range(10):  # causes may form a cycle
         if error is not None:

@@ -21,14 +21,16 @@ from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, RaftstateError
-from raftstate.integrations._shared.agents.chat import Chat, PlainMessage, Start
+from raftstate.integrations._shared.agents.chat import Chat, PlainMessage, Start, Turn
+from raftstate.integrations._shared.agents.logs import warn
 from raftstate.integrations._shared.agents.model_errors import is_passing, retry_after_s
+from raftstate.integrations._shared.agents.servers import NoEndMarkError, Server, needs_plain_request
 from raftstate.models import AsyncConversation
 from raftstate.models.base.steps.running import FINISH_S, idempotency_key, log
 from raftstate.models.base.tuples import pack
@@ -51,6 +53,9 @@ from raftstate.models.queue.typed.context import AsyncJobContext
 T = TypeVar("T")
 Write = Callable[[str], Awaitable[None]]
 """Takes the next piece of a model's text."""
+Request = Callable[[Write | None], Awaitable[ModelTurn]]
+"""Sends a request to a model. With a `Write`, it asks for a stream, and passes the text on as it comes."""
+History = Literal["chat", "framework"]
 
 MODEL_RETRIES = 5
 TIMED_OUT = "Nobody has approved this call in time."
@@ -76,6 +81,7 @@ class AgentRun:
         *,
         name: str = "",
         chat: AsyncConversation | None = None,
+        history: History = "chat",
         approval_timeout: Time | None = None,
         model_retries: int = MODEL_RETRIES,
     ) -> None:
@@ -92,6 +98,9 @@ class AgentRun:
         """Identifies the run, and is the same in each replay."""
         if any(f"{self.prefix}{each}" in steps._begun for each in ("chat question", "model 1")):
             raise job._misuse("this job has run an agent already; give each run a name= of its own", "name")
+        if history not in ("chat", "framework") or (history == "framework" and chat is None):
+            expected = 'history must be "chat", or "framework" together with a chat='
+            raise job._misuse(f"{expected}; got {history!r:.80}", "history")
         self._model_job = job.with_options(
             retries=model_retries,
             retry_on=is_passing,
@@ -103,7 +112,7 @@ class AgentRun:
         self._like_this = partial(
             AgentRun, job, framework, approval_timeout=approval_timeout, model_retries=model_retries
         )
-        self._chat = None if chat is None else Chat(job, chat, framework, self.id)
+        self._chat = None if chat is None else Chat(job, chat, framework, self.id, history == "framework")
         self._start: Start | None = None
         self._draft: Draft | None = None
         self._text = ""
@@ -113,6 +122,13 @@ class AgentRun:
         """The step of each call, by its tool and id."""
         self._uses: Counter[str] = Counter()
         self._open_tools: set[asyncio.Future[None]] = set()
+        self._calls: tuple[ToolCall, ...] = ()
+        """The calls in the model's last answer."""
+        self._ended_calls = 0
+        self.turn_so_far: Callable[[], Turn] | None = None
+        """Returns what the chat keeps if the run stops. None: it keeps nothing."""
+        self.stdio_servers: set[str] = set()
+        """The names of the MCP servers that are child processes. They are removed after the warning."""
 
     async def __aenter__(self) -> Self:
         note_task()  # a framework makes the calls in other tasks, which act for this one
@@ -125,15 +141,21 @@ class AgentRun:
         is_cut = isinstance(error, asyncio.CancelledError) and self._job_run.ending is None
         if self._draft is not None and (is_cut or isinstance(error, Exception | Escaping)):
             try:
+                await self._keep_stopped_turn()
                 await self._draft.resume(self._text)
                 await self._draft.cut_off()
             except RaftstateError as failed:
-                log.warning("the draft of %s is not marked as cut off: %s", self.job._job._what, failed)
+                log.warning("the chat doesn't show that %s has stopped: %s", self.job._job._what, failed)
+
+    async def has_stored(self, kind: StepRow, name: str) -> bool:
+        """Return whether an earlier run has stored a step's result, or has begun a wait."""
+        claim = self._job_run.claim
+        return bool(await claim.stored(claim.keys.named(kind, name)))
 
     def nested(self, call: ToolCall) -> AgentRun:
         """Return the run of an agent that answers a call. Its tools are siblings of this run's tools."""
         run = self._like_this(name=self.step_of(call))
-        run._open_tools = self._open_tools
+        run._open_tools, run.stdio_servers = self._open_tools, self.stdio_servers
         return run
 
     # ---- the chat
@@ -146,28 +168,69 @@ class AgentRun:
         self._draft = Draft(self._chat.conversation, self._start.question)
         return await self._chat.history(self._start)
 
-    async def finish(self, content: Any, messages: str) -> None:
-        """End the turn in the chat. `content`: for the browser. `messages`: the framework's, as JSON."""
+    async def finish(self, content: Any, turn: Turn) -> None:
+        """End the turn in the chat. `content`: for the browser."""
         if self._chat is not None and self._start is not None:
-            await self.job.step(
-                f"{self.prefix}chat answer", self._chat.finish, self._start, content, messages
-            )
+            await self.job.step(f"{self.prefix}chat answer", self._chat.finish, self._start, content, turn)
+
+    async def _keep_stopped_turn(self) -> None:
+        # This is no step: a try keeps an error after which a step has run, and a retry could not succeed.
+        if self._chat and self._start and self.turn_so_far and self._turns:
+            id = f"{self.id} stopped after {self._turns + self._ended_calls}"
+            await self._chat.keep_stopped(self._start, id, self.turn_so_far())
 
     # ---- the model and the tools
 
-    async def model(self, request: Callable[[Write], Awaitable[ModelTurn]]) -> ModelTurn:
-        """Ask the model in a step. `request` passes its text on as that comes, or only returns it."""
+    @property
+    def turns(self) -> int:
+        """How many answers the model has given."""
+        return self._turns
+
+    async def model(self, request: Request, server: Server | None) -> ModelTurn:
+        """Ask the model in a step. `server`: the one to ask for a stream; None: ask for none."""
+        await self.require_approved_calls()
         number = self._turns + 1
         name = f"{self.prefix}model {number}"
-        turn = await self._model_job.step(name, self._ask, name, number, request)
-        self._turns = number
+        turn = await self._model_job.step(name, self._ask, name, number, request, server)
+        self._turns, self._calls = number, turn.calls
         self._text += _gap(self._text) + turn.text if turn.text else ""
         self._steps |= {(call.tool, call.id): call.step for call in turn.calls}
         return turn
 
-    async def _ask(
-        self, name: str, number: int, request: Callable[[Write], Awaitable[ModelTurn]]
-    ) -> ModelTurn:
+    async def _ask(self, name: str, number: int, request: Request, server: Server | None) -> ModelTurn:
+        turn = None
+        if server is not None and server.takes_stream():
+            turn = await self._try_stream(name, request, server)
+        turn = turn or await self._show(name, request, is_streamed=False)
+        # Some models begin the ids anew in each turn. And after `again` or a retry from a step, an answer to
+        # an earlier call with this id may still come.
+        suffixes = dict.fromkeys(self._steps, f" in turn {number}")
+        if self._job_run.claim.record.generation or name in self._job_run.calls.steps.dropped_by:
+            suffixes = {(it.tool, it.id): f" ({idempotency_key()[:8]})" for it in turn.calls}
+        calls = (
+            replace(it, step=self.name_of(it.tool, it.id) + suffixes.get((it.tool, it.id), ""))
+            for it in turn.calls
+        )
+        return replace(turn, calls=tuple(calls))
+
+    async def _try_stream(self, name: str, request: Request, server: Server) -> ModelTurn | None:
+        """Return a streamed answer. None: the request must be sent again without a stream."""
+        try:
+            turn = await self._show(name, request, is_streamed=True)
+        except Exception as error:
+            if not needs_plain_request(error):
+                raise
+            server.note_failed_stream()
+            why = "has ended without an end mark" if isinstance(error, NoEndMarkError) else "was refused"
+            await warn(
+                self.job, f"the stream of {name!r} {why}, so {server.name!r} is asked again without one"
+            )
+            return None
+        server.note_whole_stream()
+        return turn
+
+    async def _show(self, name: str, request: Request, is_streamed: bool) -> ModelTurn:
+        """Send a request. Its text replaces that of earlier ones, in the job's stream and in the draft."""
         draft, gap, has_written = self._draft, _gap(self._text), False
 
         async def add_to_draft(text: str) -> None:
@@ -186,28 +249,24 @@ class AgentRun:
         try:
             if draft is not None:
                 await draft.resume(self._text)
-            turn = await request(write)
+            turn = await request(write if is_streamed else None)
             if not has_written:
                 await write(turn.text)
             await tokens.finish()
         finally:
             await tokens.abandon()
-        # Some models begin the ids anew in each turn. And after `again` or a retry from a step, an answer to
-        # an earlier call with this id may still come.
-        suffixes = dict.fromkeys(self._steps, f" in turn {number}")
-        if self._job_run.claim.record.generation or name in self._job_run.calls.steps.dropped_by:
-            suffixes = {(it.tool, it.id): f" ({idempotency_key()[:8]})" for it in turn.calls}
-        calls = (replace(it, step=self._name(it) + suffixes.get((it.tool, it.id), "")) for it in turn.calls)
-        return replace(turn, calls=tuple(calls))
+        return turn
 
-    def _name(self, call: ToolCall) -> str:
-        return f"{self.prefix}{_short(call.tool)} {_short(call.id)}"
+    def name_of(self, tool: str, id: str) -> str:
+        """Return the usual name of a step for a tool and the id of its call."""
+        return f"{self.prefix}{_short(tool)} {_short(id)}"
 
     def step_of(self, call: ToolCall) -> str:
         """Return the name of a call's step."""
-        return self._steps.get((call.tool, call.id)) or self._name(call)
+        return self._steps.get((call.tool, call.id)) or self.name_of(call.tool, call.id)
 
-    def _numbered(self, name: str) -> str:
+    def numbered(self, name: str) -> str:
+        """Return a name for the next call. From its second use on, a name gets a number."""
         self._uses[name] += 1
         return name if self._uses[name] == 1 else f"{name} #{self._uses[name]}"
 
@@ -216,10 +275,8 @@ class AgentRun:
 
         async def run() -> ToolResult:
             # A deploy may have removed an approval that was asked for already.
-            wait, job_run = APPROVAL + name, self._job_run
-            if not self._uses[wait] and await job_run.claim.stored(
-                job_run.claim.keys.named(StepRow.WAIT, wait)
-            ):
+            wait = APPROVAL + name
+            if not self._uses[wait] and await self.has_stored(StepRow.WAIT, wait):
                 error = FailedPreconditionError(
                     f"a person was asked about {name!r}, and may have said no, but this code does not ask."
                     f" Let it ask again. To run the call without that, retry the job with from_step={wait!r}"
@@ -232,7 +289,7 @@ class AgentRun:
         self._open_tools.add(ended)
         try:
             try:
-                return await self.job.step(self._numbered(name), run)
+                result = await self.job.step(self.numbered(name), run)
             finally:
                 self._open_tools.remove(ended)
                 ended.set_result(None)
@@ -241,16 +298,47 @@ class AgentRun:
             if self._open_tools:
                 await asyncio.wait(self._open_tools.copy(), timeout=FINISH_S)
             raise
+        self._ended_calls += 1
+        return result
 
     # ---- approvals
 
     async def approve(self, calls: Sequence[ToolCall]) -> list[bool | None]:
         """Ask a person about each call, and return the answers. None: no answer came in time."""
-        return await ask_all([self._approve(each) for each in calls])
+        questions = [self._approve(each) for each in calls]
+        if calls and self.stdio_servers:
+            names = ", ".join(map(repr, sorted(self.stdio_servers)))
+            self.stdio_servers.clear()
+            if not await self.has_stored(StepRow.WAIT, APPROVAL + self.step_of(calls[0])):
+                await warn(
+                    self.job,
+                    f"the MCP server {names} runs over stdio, so it may be restarted during this approval,"
+                    " and lose its state. If its tools need that state, run it as a service over HTTP",
+                )
+        return await ask_all(questions)
+
+    async def require_approved_calls(self) -> None:
+        """Fail if a person has approved a call of the last answer, and this replay has left it out.
+
+        The framework would tell the model of an unknown tool, and the job would end as done.
+        """
+        for call in self._calls:
+            wait = APPROVAL + call.step
+            if self._uses[wait] or not await self.has_stored(StepRow.WAIT, wait):
+                continue
+            if await self.has_stored(StepRow.RESULT, f"{self.prefix}model {self._turns + 1}"):
+                return  # an earlier run has gone on from here
+            if await self._approve(call)():
+                error = FailedPreconditionError(
+                    f"a person has approved {call.step!r}, but this replay has not made the call. Either a"
+                    " deploy has removed the tool, or it depends on a tool's change to `deps` or `context`,"
+                    " which a replay doesn't repeat. Offer the tool again, and retry the job"
+                )
+                raise self.job._shared.fail(error)
 
     def _approve(self, call: ToolCall) -> Callable[[], Awaitable[bool | None]]:
         # Each call has its own topic, so a second click or a late answer can't approve another call.
-        name = self._numbered(APPROVAL + self.step_of(call))
+        name = self.numbered(APPROVAL + self.step_of(call))
         question = {"question": f"Allow {_short(call.tool)}?", "tool": _short(call.tool)}
         return lambda: self.job.receive(
             Topic(name, bool),

@@ -8,6 +8,7 @@ from raftstate.errors import InvalidArgumentError, NonRetryableError, RaftstateE
 
 UNSTORABLE = "unstorable result"
 """Stored as the error's class if the function has returned something that can't be stored."""
+_FINAL = "_raftstate_is_final"
 
 
 class StepResult(NamedTuple):
@@ -30,10 +31,15 @@ class StepResult(NamedTuple):
         return StepFailedError(f"step {self.name!r} has failed for good: {self.error}: {self.value}")
 
 
+def make_final(error: BaseException) -> None:
+    """Let another library's error count as a `NonRetryableError`. It keeps its class."""
+    vars(error)[_FINAL] = True
+
+
 def is_final(error: BaseException) -> bool:
     """Return whether neither a step nor a job is retried after this error."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(is_final, error.exceptions))
     if isinstance(error, InvalidArgumentError):
         return UNSTORABLE in getattr(error, "detail", ())
-    return isinstance(error, NonRetryableError)
+    return isinstance(error, NonRetryableError) or _FINAL in vars(error)

@@ -1,0 +1,153 @@
+"""Asks a model for a stream, and returns the answer that `get_response` would have given."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import Any
+
+from agents import ModelBehaviorError, ModelResponse, Usage
+from agents.models.fake_id import normalize_response_id
+from agents.usage import deserialize_usage
+
+from raftstate._util.private_names import PrivateNames, require
+from raftstate.integrations._shared.agents.model_errors import is_refusal
+from raftstate.integrations._shared.agents.run import Write
+from raftstate.integrations._shared.agents.servers import NoEndMarkError, Server, server_of
+from raftstate.models.base.steps.running import log
+
+POSITIONAL = (
+    "system_instructions",
+    "input",
+    "model_settings",
+    "tools",
+    "output_schema",
+    "handoffs",
+    "tracing",
+)
+"""The SDK gives these to `stream_response` by position, so a model may call them otherwise."""
+_FETCH = (
+    PrivateNames("openai-agents", "agents.models.openai_chatcompletions", words="_fetch_response"),
+    PrivateNames("openai-agents", "agents.extensions.models.litellm_model", words="_fetch_response"),
+    PrivateNames("openai-agents", "agents.extensions.models.any_llm_model", words="_fetch_chat_response"),
+)
+"""The modules of the models for Chat Completions, and the method that returns a response with its chunks.
+
+The SDK's events don't say whether a chunk has had a `finish_reason`, so we read the chunks there.
+"""
+_CLIENT = PrivateNames("openai-agents", "agents.models.openai_chatcompletions", words="_client")
+
+
+def server_for(model: Any) -> Server:
+    """Return what we know of a model's server."""
+    for names in (_CLIENT, *_FETCH):
+        require(names)
+    url = getattr(getattr(model, "_client", model), "base_url", "")
+    return server_of(str(getattr(model, "model", "")), f"{type(model).__qualname__} {url}")
+
+
+async def streamed(model: Any, request: dict[str, Any], write: Write) -> Any:
+    """Return the `ModelResponse` of a stream. Raises NoEndMarkError if it may be cut off."""
+    if not _fetch_method(type(model)):
+        return await _read(model, request, write)
+    server, settings = server_for(model), request["model_settings"]
+    is_chosen = settings.include_usage is not None or any(
+        "stream_options" in (each or ()) for each in (settings.extra_args, settings.extra_body)
+    )
+    if is_chosen or server.refuses_usage:
+        return await _read_chunks(model, request, write)
+    # The SDK asks only OpenAI itself for the usage of a stream.
+    with_usage = request | {"model_settings": replace(settings, include_usage=True)}
+    try:
+        return await _read_chunks(model, with_usage, write)
+    except Exception as error:
+        if not is_refusal(error):
+            raise
+    answer = await _read_chunks(model, request, write)  # a refusal for another reason comes again
+    server.refuses_usage = True
+    if not answer.usage.total_tokens:
+        log.warning("the model %r counts no tokens in a stream; to get them, pass stream=False", server.name)
+    return answer
+
+
+async def _read(model: Any, request: dict[str, Any], write: Write) -> Any:
+    items, response, named = [], None, dict(request)
+    async with aclosing(model.stream_response(*[named.pop(each) for each in POSITIONAL], **named)) as events:
+        async for event in events:
+            if event.type == "response.output_text.delta":
+                await write(event.delta)
+            elif event.type == "response.output_item.done":
+                items.append(event.item)  # some servers leave the items out of the last event
+            elif event.type == "response.completed":
+                response = event.response
+            elif event.type in ("response.failed", "response.incomplete", "response.error", "error"):
+                ended = getattr(event, "response", None)
+                cause = (ended.error or ended.incomplete_details) if ended else event
+                error = ModelBehaviorError(f"the model's stream has ended with {event.type}: {cause}")
+                error.code = getattr(cause, "code", None)  # tells whether to ask again
+                raise error
+    if response is None:
+        raise NoEndMarkError
+    usage = deserialize_usage(response.usage.to_dict(warnings=False)) if response.usage else Usage()
+    usage.requests = 1
+    return ModelResponse(response.output or items, usage, normalize_response_id(response.id))
+
+
+# ---- Chat Completions
+
+
+@dataclass
+class _Chunks:
+    """Stands for a stream of chunks. `is_cut_off`: it has ended, and no chunk has had a `finish_reason`."""
+
+    stream: Any = None
+    is_cut_off: bool = False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.stream, name)
+
+    async def __aiter__(self) -> AsyncIterator[Any]:
+        has_end_mark = False
+        async for chunk in self.stream:
+            has_end_mark |= any(each.finish_reason for each in chunk.choices or ())
+            yield chunk
+        self.is_cut_off = not has_end_mark
+
+
+async def _read_chunks(model: Any, request: dict[str, Any], write: Write) -> Any:
+    watched: Any = object.__new__(_watching(type(model)))
+    watched.__dict__ = vars(model)  # shared, so that a model with state of its own keeps its changes
+    chunks = watched.raftstate_chunks = _Chunks()
+    try:
+        answer = await _read(watched, request, write)
+    except ModelBehaviorError as error:
+        if chunks.is_cut_off:
+            raise NoEndMarkError from error
+        raise
+    if chunks.is_cut_off:
+        raise NoEndMarkError
+    return answer
+
+
+def _fetch_method(kind: type) -> str | None:
+    """Return the name of a model's method in `_FETCH`; None: it is another kind of model."""
+    modules = {base.__module__ for base in kind.__mro__}
+    return next((names.words for names in _FETCH if names.module in modules), None)
+
+
+@lru_cache(maxsize=128)
+def _watching(kind: type) -> type:
+    """Return a subclass of a model's class that passes its chunks through `raftstate_chunks`."""
+    method = _fetch_method(kind)
+    assert method is not None
+
+    async def fetch(self: Any, *args: Any, **options: Any) -> Any:
+        fetched = await getattr(kind, method)(self, *args, **options)
+        if not isinstance(fetched, tuple):  # a subclass may make an unstreamed request, too
+            return fetched
+        response, self.raftstate_chunks.stream = fetched
+        return response, self.raftstate_chunks
+
+    return type(kind.__name__, (kind,), {"__slots__": ("raftstate_chunks",), method: fetch})

@@ -1,0 +1,118 @@
+"""Makes the methods under `@durable_operation` steps, as the framework's own engines do.
+
+    operations                  this run stores its operations
+    billing.bill 0              a capability's id, the operation, and how many answers the model had given
+    audit.record 1 call_7       the same within the hooks of a tool call
+
+A run that began without the first step goes on without the others, so its calls stay those of its journal.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+from pydantic import PydanticUserError, TypeAdapter
+from pydantic_ai import RunContext, UserError
+from pydantic_ai.capabilities import HandleDeferredToolCalls, WrapperCapability
+
+from raftstate._util.private_names import PrivateNames, require
+from raftstate.integrations._shared.agents.logs import warn
+from raftstate.integrations._shared.agents.run import AgentRun
+from raftstate.integrations.pydantic_ai.outcomes import BYTES, call_in_step
+from raftstate.models.queue.stored.wait_keys import StepRow
+
+_OPERATIONS = PrivateNames(
+    "pydantic-ai-slim",
+    "pydantic_ai.durable_exec._capability_operation",
+    "collect_capability_operations _declares_durable_operations",
+    words="_durable_operations",
+)
+"""The framework offers these only to an engine that is a capability in the agent's definition."""
+
+
+async def install(run: AgentRun, ctx: Any) -> None:
+    """Let the operations of a run's capabilities be steps. Warn of those that can't be."""
+    require(_OPERATIONS)
+    found, problems = _dispatchers(run, ctx.capabilities.values())
+    if not found and not problems:
+        return
+    first = f"{run.prefix}operations"
+    if await run.has_stored(StepRow.RESULT, f"{run.prefix}model 1") and not await run.has_stored(
+        StepRow.RESULT, first
+    ):
+        return
+
+    async def warn_once() -> None:
+        for each in problems:
+            await warn(run.job, f"a @durable_operation of {each}. So it runs again in each replay")
+
+    await run.job.step(first, warn_once)
+    ctx._durable_operations.update(found)
+
+
+def _dispatchers(run: AgentRun, capabilities: Any) -> tuple[dict[tuple[str, str], Any], list[str]]:
+    """Return a dispatcher for each capability's id and operation, and why others have none."""
+    framework = import_module(_OPERATIONS.module)
+    found, problems = {}, []
+    for capability in map(_declaring, capabilities):
+        kind = type(capability)
+        # The operation of that capability only begins a wait, which needs one of the framework's engines.
+        if isinstance(capability, HandleDeferredToolCalls) or not framework._declares_durable_operations(
+            kind
+        ):
+            continue
+        try:
+            for name, declared in framework.collect_capability_operations(capability).items():
+                if capability.id is None:
+                    problems.append(f"{kind.__name__} has no name to be stored by; give the capability an id")
+                elif declared.returns_model_request_context:
+                    problems.append(f"{kind.__name__} changes the model's request, which can't be stored")
+                else:
+                    found[capability.id, name] = _Operation(run, capability, declared)
+        except (UserError, PydanticUserError, NameError) as error:
+            problems.append(f"{kind.__name__} has annotations that can't be stored ({error!s:.200})")
+    return found, problems
+
+
+def _declaring(capability: Any) -> Any:
+    """Return the capability whose operations a wrapper offers under its id."""
+    declares = import_module(_OPERATIONS.module)._declares_durable_operations
+    while isinstance(capability, WrapperCapability) and not declares(type(capability)):
+        if capability.id != capability.wrapped.id:
+            break
+        capability = capability.wrapped
+    return capability
+
+
+class _Operation:
+    """Takes the calls of one operation. The first run, too, gets each result as it was stored."""
+
+    def __init__(self, run: AgentRun, capability: Any, declared: Any) -> None:
+        self._run, self._name = run, f"{capability.id}.{declared.name}"
+        self._function = partial(declared.function, capability)
+        result_type: Any = list[declared.result_type]  # type: ignore[name-defined]
+        self._results = TypeAdapter(result_type, config=BYTES)
+        self._outer_step = self._innermost_step()
+
+    def _innermost_step(self) -> str | None:
+        return self._run.job._job._steps._running.innermost()
+
+    async def __call__(self, ctx: Any, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        if self._innermost_step() != self._outer_step:  # a tool has called it, and that step covers it
+            return await self._function(*args, **named)
+
+        async def call(own: Any) -> str:
+            def in_step(value: Any) -> Any:
+                return own if isinstance(value, RunContext) else value
+
+            value = await self._function(
+                *map(in_step, args), **{key: in_step(it) for key, it in named.items()}
+            )
+            return self._results.dump_json([value]).decode()
+
+        run = self._run
+        name = run.numbered(run.name_of(self._name, f"{run.turns} {ctx.tool_call_id or ''}".strip()))
+        stored = await call_in_step(partial(run.job.step, name), self._name, ctx, call)
+        return self._results.validate_json(stored)[0]

@@ -1,0 +1,134 @@
+"""Stores what a tool has done to a run, and repeats that in each replay."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from copy import copy
+from dataclasses import dataclass
+from itertools import repeat
+from typing import Any, NoReturn
+
+from pydantic import ConfigDict, TypeAdapter
+from pydantic_ai import ApprovalRequired, CallDeferred, ModelRetry, RunContext, ToolReturn, UserError
+from pydantic_ai.durable_exec import record_durable_unit
+from pydantic_ai.exceptions import ToolFailed
+from pydantic_ai.messages import ModelMessage, ModelRequest, ToolReturnPart, UserPromptPart
+from pydantic_ai.usage import RunUsage
+from pydantic_core import PydanticSerializationError
+
+from raftstate.models.queue.timeline.dialogue import ToolResult
+
+Step = Callable[[Callable[[], Awaitable[ToolResult]]], Awaitable[ToolResult]]
+"""Runs a function as a step."""
+
+BYTES = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+_SIGNALS = {each.__name__: each for each in (ModelRetry, ToolFailed, ApprovalRequired, CallDeferred)}
+"""The exceptions by which a tool talks to the agent. They are results, not failures."""
+
+
+@dataclass
+class _Outcome:
+    """All that a tool has done to the run.
+
+    Attributes:
+        returned: the value, and then the `content` of a `ToolReturn`, as parts of a request.
+        tools: those of a `ToolReturn`.
+        signal: the name of its exception in `_SIGNALS`, and the arguments.
+        usage: that of the agents that it has run with `usage=ctx.usage`.
+        enqueued: the messages of each `ctx.enqueue`, with their priority.
+        placements: the `placement` of each. Release 434de23a has stored none.
+    """
+
+    returned: ModelRequest | None = None
+    tools: list[str] | None = None
+    signal: tuple[str, dict[str, Any]] | None = None
+    usage: RunUsage | None = None
+    enqueued: tuple[tuple[list[ModelMessage], str], ...] = ()
+    placements: tuple[str, ...] = ()
+
+
+# In a list, because a dataclass takes no configuration from outside.
+_OUTCOME = TypeAdapter(list[_Outcome], config=BYTES)
+
+
+def _refused(method: str) -> Callable[..., NoReturn]:
+    def refuse(*args: Any, **kwargs: Any) -> NoReturn:
+        raise UserError(
+            f"under run_agent, a tool can't call ctx.{method}(), because a replay would miss that"
+        )
+
+    return refuse
+
+
+class _ContextInStep(RunContext[Any]):
+    """A tool's context. It refuses the changes to the run that we can't store."""
+
+    submit_output = _refused("submit_output")
+    load_capability = _refused("load_capability")
+    request_compaction = _refused("request_compaction")
+
+
+async def call_in_step(step: Step, name: str, ctx: Any, function: Callable[[Any], Awaitable[Any]]) -> Any:
+    """Call a function with a context of its own. Return its stored value, or raise its stored signal."""
+    has_run = False
+
+    async def call() -> ToolResult:
+        nonlocal has_run
+        has_run = True
+        # Parallel tools would share these, and then none could tell its own part.
+        own = copy(ctx)
+        own.__class__, own.pending_messages = _ContextInStep, []
+        own.usage, before = ctx.usage + RunUsage(), ctx.usage + RunUsage()  # two copies
+        outcome, text = await _outcome_of(name, function(own))
+        outcome.usage = None if own.usage == before else own.usage - before
+        outcome.enqueued = tuple((each.messages, each.priority) for each in own.pending_messages)
+        outcome.placements = tuple(each.placement for each in own.pending_messages)
+        try:
+            text = text if outcome.returned is None else outcome.returned.parts[0].model_response_str()
+            return ToolResult(text=text, native=_OUTCOME.dump_json([outcome]).decode())
+        except PydanticSerializationError:
+            # After an error, the tool would run again. A step that can't store its result prevents that.
+            return ToolResult(text="", native=outcome.returned or outcome.signal)  # type: ignore[arg-type]
+
+    result = await step(call)
+    record_durable_unit(executed=has_run)
+    return _apply(_OUTCOME.validate_json(result.native)[0], ctx)
+
+
+async def _outcome_of(name: str, call: Awaitable[Any]) -> tuple[_Outcome, str]:
+    """Await a tool, and return its outcome. For a signal, also return the text to show."""
+    try:
+        value = await call
+    except (ModelRetry, ToolFailed) as signal:
+        kind = "ModelRetry" if isinstance(signal, ModelRetry) else "ToolFailed"
+        return _Outcome(signal=(kind, {"message": signal.message})), f"{kind}: {signal.message}"
+    except ApprovalRequired as signal:
+        return _Outcome(signal=("ApprovalRequired", {"metadata": signal.metadata})), "It needs an approval."
+    except CallDeferred as signal:
+        arguments = {"metadata": signal.metadata, "kind": signal.kind}
+        return _Outcome(signal=("CallDeferred", arguments)), "It is deferred."
+    whole = value if isinstance(value, ToolReturn) else ToolReturn(value)
+    part = ToolReturnPart(name, whole.return_value, metadata=whole.metadata)
+    content = [] if whole.content is None else [UserPromptPart(whole.content)]
+    return _Outcome(ModelRequest([part, *content]), whole.tools), ""
+
+
+def _apply(outcome: _Outcome, ctx: Any) -> Any:
+    """Repeat the tool's changes to the run. Then return its value, or raise its signal."""
+    if outcome.usage is not None:
+        ctx.usage.incr(outcome.usage)
+    for (messages, priority), placement in zip(
+        outcome.enqueued, outcome.placements or repeat("append"), strict=False
+    ):
+        # As parts, a lone request goes next to the tool's result.
+        ctx.enqueue(
+            *(messages[0].parts if len(messages) == 1 else messages), priority=priority, placement=placement
+        )
+    if outcome.returned is None:
+        assert outcome.signal is not None
+        raise _SIGNALS[outcome.signal[0]](**outcome.signal[1])
+    part, *more = outcome.returned.parts
+    if not more and part.metadata is None and outcome.tools is None:
+        return part.content
+    content = more[0].content if more else None
+    return ToolReturn(part.content, content=content, metadata=part.metadata, tools=outcome.tools)

@@ -1,0 +1,133 @@
+"""Compares `run_agent` with a framework alone, one feature at a time, over HTTP.
+
+Both sides play two turns of one chat, and approve each call. The job is replayed after each step. A feature
+behaves alike, or the manual's list of differences names it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+import raftstate
+from raftstate.testing import JobDriver
+from tests.integrations.dialogues.provider import Provider
+
+PROMPTS = "First.", "Second."
+_MANUAL = Path(__file__).parents[3] / "docs/models/agent-jobs.md"
+
+
+class Feature(NamedTuple):
+    """One feature of a framework.
+
+    Attributes:
+        build: gets a model and a list for effects. Returns an agent, or that and the options of its runs.
+        answers: those of the `Provider`.
+        members: those of the run's context that it tries.
+        differs: which of "requests", "effects" and "outcomes" differ. The last has output, usage and errors.
+        listed: the name under which the manual lists that difference.
+    """
+
+    build: Callable
+    answers: tuple
+    members: tuple[str, ...]
+    differs: set[str]
+    listed: str
+
+
+class Features(dict):
+    def add(self, *answers, members="", differs="", listed=""):
+        def add(build):
+            self[build.__name__] = Feature(
+                build, answers, tuple(members.split()), set(differs.split()), listed
+            )
+            return build
+
+        return add
+
+    def check_members(self, members):
+        """Require that a feature tries each public member, or that the manual lists it."""
+        tried = {member for each in self.values() for member in each.members}
+        listed = {each.removeprefix("ctx.") for each in listed_differences() if each.startswith("ctx.")}
+        public = {each for each in members if not each.startswith("_")}
+        assert sorted(public - tried - listed) == []
+        assert sorted(tried - public) == []
+
+
+def listed_differences():
+    """Return the names in the first column of the manual's list."""
+    section = _MANUAL.read_text().partition("## Differences")[2]
+    cells = re.findall(r"^\|(.*?)\|", section, re.MULTILINE)
+    return {name for each in cells for name in re.findall(r"`(.*?)`", each)}
+
+
+async def outcome_of(run):
+    """Await a turn, and return what it gives, or its error."""
+    try:
+        return await run
+    except Exception as error:  # noqa: BLE001 - errors are compared, too
+        return type(error), str(error)
+
+
+def job_for(turn, **options):
+    """Return a job that awaits `turn(job, prompt, chat)`, and keeps its last outcome in `outcomes`."""
+
+    @raftstate.job(name="reply", **{"retries": 0, "wait": 0} | options)
+    async def reply(job: raftstate.AsyncJobContext, prompt: str) -> None:
+        reply.outcomes[prompt] = await turn(job, prompt, job.store.conversation("chat"))
+
+    reply.outcomes = {}
+    return reply
+
+
+async def play(store, reply, prompt, approves=True):
+    """Run a turn to its end, with a replay after each step. Return its job."""
+    job = await store.queue(reply).add(prompt)
+    while True:
+        await JobDriver(replay=True).run_async(store, reply)
+        await job.refresh()
+        if not job.waiting_for:
+            return job
+        for each in job.waiting_for:
+            await job.send(each.topic, approves)
+
+
+async def warnings_of(job):
+    return [each.message for each in await job.logs() if each.level == "warning"]
+
+
+async def compare(store, feature, model_of, alone, in_job):
+    """Require that the two sides differ exactly as the feature says.
+
+    Args:
+        store: for the jobs.
+        feature: a `Feature`.
+        model_of: gets a client, and returns the framework's model.
+        alone: gets the agent and its options, and returns the outcome of each of `PROMPTS`.
+        in_job: gets the agent, its options, the job, a prompt and the chat, and returns the outcome.
+    """
+
+    def build():
+        effects = []
+        built = feature.build(model_of(provider.client), effects)
+        return effects, *(built if isinstance(built, tuple) else (built, {}))
+
+    with Provider(*feature.answers) as provider:
+        effects, agent, options = build()
+        plain = {"outcomes": await alone(agent, options), "effects": effects, "requests": provider.requests}
+        assert provider.given >= len(feature.answers), plain["outcomes"]
+
+        provider.restart(feature.answers)
+        effects, agent, options = build()
+        reply = job_for(lambda *turn: outcome_of(in_job(agent, options, *turn)))
+        jobs = [await play(store, reply, each) for each in PROMPTS]
+        outcomes = [job.error or reply.outcomes[it] for job, it in zip(jobs, PROMPTS, strict=True)]
+        ours = {"outcomes": outcomes, "effects": effects, "requests": provider.requests}
+    for aspect in plain:
+        if aspect in feature.differs:
+            assert ours[aspect] != plain[aspect], f"the {aspect} no longer differ"
+        else:
+            assert ours[aspect] == plain[aspect], aspect
+    assert feature.listed in listed_differences() if feature.differs else not feature.listed

@@ -1,0 +1,332 @@
+"""`run_agent` beside `Runner.run`, for each feature of the OpenAI Agents SDK and each member of its context."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from datetime import date
+
+import pytest
+
+agents = pytest.importorskip("agents", reason="pip install '.[openai-agents]'")
+
+from agents import Agent, GuardrailFunctionOutput, ModelSettings, RunConfig, Runner, function_tool, handoff
+from agents.extensions import handoff_filters
+from agents.tool_context import ToolContext
+from pydantic import BaseModel
+
+from raftstate.integrations.openai_agents import run_agent
+from tests.integrations.dialogues.comparison import PROMPTS, Features, compare, outcome_of
+from tests.integrations.dialogues.provider import call
+
+agents.set_tracing_disabled(True)
+FEATURES = Features()
+feature = FEATURES.add
+WORK, PAY = [call("work")], [call("pay", cents=1)]
+
+
+class Invoice(BaseModel):
+    cents: int
+    day: date
+
+
+def worker(function, **options):
+    """Return the tool `work`, which is a function of the context."""
+
+    async def work(ctx: ToolContext):
+        result = function(ctx)
+        return await result if hasattr(result, "__await__") else result
+
+    return function_tool(work, **options)
+
+
+def payer(effects, **options):
+    async def pay(cents: int) -> str:
+        effects.append(cents)
+        return "paid"
+
+    return function_tool(pay, **options)
+
+
+def desk(model, *tools, **options):
+    return Agent("desk", model=model, tools=list(tools), **options)
+
+
+def fail(ctx):
+    raise LookupError("gone")
+
+
+# ---- prompts and outputs
+
+
+@feature(["Hello."])
+def instructions(model, effects):
+    settings = ModelSettings(temperature=0.5, max_tokens=99)
+    agent = desk(model, instructions=lambda ctx, agent: f"Help {ctx.context}.", model_settings=settings)
+    return agent, {"context": "Ann"}
+
+
+@feature(['{"cents": 5, "day": "2030-01-02"}'], ["nonsense"])
+def output_type(model, effects):
+    return desk(model, output_type=Invoice)
+
+
+@feature(PAY)
+def forced_tool(model, effects):
+    return desk(model, payer(effects), model_settings=ModelSettings(tool_choice="required"))
+
+
+@feature(PAY)
+def stop_on_first_tool(model, effects):
+    return desk(model, payer(effects), tool_use_behavior="stop_on_first_tool")
+
+
+# ---- tools
+
+
+@feature(["Wait.", *PAY, *PAY], [call("pay", cents="x")], [call("pay", cents=3)])
+def function_tools(model, effects):
+    return desk(model, payer(effects))
+
+
+@feature(WORK)
+def structured_result(model, effects):
+    return desk(model, worker(lambda ctx: Invoice(cents=5, day=date(2030, 1, 2))))
+
+
+@feature(WORK)
+def image_in_a_result(model, effects):
+    parts = [
+        agents.ToolOutputText(text="Look:"),
+        agents.ToolOutputImage(image_url="data:image/png;base64,AA=="),
+    ]
+    return desk(model, worker(lambda ctx: parts))
+
+
+@feature(WORK)
+def error_for_the_model(model, effects):
+    return desk(model, worker(fail))
+
+
+@feature(PAY, WORK)
+def error_of_a_tool(model, effects):
+    return desk(model, payer(effects), worker(fail, failure_error_function=None))
+
+
+@feature(WORK)
+def timeout_of_a_tool(model, effects):
+    return desk(model, worker(lambda ctx: asyncio.Event().wait(), timeout=0.01))
+
+
+@feature(PAY, [call("made_up")])
+def unknown_tool(model, effects):
+    return desk(model, payer(effects), worker(fail, is_enabled=False))
+
+
+@feature([*PAY, *PAY], PAY, ["Paid."], PAY)
+def approvals(model, effects):
+    return desk(model, payer(effects, needs_approval=True))
+
+
+@feature([call("clerk", input="Pay.")], PAY, ["Inner."], differs="requests outcomes", listed="as_tool")
+def agent_as_tool_with_few_turns(model, effects):
+    tool = Agent("clerk", model=model, tools=[payer(effects)]).as_tool("clerk", "Pays.", max_turns=2)
+    return desk(model, tool, tool_use_behavior="stop_on_first_tool")
+
+
+@feature([call("clerk", input="Pay.")], PAY, ["Inner."])
+def agent_as_tool(model, effects):
+    clerk = Agent("clerk", model=model, tools=[payer(effects, needs_approval=True)])
+    return desk(model, clerk.as_tool("clerk", "Pays."))
+
+
+@feature(WORK, ["Inner."])
+def run_within_a_tool(model, effects):
+    async def ask(ctx):
+        return (await Runner.run(desk(model), "Inner?", context=ctx.context)).final_output
+
+    return desk(model, worker(ask))
+
+
+# ---- handoffs
+
+
+@feature([call("transfer_to_clerk")], PAY)
+def handoffs(model, effects):
+    clerk = Agent("clerk", model=model, instructions="Pay.", tools=[payer(effects, needs_approval=True)])
+    return desk(model, handoffs=[handoff(clerk, on_handoff=lambda ctx: effects.append("handoff"))])
+
+
+@feature(PAY, [call("transfer_to_clerk")])
+def filter_of_a_handoff(model, effects):
+    filtered = handoff(Agent("clerk", model=model), input_filter=handoff_filters.remove_all_tools)
+    return desk(model, payer(effects), handoffs=[filtered])
+
+
+@feature(PAY, [call("transfer_to_clerk")])
+def nested_history(model, effects):
+    agent = desk(model, payer(effects), handoffs=[Agent("clerk", model=model)])
+    return agent, {"run_config": RunConfig(nest_handoff_history=True)}
+
+
+# ---- guardrails and hooks
+
+
+@feature(["Fine."])
+def input_guardrail(model, effects):
+    def check(ctx, agent, given):
+        return GuardrailFunctionOutput(None, "Second" in str(given))
+
+    return desk(model, input_guardrails=[agents.input_guardrail(check, run_in_parallel=False)])
+
+
+@feature(PAY, ["Secret."])
+def output_guardrail(model, effects):
+    check = agents.output_guardrail(
+        lambda ctx, agent, output: GuardrailFunctionOutput(None, "Secret" in output)
+    )
+    return desk(model, payer(effects), output_guardrails=[check])
+
+
+@feature(PAY)
+def guardrail_of_an_approved_tool(model, effects):
+    check = agents.tool_input_guardrail(lambda data: agents.ToolGuardrailFunctionOutput.reject_content("No."))
+    return desk(model, payer(effects, needs_approval=True, tool_input_guardrails=[check]))
+
+
+@feature(differs="effects", listed="input_guardrails")
+def effect_in_a_guardrail(model, effects):
+    check = agents.input_guardrail(lambda *given: GuardrailFunctionOutput(effects.append("check"), False))
+    return desk(model, input_guardrails=[check])
+
+
+@feature(differs="effects", listed="hooks")
+def hooks(model, effects):
+    class Hooks(agents.RunHooks):
+        async def on_agent_start(self, context, agent):
+            effects.append(agent.name)
+
+    return desk(model), {"hooks": Hooks()}
+
+
+# ---- limits, errors and the history
+
+
+@feature(PAY)
+def max_turns(model, effects):
+    return desk(model, payer(effects)), {"max_turns": 1}
+
+
+@feature(PAY)
+def error_handler(model, effects):
+    return desk(model, payer(effects)), {
+        "max_turns": 1,
+        "error_handlers": {"max_turns": lambda data: "Later."},
+    }
+
+
+@feature(PAY, 403)
+def refused_request(model, effects):
+    return desk(model, payer(effects))
+
+
+@feature(503, differs="requests outcomes", listed="model_retries")
+def passing_error(model, effects):
+    return desk(model)
+
+
+@feature(PAY)
+def shortened_history(model, effects):
+    config = RunConfig(session_input_callback=lambda history, new: history[-1:] + new)
+    return desk(model, payer(effects)), {"run_config": config}
+
+
+@feature(PAY)
+def limit_of_the_session(model, effects):
+    return desk(model, payer(effects)), {"run_config": RunConfig(session_settings={"limit": 2})}
+
+
+@feature(PAY)
+def filter_of_the_input(model, effects):
+    def mark(data):
+        return dataclasses.replace(data.model_data, instructions=f"{len(data.model_data.input)} items")
+
+    return desk(model, payer(effects)), {"run_config": RunConfig(call_model_input_filter=mark)}
+
+
+# ---- the context
+
+READ = (
+    "context qualified_tool_name tool_arguments tool_call_id tool_input tool_name tool_namespace turn_input"
+)
+OTHERS = "agent run_config tool_call usage get_approval_status get_rejection_message is_tool_approved"
+
+
+@feature(WORK, WORK, ["Done."], WORK, members=f"{READ} {OTHERS} from_agent_context")
+def reading_the_context(model, effects):
+    def read(ctx):
+        effects.append({name: getattr(ctx, name) for name in READ.split()})
+        effects.append(
+            [ctx.agent.name, ctx.run_config.workflow_name, ctx.tool_call.name, ctx.usage.total_tokens]
+        )
+        asked = ctx.get_approval_status, ctx.get_rejection_message, ctx.is_tool_approved
+        effects.append([each("work", ctx.tool_call_id) for each in asked])
+        effects.append(ToolContext.from_agent_context(ctx, "id", ctx.tool_call).context)
+
+    options = {"context": "Ann", "run_config": RunConfig(workflow_name="desk")}
+    return desk(model, worker(read, needs_approval=True)), options
+
+
+@feature(WORK, WORK, differs="requests", listed="context")
+def changed_context(model, effects):
+    agent = desk(
+        model,
+        worker(lambda ctx: setattr(ctx.agent, "instructions", "Changed.")),
+        instructions="As at first.",
+    )
+    return agent
+
+
+# ---- the two sides
+
+
+def told(result):
+    usage = result.context_wrapper.usage
+    tokens = usage.input_tokens, usage.output_tokens, usage.input_tokens_details.cached_tokens
+    return result.final_output, result.last_agent.name, usage.requests, tokens
+
+
+async def alone(agent, options):
+    session = agents.SQLiteSession("chat")
+
+    async def turn(prompt):
+        result = await Runner.run(agent, prompt, session=session, **options)
+        while result.interruptions:
+            state = result.to_state()
+            for each in result.interruptions:
+                state.approve(each)
+            result = await Runner.run(agent, state, session=session, **options | {"context": None})
+        return told(result)
+
+    try:
+        return [await outcome_of(turn(each)) for each in PROMPTS]
+    finally:
+        session.close()
+
+
+async def in_job(agent, options, job, prompt, chat):
+    return told(await run_agent(job, agent, prompt, chat=chat, history="framework", **options))
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    "kind",
+    [agents.OpenAIResponsesModel, pytest.param(agents.OpenAIChatCompletionsModel, marks=pytest.mark.slow)],
+)
+@pytest.mark.parametrize("name", FEATURES)
+async def test_a_feature_behaves_alike_or_is_listed_as_a_difference(async_store, name, kind):
+    await compare(async_store, FEATURES[name], lambda client: kind("m", client), alone, in_job)
+
+
+def test_each_member_of_the_context_is_compared_or_listed():
+    FEATURES.check_members({*dir(ToolContext), *(each.name for each in dataclasses.fields(ToolContext))})
