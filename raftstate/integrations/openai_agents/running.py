@@ -67,14 +67,14 @@ async def run_agent(
     """Run an agent in a job, and return the result of `Runner.run`.
 
     Each request to the model, each tool call and each handoff is a step, and each approval is a question of
-    the job. The model's text goes to the job's stream. See "Agents in jobs" in the manual.
+    the job. The model's text goes to the job's stream. "Agents in jobs" in the manual lists what differs.
 
     - A handoff's step includes its `on_handoff`.
     - An agent from `as_tool` has its own steps and approvals, and takes one more of its `max_turns`. Don't
       give it a `session=`. With its own `run_config=` or a timeout, it is one step, and can't wait for an
       approval.
-    - Guardrails, hooks and `needs_approval` functions run again in each replay. Hooks get copies of the
-      agents. The text streams before an output guardrail judges it.
+    - A guardrail's tripwire raises the SDK's exception, and the job is not retried.
+    - Hooks get copies of the agents.
     - The SDK turns a tool's exception into text for the model, and that text is stored. With
       `failure_error_function=None`, the try fails instead.
     - Hosted tools run within the model's request, so a repeated request repeats them.

@@ -117,7 +117,8 @@ class _Chunks:
 
 
 async def _read_chunks(model: Any, request: dict[str, Any], write: Write) -> Any:
-    watched: Any = object.__new__(_watching(type(model)))
+    kind: Any = type(model)
+    watched: Any = object.__new__(_watching(kind))
     watched.__dict__ = vars(model)  # shared, so that a model with state of its own keeps its changes
     chunks = watched.raftstate_chunks = _Chunks()
     try:

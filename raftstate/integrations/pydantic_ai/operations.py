@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from functools import partial
 from importlib import import_module
+from types import GenericAlias
 from typing import Any
 
 from pydantic import PydanticUserError, TypeAdapter
@@ -92,8 +93,7 @@ class _Operation:
     def __init__(self, run: AgentRun, capability: Any, declared: Any) -> None:
         self._run, self._name = run, f"{capability.id}.{declared.name}"
         self._function = partial(declared.function, capability)
-        result_type: Any = list[declared.result_type]  # type: ignore[name-defined]
-        self._results = TypeAdapter(result_type, config=BYTES)
+        self._results: Any = TypeAdapter(GenericAlias(list, (declared.result_type,)), config=BYTES)
         self._outer_step = self._innermost_step()
 
     def _innermost_step(self) -> str | None:

@@ -88,16 +88,13 @@ async def run_agent(
     """Run an agent in a job, and return the result of `agent.run`.
 
     Each request to the model and each tool call is a step, and each approval is a question of the job. The
-    model's text goes to the job's stream. See "Agents in jobs" in the manual.
+    model's text goes to the job's stream. "Agents in jobs" in the manual lists what differs in a job.
 
     - A tool that runs another agent is one step. If it calls `run_agent` for that, with the job from `deps`,
       the inner requests and tools are stored, too. Such an inner agent can't wait for an approval.
     - The agent's own `HandleDeferredToolCalls` answers first. External calls end the run with
       `DeferredToolRequests`. A chat's next turn closes them, unless it has `deferred_tool_results=`.
-    - An `event_stream_handler` gets whole parts, and gets them again in each replay.
-    - A tool can't call `ctx.submit_output`, `ctx.load_capability` or `ctx.request_compaction`.
-    - With `ModelFallback`, pass `model_retries=0`, or the next model waits for the retries. A `FallbackModel`
-      needs no such setting.
+    - A capability's method under `@durable_operation` is a step.
 
     Args:
         job: the job's context. Its `with_options` apply to the tools, and its `timeout` also to the model.

@@ -13,7 +13,8 @@ from raftstate.models.codec.pydantic_models import is_model, is_model_class
 
 def tool_classes(named: Mapping[str, object]) -> dict[str, Any]:
     """Return the classes of the tools among a call's named arguments, by the names of the tools."""
-    tools, found = named.get("tools"), {}
+    tools = named.get("tools")
+    found: dict[str, Any] = {}
     for tool in tools if isinstance(tools, list | tuple) else ():
         if isinstance(tool, dict):
             found |= tool_classes(tool)  # a namespace has further tools

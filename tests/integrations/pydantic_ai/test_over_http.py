@@ -44,7 +44,7 @@ class TestPydanticAI(BothFrameworks):
         transport = StdioTransport(
             sys.executable, [str(script)], keep_alive=False, log_file=script.with_suffix(".log")
         )
-        async with MCPToolset(transport, id="browser") as server:
+        async with MCPToolset(transport, id="browser", init_timeout=120) as server:
             yield [server]
 
 

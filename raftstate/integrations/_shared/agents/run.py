@@ -128,7 +128,8 @@ class AgentRun:
         self.turn_so_far: Callable[[], Turn] | None = None
         """Returns what the chat keeps if the run stops. None: it keeps nothing."""
         self.stdio_servers: set[str] = set()
-        """The names of the MCP servers that are child processes. They are removed after the warning."""
+        """The names of the MCP servers that are child processes."""
+        self._told_servers: set[str] = set()
 
     async def __aenter__(self) -> Self:
         note_task()  # a framework makes the calls in other tasks, which act for this one
@@ -147,8 +148,8 @@ class AgentRun:
             except RaftstateError as failed:
                 log.warning("the chat doesn't show that %s has stopped: %s", self.job._job._what, failed)
 
-    async def has_stored(self, kind: StepRow, name: str) -> bool:
-        """Return whether an earlier run has stored a step's result, or has begun a wait."""
+    async def has_stored(self, kind: str, name: str) -> bool:
+        """Return whether an earlier run has stored a `StepRow` of this kind for a call."""
         claim = self._job_run.claim
         return bool(await claim.stored(claim.keys.named(kind, name)))
 
@@ -306,9 +307,9 @@ class AgentRun:
     async def approve(self, calls: Sequence[ToolCall]) -> list[bool | None]:
         """Ask a person about each call, and return the answers. None: no answer came in time."""
         questions = [self._approve(each) for each in calls]
-        if calls and self.stdio_servers:
-            names = ", ".join(map(repr, sorted(self.stdio_servers)))
-            self.stdio_servers.clear()
+        if calls and self.stdio_servers != self._told_servers:
+            names = ", ".join(map(repr, sorted(self.stdio_servers - self._told_servers)))
+            self._told_servers |= self.stdio_servers
             if not await self.has_stored(StepRow.WAIT, APPROVAL + self.step_of(calls[0])):
                 await warn(
                     self.job,
