@@ -1,4 +1,4 @@
-"""`run_agent` beside `Runner.run`, for each feature of the OpenAI Agents SDK and each member of its context."""
+"""`run_agent` beside `Runner.run`, for the SDK's features and the members of its context."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from datetime import date
 
 import pytest
 
-agents = pytest.importorskip("agents", reason="pip install '.[openai-agents]'")
+pytest.importorskip("agents", reason="pip install '.[openai-agents]'")
 
+import agents
 from agents import Agent, GuardrailFunctionOutput, ModelSettings, RunConfig, Runner, function_tool, handoff
 from agents.extensions import handoff_filters
 from agents.tool_context import ToolContext
@@ -278,13 +279,9 @@ def reading_the_context(model, effects):
 
 
 @feature(WORK, WORK, differs="requests", listed="context")
-def changed_context(model, effects):
-    agent = desk(
-        model,
-        worker(lambda ctx: setattr(ctx.agent, "instructions", "Changed.")),
-        instructions="As at first.",
-    )
-    return agent
+def changed_agent(model, effects):
+    change = worker(lambda ctx: setattr(ctx.agent, "instructions", "Changed."))
+    return desk(model, change, instructions="As at first.")
 
 
 # ---- the two sides

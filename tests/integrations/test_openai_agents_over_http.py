@@ -8,8 +8,9 @@ from functools import partial
 
 import pytest
 
-agents = pytest.importorskip("agents", reason="pip install '.[openai-agents]'")
+pytest.importorskip("agents", reason="pip install '.[openai-agents]'")
 
+import agents
 from agents import Agent, GuardrailFunctionOutput, ToolGuardrailFunctionOutput, function_tool
 from agents.mcp import MCPServerStdio
 

@@ -1,4 +1,4 @@
-"""A model's server on loopback. It speaks OpenAI's Chat Completions and Responses, with and without streams."""
+"""A model's server on loopback. It speaks OpenAI's Chat Completions and Responses, also as streams."""
 
 from __future__ import annotations
 

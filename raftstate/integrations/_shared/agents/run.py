@@ -325,7 +325,8 @@ class AgentRun:
         """
         for call in self._calls:
             wait = APPROVAL + call.step
-            if self._uses[wait] or not await self.has_stored(StepRow.WAIT, wait):
+            is_made = self._uses[wait] or self._uses[call.step]
+            if is_made or not await self.has_stored(StepRow.WAIT, wait):
                 continue
             if await self.has_stored(StepRow.RESULT, f"{self.prefix}model {self._turns + 1}"):
                 return  # an earlier run has gone on from here
