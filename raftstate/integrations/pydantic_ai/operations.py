@@ -93,7 +93,8 @@ class _Operation:
     def __init__(self, run: AgentRun, capability: Any, declared: Any) -> None:
         self._run, self._name = run, f"{capability.id}.{declared.name}"
         self._function = partial(declared.function, capability)
-        self._results: Any = TypeAdapter(GenericAlias(list, (declared.result_type,)), config=BYTES)
+        results: Any = GenericAlias(list, (declared.result_type,))
+        self._results: TypeAdapter[Any] = TypeAdapter(results, config=BYTES)
         self._outer_step = self._innermost_step()
 
     def _innermost_step(self) -> str | None:
