@@ -21,12 +21,16 @@ from typing import NamedTuple
 MARKS_VARIABLE = "RAFTSTATE_LOCK_MARKS"
 """It has one mark for each `raftstate lock` above a process."""
 _POLL_S = 0.05
+_START = 16
+"""Where /proc/PID/stat has the start time, counted from the field after the group."""
 
 
 class _Process(NamedTuple):
     pid: int
     parent: int
     group: int
+    start: str
+    """When it began. The system gives an id to another process later, so the id alone is not enough."""
     environment: bytes
 
 
@@ -43,17 +47,29 @@ class Descendants:
             command, env=environment | {MARKS_VARIABLE: marks}, process_group=0 if has_own_group else None
         )
         self._own_group = self.process.pid if has_own_group else None
-        self._known: set[int] = set()
-        """The result of the last search. A process stays ours after its parent has ended."""
+        self._known: set[tuple[int, str]] = set()
+        """The ids and starts from the last search. A process stays ours after its parent has ended."""
+        self._forwarded: set[int] = set()
+        """The signals that only the command has got."""
 
     def forward(self, signum: int) -> None:
-        """Send a signal to those that are in the command's process group, as a terminal would."""
+        """Send a signal to the command's own process group. If it has none, send it to the command."""
         if sys.platform == "win32":
             self.process.send_signal(signum)
         elif self._own_group is None:
-            _send([each for each in self._find() if each.group == os.getpgrp()], signum)
+            self._find()  # its programs can be found as its children only while it lives
+            self._forwarded.add(signum)
+            self.process.send_signal(signum)
         elif self.process.poll() is None:
             os.killpg(self._own_group, signum)
+
+    def forward_to_orphans(self) -> None:
+        """If a forwarded signal has killed the command, send it to the programs that it leaves in our group.
+
+        A command that handles the signal decides about its programs itself.
+        """
+        if (signum := -self.process.returncode) in self._forwarded:
+            _send([each for each in self._find() if each.group == os.getpgrp()], signum)
 
     def end(self, grace_s: float) -> list[int]:
         """Send SIGTERM to all, and SIGKILL to what is left after `grace_s`. Return the ids of survivors."""
@@ -74,18 +90,21 @@ class Descendants:
 
     def _find(self) -> list[_Process]:
         """Return those that run. The command comes first, so a script can't go on after its program's end."""
-        if self.process.poll() is None:
-            self._known.add(self.process.pid)
+        command = self.process.pid if self.process.poll() is None else None
         running, mark = list(_processes()), self._mark.encode()
         found = [
             each
             for each in running
-            if each.pid in self._known or each.group == self._own_group or mark in each.environment
+            if each.pid == command
+            or (each.pid, each.start) in self._known
+            or each.group == self._own_group
+            or mark in each.environment
         ]
-        self._known = {each.pid for each in found}
-        while new := [each for each in running if each.parent in self._known and each.pid not in self._known]:
+        pids = {each.pid for each in found}
+        while new := [each for each in running if each.parent in pids and each.pid not in pids]:
             found += new
-            self._known |= {each.pid for each in new}
+            pids |= {each.pid for each in new}
+        self._known = {(each.pid, each.start) for each in found}
         return sorted(found, key=lambda each: (each.pid != self.process.pid, each.pid))
 
 
@@ -103,19 +122,19 @@ def _processes() -> Iterator[_Process]:
 def _from_proc() -> Iterator[_Process]:
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         try:
-            state, parent, group, *_ = Path("/proc", pid, "stat").read_bytes().rpartition(b")")[2].split()
+            state, parent, group, *rest = Path("/proc", pid, "stat").read_bytes().rpartition(b")")[2].split()
         except (FileNotFoundError, ProcessLookupError, PermissionError):
             continue  # it has ended, or /proc hides other users' processes
         environment = b""
         with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
             environment = Path("/proc", pid, "environ").read_bytes()
         if state != b"Z":
-            yield _Process(int(pid), int(parent), int(group), environment)
+            yield _Process(int(pid), int(parent), int(group), rest[_START].decode(), environment)
 
 
 def _from_ps() -> Iterator[_Process]:
-    columns = ["-o", "pid=", "-o", "ppid=", "-o", "pgid=", "-o", "stat="]
+    columns = ["-o", "pid=", "-o", "ppid=", "-o", "pgid=", "-o", "stat=", "-o", "lstart="]
     for line in subprocess.check_output(["/bin/ps", "-A", *columns], text=True).splitlines():
-        pid, parent, group, state = line.split()
+        pid, parent, group, state, start = line.split(maxsplit=4)
         if not state.startswith("Z"):
-            yield _Process(int(pid), int(parent), int(group), b"")
+            yield _Process(int(pid), int(parent), int(group), start, b"")

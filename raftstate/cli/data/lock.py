@@ -56,6 +56,9 @@ def lock(
     RAFTSTATE_LOCK_TOKEN: the token grows from holder to holder, so the system that the command writes to can
     refuse older tokens.
 
+    A server that the command starts, such as tmux, ends with a lost lock, too. So does all that others have
+    started in it. To spare it, start it with `env -u RAFTSTATE_LOCK_MARKS`.
+
     Without a command, print the token and hold the lock until SIGINT or SIGTERM.
 
     Args:
@@ -171,6 +174,7 @@ def _supervise(held: Lock, command: list[str], signals: list[int]) -> int:
     except BaseException:
         process.wait()  # the caller releases the lock
         raise
+    started.forward_to_orphans()
     return process.returncode if process.returncode >= 0 else 128 - process.returncode
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -51,11 +52,11 @@ def is_alive(file: Path) -> bool:
 
 @contextmanager
 def locked(
-    url: str, folder: Path, names: list[str], *, at_terminal: bool
+    url: str, folder: Path, names: list[str], *, at_terminal: bool, starts: dict[str, str] = STARTS
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Run a script under the lock, and wait for its programs. A bystander is in the group of `lock`."""
     (folder / "holder.py").write_text(HOLDER)
-    lines = [STARTS[name].format(f"'{sys.executable}' -S holder.py '{name}'") for name in names]
+    lines = [starts[name].format(f"'{sys.executable}' -S holder.py '{name}'") for name in names]
     (folder / "script").write_text("\n".join([*lines, "wait", "touch 'went on'"]))
     bystander = "import subprocess, sys; subprocess.Popen([sys.executable, '-S', 'holder.py', 'bystander'])"
     start = AT_TERMINAL if at_terminal else AT_TERMINAL.replace("fcntl.ioctl", "")
@@ -110,7 +111,50 @@ def test_sigterm_reaches_the_programs_of_a_script(url: str, tmp_path: Path, at_t
         until(lambda: survivors(tmp_path, ["child"]) == ["bystander"])
 
 
+@pytest.mark.skipif(not shutil.which("timeout"), reason="needs `timeout` of the GNU coreutils")
+def test_sigterm_reaches_a_command_that_has_left_the_terminals_group(url: str, tmp_path: Path) -> None:
+    starts = {"child": "exec timeout 300 {}"}
+    with locked(url, tmp_path, ["child"], at_terminal=True, starts=starts) as process:
+        process.terminate()
+        assert process.wait(20) == 128 + signal.SIGTERM
+        assert survivors(tmp_path, ["child"]) == ["bystander"]
+
+
+def test_at_a_terminal_a_command_that_handles_sigterm_decides_about_its_programs(
+    url: str, tmp_path: Path
+) -> None:
+    starts = {"child": "trap 'kill -USR1 $!; wait $!; exit $?' TERM; {} &"}
+    with locked(url, tmp_path, ["child"], at_terminal=True, starts=starts) as process:
+        process.terminate()
+        assert process.wait(60) == 128 + signal.SIGUSR1
+
+
+def test_a_process_that_has_got_the_id_of_a_descendant_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    with subprocess.Popen(["sleep", "300"]) as stranger:
+        started = descendants.Descendants(["sleep", "300"], dict(os.environ), has_own_group=False)
+        try:
+            now = list(descendants._processes())
+            earlier = [
+                each._replace(parent=started.process.pid, start="0") if each.pid == stranger.pid else each
+                for each in now
+            ]
+            with monkeypatch.context() as patch:
+                patch.setattr(descendants, "_processes", lambda: earlier)
+                started.forward(signal.SIGCONT)
+            assert (started.end(5), started.process.wait(), stranger.poll()) == ([], -signal.SIGTERM, None)
+        finally:
+            stranger.kill()
+            started.process.kill()
+            started.process.wait()
+
+
 def test_ps_and_proc_agree_about_a_process() -> None:
     for source in (descendants._from_ps, descendants._from_proc):
         found = [each[:3] for each in source() if each.pid == os.getpid()]
         assert found == [(os.getpid(), os.getppid(), os.getpgrp())]
+
+
+def test_proc_gives_the_start_of_a_process() -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as later:
+        starts = {each.pid: int(each.start) for each in descendants._from_proc()}
+    assert 0 < starts[os.getpid()] < starts[later.pid]
