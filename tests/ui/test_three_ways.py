@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+from urllib.request import urlopen
 
 import pydantic
 import pytest
@@ -19,6 +21,7 @@ import pytest
 import raftstate
 from raftstate import Client
 from raftstate.supervisor import LocalCluster
+from raftstate.ui.formats import link
 from raftstate.ui.routes import STEPS
 from tests.support.commands import Run
 from tests.ui.serving import TIMEOUT_S, Server, close, serving, whole
@@ -423,6 +426,27 @@ def test_only_an_active_schedule_can_run_now(store: Client) -> None:
     for job in (large, queue.add(id="plain")):
         with pytest.raises(raftstate.FailedPreconditionError, match="only an active schedule"):
             job.run_now()
+
+
+def test_a_schedule_runs_twice_while_a_test_has_stopped_the_clock(url: str) -> None:
+    time_machine = pytest.importorskip("time_machine")
+
+    async def run_twice() -> set[str]:
+        async with raftstate.connect_async(url, timeout=TIMEOUT_S) as store, asyncio.timeout(10):
+            schedule = await store.queue("q").add(id="s", cron="@yearly")
+            with time_machine.travel(time.time(), tick=False):
+                return {await schedule.run_now(), await schedule.run_now()}
+
+    assert len(asyncio.run(run_twice())) == 2
+
+
+def test_a_filter_sends_back_a_choice_that_its_list_lacks(url: str) -> None:
+    state = "on  \u200fhold"
+    with (
+        serving(url, "--timeout", TIMEOUT_S) as server,
+        urlopen(server.url + link("agents", state=state)) as page,
+    ):
+        assert f'<option value="{state}" selected>on  \\u200fhold<' in page.read().decode()
 
 
 def test_lists_and_the_search_reach_every_queue(url: str) -> None:

@@ -37,9 +37,9 @@ def run_id(schedule_id: str, due_ms: int) -> str:
     return f"{schedule_id}@{datetime.fromtimestamp(due_ms // 1_000, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def extra_run_id(schedule_id: str) -> str:
+def extra_run_id(schedule_id: str, now_us: int) -> str:
     """Return the id of a job that `run_now` adds. No time of the schedule has this id."""
-    return f"{schedule_id}@{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
+    return f"{run_id(schedule_id, now_us // 1_000).removesuffix('Z')}.{now_us % 1_000_000:06}Z"
 
 
 def schedule_id_in(id: str) -> str | None:

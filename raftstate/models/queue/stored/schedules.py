@@ -110,7 +110,7 @@ async def fire(rows: JobRows, schedule: JobRecord) -> bool:
 async def run_now(rows: JobRows, schedule: JobRecord, timeout: Timeout) -> str | None:
     """Add a run outside a schedule's times, and return its id; None: something has changed, so read again."""
     await rows.read_limits(timeout)
-    id = extra_run_id(schedule.id)
+    id = extra_run_id(schedule.id, queued_us())  # it grows even if a test has stopped the clock
     change = await _prepare_run(rows, schedule, id, now_ms(), timeout)
     if change.operations:
         return id if await rows.commit(change + Change((rows.unmoved(schedule),)), timeout) else None
