@@ -23,8 +23,8 @@ from chaos.sim.run.wire import SimWire
 from raftstate.client import AsyncClient, Put, where
 from raftstate.client.batching import pipeline
 from raftstate.client.connection import leader
-from raftstate.client.coordination import lease
 from raftstate.errors import IndefiniteError, InvariantError, OutOfRangeError, RaftstateError
+from raftstate.protocol import clocks
 from raftstate.protocol.requests import MAX_LAG_MS_OMITTED
 from raftstate.protocol.types import Consistency, IfStale
 from raftstate.server.machine.types import SessionId
@@ -99,7 +99,7 @@ class LibraryClient:
             mock.patch.object(refusals, "_refuse_unexpected", unforeseen),
             mock.patch.object(leader, "random", drawn),
             mock.patch.object(pipeline, "secrets", mock.Mock(randbits=drawn.getrandbits)),
-            mock.patch.object(lease, "time", mock.Mock(clock_gettime=lambda _: self._sim.now_ns / 1e9)),
+            mock.patch.object(clocks, "time", mock.Mock(clock_gettime=lambda _: self._sim.now_ns / 1e9)),
         ):
             yield
 

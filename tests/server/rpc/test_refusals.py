@@ -34,6 +34,7 @@ ERRORS: list[tuple[type[errors.RaftstateError], grpc.StatusCode, int, int, int]]
     (errors.DataLossError, S.DATA_LOSS, 12, UNKNOWN, NOT_APPLIED),
     (errors.UnimplementedError, S.UNIMPLEMENTED, 13, NOT_APPLIED, NOT_APPLIED),
     (errors.FailedPreconditionError, S.FAILED_PRECONDITION, 14, NOT_APPLIED, NOT_APPLIED),
+    (errors.ClockOffsetError, S.FAILED_PRECONDITION, 14, NOT_APPLIED, NOT_APPLIED),
     (errors.NeededKeyMissingError, S.FAILED_PRECONDITION, 18, NOT_APPLIED, NOT_APPLIED),
     (errors.LeaseNotFoundError, S.NOT_FOUND, 15, NOT_APPLIED, NOT_APPLIED),
     (errors.UnauthenticatedError, S.UNAUTHENTICATED, 16, NOT_APPLIED, NOT_APPLIED),
