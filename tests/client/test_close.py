@@ -169,6 +169,12 @@ async def test_if_one_part_fails_to_close_the_others_are_still_closed(
 # ---- a transport that no longer works
 
 
+@pytest.fixture(autouse=True)
+def _no_linger_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine, the linger could end within a test, and the client would send a third batch."""
+    monkeypatch.setattr("raftstate.client.batching.ledger.LINGER_S", 3_600)
+
+
 async def two_sent_and_one_not(
     cluster: FakeCluster, store: raftstate.AsyncClient
 ) -> tuple[list[asyncio.Task[raftstate.PutResult]], asyncio.Task[raftstate.PutResult]]:

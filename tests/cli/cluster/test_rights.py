@@ -95,6 +95,7 @@ ROWS = (
     Row("queue timeline mail first", (READ_MAIL,)),
     Row("queue send mail later word 1", (READ_MAIL, WRITE_MAIL)),
     Row("queue wake mail later", (READ_MAIL, WRITE_MAIL)),
+    Row("queue run-now mail rare", (READ_MAIL, WRITE_MAIL)),
     Row("queue pause mail", (READ_MAIL, WRITE_MAIL)),
     Row("queue resume mail", (READ_MAIL, WRITE_MAIL)),
     Row("queue limits mail", (READ_MAIL,)),
@@ -216,6 +217,7 @@ def fill(root: raftstate.Client, url: str) -> str:
         root.agent(name, states={"on": {"go": "on"}}).send("go")
     root.queue("mail").add("hello", id="first")
     root.queue("mail").add("hello", id="later", delay=3600)
+    root.queue("mail").add("hello", id="rare", cron="0 0 29 2 *")
     with root.session(None) as session:
         session.log_in("ann")
     root.set_role("bob", ["rw k/"])
