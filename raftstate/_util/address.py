@@ -56,10 +56,14 @@ def split_address(address: str) -> tuple[str, int]:
         host = host[1:-1]
     elif ":" in host:
         colon = ""
-    port_is_possible = port.isascii() and port.isdigit() and 1 <= int(port) <= 65_535
+    port_is_possible = port.isascii() and _is_within(port, 1, 65_535)
     if not colon or not host or not port_is_possible or not _NOT_IN_A_HOST.isdisjoint(host):
         raise ConfigError(f"{address!r} is not {ADDRESS_FORM}")
     return host, int(port)
+
+
+def _is_within(digits: str, low: int, high: int) -> bool:
+    return digits.isdecimal() and len(digits) <= 100 and low <= int(digits) <= high  # `int` has a limit
 
 
 def check_new_address(address: str) -> None:
@@ -73,8 +77,8 @@ def check_new_address(address: str) -> None:
     host, _ = split_address(address)
     parts = host.split(".")
     looks_like_ipv4 = len(parts) == 4 and parts[0].isdecimal() and parts[3].isdecimal()
-    if looks_like_ipv4 and not all(part.isdecimal() and int(part) <= 255 for part in parts):
-        wrong = next(part for part in parts if not part.isdecimal() or int(part) > 255)
+    if looks_like_ipv4 and not all(_is_within(part, 0, 255) for part in parts):
+        wrong = next(part for part in parts if not _is_within(part, 0, 255))
         raise ConfigError(f"{address!r} is no IPv4 address: {wrong!r} is not a number from 0 to 255")
 
 

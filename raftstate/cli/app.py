@@ -123,6 +123,7 @@ def _load_command(cmd_name: str, source: _Source) -> Any:
     if isinstance(found, typer.Typer):
         for subcommand in found.registered_commands:
             subcommand.callback = _for_typer(subcommand.callback)
+            subcommand.cls = Command
         return typer.main.get_command(found)
     single_app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
     command = _for_typer(found)

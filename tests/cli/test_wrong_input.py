@@ -12,7 +12,15 @@ from tests.support.commands import Run
 
 DEEP = "[" * 100_000
 TOO_DEEP, TOO_LARGE = "is nested too deeply", "is larger than the limit of 64 MiB"
+DIGITS = "9" * 5_000
 CASES = {
+    "long version": (["txn", "--when", f"a version = {DIGITS}", "--then", "get a"], {}, "whole number"),
+    "long condition": (["txn", "--when", DEEP, "--then", "get a"], {}, "is not a condition"),
+    "long operation": (["txn", "--then", DEEP], {}, "is not an operation"),
+    "open quote": (["txn", "--then", f"'{DEEP}"], {}, "No closing quotation"),
+    "long minute": (["queue", "add", "q", "--id", "s", "--cron", f"{DIGITS} * * * *"], {}, "cron must"),
+    "long step": (["queue", "add", "q", "--id", "s", "--cron", f"*/{DIGITS} * * * *"], {}, "cron must"),
+    "deep value": (["queue", "add", "q", "[" * 900 + "]" * 900], {}, "within 300 levels"),
     "job": (["queue", "add", "q", DEEP], {}, TOO_DEEP),
     "message": (["queue", "send", "q", "j", "t", DEEP], {}, TOO_DEEP),
     "event": (["agent", "send", "a", "e", "--data", DEEP], {}, TOO_DEEP),
@@ -53,3 +61,19 @@ def test_the_300_levels_of_the_manual_work(run: Run) -> None:
     for id, data in (("lists", "[" * 300 + "]" * 300), ("dicts", '{"a":' * 300 + "1" + "}" * 300)):
         assert run("queue", "add", "q", data, "--id", id).code == 0
         assert json.loads(run("queue", "show", "q", id, "--json").out)["data"] == json.loads(data)
+
+
+@pytest.mark.gate
+def test_a_long_number_is_named_as_the_fault(run: Run) -> None:
+    code, _, said = run("put", "k", "v", "--url", f"127.0.0.1:{DIGITS}")
+    assert (code, "a port from 1 to 65535" in said) == (2, True), said
+    code, _, said = run("queue", "add", "q", DIGITS)
+    assert (code, "a number has too many digits" in said) == (2, True), said
+
+
+@pytest.mark.gate
+def test_a_command_of_a_group_treats_dashes_as_the_others_do(run: Run) -> None:
+    assert run("queue", "add", "q", "-1", "--id", "j").code == 0
+    assert json.loads(run("queue", "show", "q", "j", "--json").out)["data"] == -1
+    code, _, said = run("queue", "show", "q", "-x")
+    assert (code, "put -- before" in said) == (2, True), said

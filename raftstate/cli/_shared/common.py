@@ -36,6 +36,7 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print only JSON to std
 
 
 PROGRESS_S = 2.0
+TOO_MANY_DIGITS = "a number has too many digits"
 _TABLE_WIDTH_MAX = 1_000
 _CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 """Terminal control characters except tab and line feed, and the marks that change the direction of text."""
@@ -175,7 +176,12 @@ def parse_json(text: str, what: str) -> Any:
     except json.JSONDecodeError:
         raise
     except ValueError:
-        raise json.JSONDecodeError("a number has too many digits", text, 0) from None
+        raise json.JSONDecodeError(TOO_MANY_DIGITS, text, 0) from None
+
+
+def is_number(word: str) -> bool:
+    """Return whether an argument is a whole number. `int` refuses thousands of digits."""
+    return word.isdecimal() and len(word) <= 100
 
 
 def interval_arguments(

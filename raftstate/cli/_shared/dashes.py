@@ -35,7 +35,8 @@ class Command(TyperCommand):
         try:
             return super().parse_args(ctx, unknown[:1])
         except Exception as error:
-            arguments = [param.name.upper() for param in self._parameters(ctx, "argument") if param.required]
+            params = self._parameters(ctx, "argument")
+            arguments = [each.name.upper() for each in [one for one in params if one.required] or params]
             if arguments and hasattr(error, "message"):
                 error.message = error.message.removesuffix(".") + (
                     ". If it is an argument, put -- before the first argument and after all options:"

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from raftstate.cli._shared.common import is_number
 from raftstate.cli._shared.remote import ClusterOptions
 
 
@@ -19,7 +20,7 @@ def transfer_leader(
         target: Name or id of a voter.
     """
     with options.client() as client:
-        leader_id = client.transfer_leader(int(target) if target and target.isdecimal() else target)
+        leader_id = client.transfer_leader(int(target) if target and is_number(target) else target)
         names = {member.id: member.name for node in client.status() for member in node.members}
     name = names.get(leader_id, "")
     options.report({"leader_id": leader_id, "leader": name}, f"{name or leader_id} leads")

@@ -56,8 +56,11 @@ def lock(
     RAFTSTATE_LOCK_TOKEN: the token grows from holder to holder, so the system that the command writes to can
     refuse older tokens.
 
+    When the command ends, the lock is released, and its children keep running. So a script should
+    `wait` for them.
+
     A server that the command starts, such as tmux, ends with a lost lock, too. So does all that others have
-    started in it. To spare it, start it with `env -u RAFTSTATE_LOCK_MARKS`.
+    started in it. To spare a server that detaches itself, start it with `env -u RAFTSTATE_LOCK_MARKS`.
 
     Without a command, print the token and hold the lock until SIGINT or SIGTERM.
 

@@ -11,6 +11,7 @@ import typer
 
 from raftstate.cli._shared.common import (
     interval_arguments,
+    is_number,
     one_line,
     pair_fields,
     pair_line,
@@ -149,7 +150,7 @@ def _words(text: str, form: str) -> list[str]:
     try:
         words = shlex.split(text)
     except ValueError as error:
-        raise InvalidArgumentError(f"{text!r}: {error}; the form is {form}") from error
+        raise InvalidArgumentError(f"{text!r:.200}: {error}; the form is {form}") from error
     for typed in _WORD.findall(text):
         if _loses_characters(typed):
             warning = (
@@ -179,7 +180,7 @@ def _compare(text: str) -> Compare:
             value = raw_argument(operand) if attribute == "value" else _number(operand, text)
             compare: Compare = _OPERATORS[sign](subject, value)
             return compare
-    raise InvalidArgumentError(f"{text!r} is not a condition; the form is {_COMPARE_FORM}", field="when")
+    raise InvalidArgumentError(f"{text!r:.200} is not a condition; the form is {_COMPARE_FORM}", field="when")
 
 
 def _operation(text: str) -> TxnOperation:
@@ -202,13 +203,15 @@ def _operation(text: str) -> TxnOperation:
             return Delete(raw_argument(key), range_end=raw_argument(end))
         case ["delete-prefix", prefix] if prefix:
             return Delete(raw_argument(prefix), prefix=True)
-    raise InvalidArgumentError(f"{text!r} is not an operation; the form is {_OPERATION_FORM}", field="then")
+    raise InvalidArgumentError(
+        f"{text!r:.200} is not an operation; the form is {_OPERATION_FORM}", field="then"
+    )
 
 
 def _number(word: str, text: str) -> int:
-    if word.isascii() and word.isdecimal():
+    if word.isascii() and is_number(word):
         return int(word)
-    raise InvalidArgumentError(f"{text!r}: {word!r} is not a whole number")
+    raise InvalidArgumentError(f"{text!r:.200}: {word!r:.80} is not a whole number of a possible size")
 
 
 # ---- results

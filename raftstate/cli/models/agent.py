@@ -16,6 +16,7 @@ from raftstate.cli._shared.common import (
     cell,
     format_time,
     group,
+    is_number,
     json_text,
     new_table,
     parse_json,
@@ -153,7 +154,7 @@ def back(
     """
     with options.client() as client:
         states = _require_status(client, name).states
-        place = int(to) if to is not None and to.isdecimal() and to not in states else to
+        place = int(to) if to is not None and is_number(to) and to not in states else to
         _print_transition(options, client.agent(name).back(place, id=id, by=by, why=why))
 
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from raftstate.cli._shared.common import parse_json
+from raftstate.cli._shared.common import TOO_MANY_DIGITS, parse_json
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import RaftstateError
 from raftstate.models import Queue
@@ -27,8 +27,10 @@ def json_argument(data: str) -> Any:
     """Return the value of the argument DATA."""
     try:
         return parse_json(data, "DATA")
-    except JSONDecodeError:
-        if data.lstrip().startswith(("{", "[")):
+    except JSONDecodeError as error:
+        if error.msg == TOO_MANY_DIGITS:
+            advice = f"{TOO_MANY_DIGITS}, so put it in double quotes"
+        elif data.lstrip().startswith(("{", "[")):
             advice = """names and texts need double quotes, as in '{"to": "ann"}'"""
         elif data.lower() in ("yes", "no", "true", "false"):
             advice = f"write true or false, or for a text '\"{data}\"'"

@@ -42,7 +42,9 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
 def failure_of(error: BaseException) -> Failure:
     """Return what is stored of an exception. This never raises, because that would end a worker."""
     text = _shown(text_of(error))
-    trace = hide_secrets(escape_surrogates(_format_traceback(error, text))[-_SEARCHED_MAX:])[-_TRACEBACK_MAX:]
+    trace = hide_secrets(escape_surrogates(_format_traceback(error, text))[-_SEARCHED_MAX:])
+    if len(trace) > _TRACEBACK_MAX:
+        trace = f"...{trace[3 - _TRACEBACK_MAX :]}"
     try:
         arguments = codec.encode(error.args)
     except Exception:  # noqa: BLE001 - they are no data, or they refuse to be read

@@ -73,7 +73,8 @@ def encode(state: object, field: str = "state", *, is_typed: bool = False, as_fi
         return apart(add_notes(state, encoded))[0] if is_typed and records else encoded
     except RecursionError:
         raise InvalidArgumentError(
-            f"can't save {field}: it is nested too deeply, or holds itself", field=field
+            f"can't save {field}: it is nested too deeply, or holds itself; keep it within 300 levels",
+            field=field,
         ) from None
     except UnsupportedError as error:
         raise InvalidArgumentError(str(error), field=field) from None

@@ -443,6 +443,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         """Let a schedule add a job now, and return that job's id. The schedule's next time stays as it is.
 
         Unless `overlap` is "allow", the job begins once the schedule's last job has ended.
+        `runs` lists only the jobs of the schedule's own times.
 
         Raises:
             FailedPreconditionError: this is no schedule, or it was cancelled. For a job, see `wake`.
@@ -451,8 +452,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
             if id := await run_now(self._rows, record, timeout):
                 return id
         raise FailedPreconditionError(
-            f"{self._what} is {record.status}, and only an active schedule can add a job now; to end a"
-            " job's delay, use `wake`"
+            f"{self._what} is {record.status}, and only an active schedule can add a job now. Add a cancelled"
+            " schedule again; to end a job's delay, use `wake`"
         )
 
     async def attempts(self, *, timeout: Timeout = None) -> list[Attempt]:

@@ -208,7 +208,8 @@ class AsyncWorkflow(StateCalls):
         The state and the metadata are copied as they are stored, so this needs neither your classes nor your
         migrations. All checkpoints stay. Finished steps don't run again; to repeat them, use `fork`.
 
-        A worker that runs meanwhile may save a newer state. To rule that out, call this within `claim`.
+        A worker that runs meanwhile may save a newer state. To rule that out, claim the workflow, and call
+        `roll_back` of the run that `claim` gives.
 
         Args:
             id: the checkpoint's id. Without `id` and `tag`: the newest.

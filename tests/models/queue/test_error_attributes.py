@@ -262,6 +262,14 @@ async def test_a_cut_does_not_uncover_a_secret(queue: AsyncQueue) -> None:
     assert (job.error, KEY in job.traceback) == ("OSError: postgresql://ann:***@host", False)
 
 
+async def test_a_long_traceback_shows_where_it_was_cut(queue: AsyncQueue) -> None:
+    job = await queue.add()
+    await settle(queue, lambda job: job.step("connect", fail, OSError("x" * 5_000 + " end")))
+    await job.refresh()
+    assert (job.traceback[:4], len(job.traceback)) == ("...x", 4_000)
+    assert " end" in job.traceback
+
+
 async def test_a_workflow_shows_no_secret(store: raftstate.AsyncClient) -> None:
     workflow = store.workflow("report")
     with pytest.raises(raftstate.StepFailedError) as raised:

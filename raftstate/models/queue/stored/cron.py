@@ -49,7 +49,7 @@ def next_ms(cron: str, zone: str, after_ms: int) -> int:
         # When the clocks go back, a time of day comes twice, and the first one may be over.
         times_ms = (int(each.timestamp()) * 1_000 for each in CronSim(fields, after))
         return next(each for each in times_ms if each > after_ms)
-    except (CronSimError, StopIteration) as error:
+    except (CronSimError, StopIteration, ValueError) as error:
         raise InvalidArgumentError(
             "cron must have minute, hour, day, month and weekday (0-7; 1 is Monday), such as '0 7 * * 1',"
             f" or be one of {', '.join(_NICKNAMES)}; got {cron!r:.80}:"
