@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from datetime import date
+from functools import partial
 
 import pytest
 
 pytest.importorskip("agents", reason="pip install '.[openai-agents]'")
 
 import agents
+import agents.mcp
+import mcp.types
 from agents import Agent, GuardrailFunctionOutput, ModelSettings, RunConfig, Runner, function_tool, handoff
 from agents.extensions import handoff_filters
 from agents.tool_context import ToolContext
@@ -149,6 +152,41 @@ def run_within_a_tool(model, effects):
     return desk(model, worker(ask))
 
 
+class Bank(agents.mcp.MCPServer):
+    """An MCP server within this process."""
+
+    name = "bank"
+    connect = cleanup = list_prompts = get_prompt = None
+
+    def __init__(self, effects):
+        super().__init__(require_approval="always")
+        self.effects = effects
+
+    async def list_tools(self, *given):
+        return [mcp.types.Tool(name="pay", input_schema={"type": "object", "properties": {}})]
+
+    async def call_tool(self, tool_name, arguments, meta=None):
+        self.effects.append(arguments)
+        image = mcp.types.ImageContent(data="AA==", mime_type="image/png")
+        return mcp.types.CallToolResult(content=[mcp.types.TextContent(text="paid"), image])
+
+
+@feature(PAY, PAY)
+def mcp_tools(model, effects):
+    return desk(model, mcp_servers=[Bank(effects)])
+
+
+@feature(PAY, differs="requests", listed="raw_usage")
+def raw_usage(model, effects):
+    class Hooks(agents.RunHooks):
+        async def on_llm_end(self, context, agent, response):
+            context.context["usage"] = response.raw_usage
+
+    settings = ModelSettings(preserve_raw_usage=True)
+    agent = desk(model, payer(effects), instructions=lambda ctx, _: str(ctx.context), model_settings=settings)
+    return agent, {"hooks": Hooks(), "context": {}}
+
+
 # ---- handoffs
 
 
@@ -284,6 +322,38 @@ def changed_agent(model, effects):
     return desk(model, change, instructions="As at first.")
 
 
+# ---- what only Responses has
+
+OF_RESPONSES = Features()
+SEARCH = {
+    "type": "web_search_call",
+    "id": "ws",
+    "status": "completed",
+    "action": {"type": "search", "query": "a"},
+}
+REMOTE = {"server_label": "bank", "name": "pay", "arguments": "{}"}
+
+
+@OF_RESPONSES.add([SEARCH, *PAY])
+def hosted_tool(model, effects):
+    return desk(model, agents.WebSearchTool(), payer(effects, needs_approval=True))
+
+
+@OF_RESPONSES.add(
+    [REMOTE | {"type": "mcp_approval_request", "id": "mcpr"}],
+    [REMOTE | {"type": "mcp_call", "id": "mcp", "approval_request_id": "mcpr", "output": "paid"}, "Paid."],
+)
+def hosted_mcp_tool(model, effects):
+    config = {"type": "mcp", "server_label": "bank", "server_url": "https://bank.invalid"}
+    return desk(model, agents.HostedMCPTool(config | {"require_approval": "always"}))
+
+
+@OF_RESPONSES.add(PAY, [{"type": "compaction", "id": "cmp", "encrypted_content": "short"}, "Paid."])
+def compaction_by_the_server(model, effects):
+    settings = ModelSettings(context_management=[{"type": "compaction", "compact_threshold": 1_000}])
+    return desk(model, payer(effects), model_settings=settings)
+
+
 # ---- the two sides
 
 
@@ -323,6 +393,12 @@ async def in_job(agent, options, job, prompt, chat):
 @pytest.mark.parametrize("name", FEATURES)
 async def test_a_feature_behaves_alike_or_is_listed_as_a_difference(async_store, name, kind):
     await compare(async_store, FEATURES[name], lambda client: kind("m", client), alone, in_job)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("name", OF_RESPONSES)
+async def test_a_feature_of_responses_behaves_alike(async_store, name):
+    await compare(async_store, OF_RESPONSES[name], partial(agents.OpenAIResponsesModel, "m"), alone, in_job)
 
 
 def test_each_member_of_the_context_is_compared_or_listed():

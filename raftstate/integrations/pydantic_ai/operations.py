@@ -21,7 +21,7 @@ from pydantic_ai.capabilities import HandleDeferredToolCalls, WrapperCapability
 from raftstate._util.private_names import PrivateNames, require
 from raftstate.integrations._shared.agents.logs import warn
 from raftstate.integrations._shared.agents.run import AgentRun
-from raftstate.integrations.pydantic_ai.outcomes import BYTES, call_in_step
+from raftstate.integrations.pydantic_ai.outcomes import BYTES, call_in_step, own_context
 from raftstate.models.queue.stored.wait_keys import StepRow
 
 _OPERATIONS = PrivateNames(
@@ -104,16 +104,37 @@ class _Operation:
         if self._innermost_step() != self._outer_step:  # a tool has called it, and that step covers it
             return await self._function(*args, **named)
 
-        async def call(own: Any) -> str:
+        values: list[Any] = []
+
+        def function(own: Any) -> Any:
             def in_step(value: Any) -> Any:
                 return own if isinstance(value, RunContext) else value
 
-            value = await self._function(
-                *map(in_step, args), **{key: in_step(it) for key, it in named.items()}
-            )
-            return self._results.dump_json([value]).decode()
+            return self._function(*map(in_step, args), **{key: in_step(it) for key, it in named.items()})
+
+        async def call(own: Any) -> str | None:
+            values[:] = [await function(own)]
+            return await self._dump(values)
 
         run = self._run
         name = run.numbered(run.name_of(self._name, f"{run.turns} {ctx.tool_call_id or ''}".strip()))
         stored = await call_in_step(partial(run.job.step, name), self._name, ctx, call)
-        return self._results.validate_json(stored)[0]
+        if stored is not None:
+            return self._results.validate_json(stored)[0]
+        return values[0] if values else await function(own_context(ctx))  # the step has stored its usage
+
+    async def _dump(self, values: list[Any]) -> str | None:
+        """Return a list with a result as JSON. None: it would not come back equal."""
+        try:
+            dumped = self._results.dump_json(values, warnings=False)
+            if self._results.validate_json(dumped) == values:
+                return dumped.decode()
+            why = "JSON changes it"
+        except Exception as error:  # noqa: BLE001 - serializers, validators and `==` are the program's code
+            why = type(error).__name__
+        await warn(
+            self._run.job,
+            f"the result of the @durable_operation {self._name} can't be stored ({why}). So it runs again in"
+            " each replay. Return a type that Pydantic can restore, and name it in the annotation",
+        )
+        return None

@@ -68,6 +68,13 @@ class _ContextInStep(RunContext[Any]):
     request_compaction = _refused("request_compaction")
 
 
+def own_context(ctx: Any) -> Any:
+    """Return a context with its own usage and messages. Else parallel tools couldn't tell their parts."""
+    own = copy(ctx)
+    own.__class__, own.pending_messages, own.usage = _ContextInStep, [], ctx.usage + RunUsage()
+    return own
+
+
 async def call_in_step(step: Step, name: str, ctx: Any, function: Callable[[Any], Awaitable[Any]]) -> Any:
     """Call a function with a context of its own. Return its stored value, or raise its stored signal."""
     has_run = False
@@ -75,10 +82,7 @@ async def call_in_step(step: Step, name: str, ctx: Any, function: Callable[[Any]
     async def call() -> ToolResult:
         nonlocal has_run
         has_run = True
-        # Parallel tools would share these, and then none could tell its own part.
-        own = copy(ctx)
-        own.__class__, own.pending_messages = _ContextInStep, []
-        own.usage, before = ctx.usage + RunUsage(), ctx.usage + RunUsage()  # two copies
+        own, before = own_context(ctx), ctx.usage + RunUsage()
         outcome, text = await _outcome_of(name, function(own))
         outcome.usage = None if own.usage == before else own.usage - before
         outcome.enqueued = tuple((each.messages, each.priority) for each in own.pending_messages)

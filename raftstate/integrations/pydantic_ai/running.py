@@ -27,6 +27,7 @@ from pydantic_core import to_jsonable_python
 
 from raftstate.integrations._shared.agents.chat import PlainMessage, Turn
 from raftstate.integrations._shared.agents.run import MODEL_RETRIES, TIMED_OUT, AgentRun, History
+from raftstate.integrations.pydantic_ai.compactions import compactions_for
 from raftstate.integrations.pydantic_ai.steps import Steps, call_of
 from raftstate.models import AsyncConversation
 from raftstate.models.queue.run.calls import Time
@@ -131,6 +132,7 @@ async def run_agent(
         steps,
         HandleDeferredToolCalls(partial(_approve, run)),
     ]
+    capabilities += compactions_for(run, agent, capabilities)
     async with run:
         if earlier := await run.history(_text_of(prompt), message_id):
             messages = [message for each in earlier for message in _messages(each)]

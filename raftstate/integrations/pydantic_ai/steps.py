@@ -33,7 +33,7 @@ from raftstate.integrations.pydantic_ai.outcomes import BYTES, call_in_step
 from raftstate.models.queue.run.raised import note_task
 from raftstate.models.queue.timeline.dialogue import ModelTurn, ToolCall
 
-_RESPONSE = TypeAdapter(list[ModelResponse], config=BYTES)
+RESPONSE = TypeAdapter(list[ModelResponse], config=BYTES)
 
 
 class Steps(AbstractCapability[Any]):
@@ -133,12 +133,12 @@ class _Model(WrapperModel):
                 calls=tuple(map(call_of, response.tool_calls)),
                 input_tokens=response.usage.input_tokens,
                 output_tokens=response.usage.output_tokens,
-                native=_RESPONSE.dump_json([response]).decode(),
+                native=RESPONSE.dump_json([response]).decode(),
             )
 
         turn = await self._run.model(ask, server)
         record_durable_unit(executed=has_run)
-        return _RESPONSE.validate_json(turn.native)[0]
+        return RESPONSE.validate_json(turn.native)[0]
 
 
 def _has_end_mark(events: Any) -> bool:

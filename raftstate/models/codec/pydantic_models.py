@@ -237,7 +237,30 @@ def _is_table(kind: Any) -> bool:
 def _is_expired(row: Any) -> bool:
     """Return whether SQLAlchemy has dropped fields of a row, which would come back as their defaults."""
     state = sys.modules["sqlalchemy"].inspect(row, raiseerr=False)
-    return state is not None and not state.expired_attributes.isdisjoint(type(row).model_fields)
+    fields = type(row).model_fields.keys() - _set_by_database(type(row))
+    return state is not None and not state.expired_attributes.isdisjoint(fields)
+
+
+def _set_by_database(kind: Any) -> set[str]:
+    """Return the fields of a table that SQLAlchemy may drop at each flush, because the database sets them."""
+    return {
+        name
+        for name, column in sys.modules["sqlalchemy"].inspect(kind).columns.items()
+        if any(getattr(column, each, None) for each in ("onupdate", "server_onupdate", "server_default"))
+        and not column.primary_key
+    }
+
+
+def _new_row(kind: Any, stored: dict[str, Any]) -> Any:
+    """Return a row with SQLAlchemy's state. A table's own `__init__` may take other arguments."""
+    mapper = sys.modules["sqlalchemy"].inspect(kind)
+    mapper.registry.configure(cascade=True)
+    row = mapper.class_manager.new_instance()
+    sys.modules["sqlmodel"].SQLModel.__init__(row, **stored)
+    for name in _set_by_database(kind) - stored.keys():
+        if vars(row).get(name, ...) is None:
+            del vars(row)[name]  # it still reads as None, but `merge` then keeps the database's value
+    return row
 
 
 def _without_keys(saved: Any, places: set[tuple[Any, ...]], here: tuple[Any, ...] = ()) -> Any:
@@ -267,13 +290,13 @@ def restore_valid_model(kind: Any, data: dict[str, Any], stored: dict[str, Any])
     if is_sdk_class(kind) and not others:  # the SDK has not validated it either
         return kind.model_construct()
     if _is_table(kind) and not others:  # `model_construct` would leave out SQLAlchemy's state
-        return kind(**stored)
+        return _new_row(kind, stored)
     try:
         return restore_model(kind, data["root"] if kind.__pydantic_root_model__ else data)
     except Exception as error:  # a validator may raise anything
         if any(each.is_required() and name not in data for name, each in kind.model_fields.items()):
             raise
-        model = kind(**stored) if _is_table(kind) else kind.model_construct(**stored)
+        model = _new_row(kind, stored) if _is_table(kind) else kind.model_construct(**stored)
         try:
             for name, part in others.items():
                 kind.__pydantic_validator__.validate_assignment(model, name, part, strict=False)

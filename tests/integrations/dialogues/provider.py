@@ -1,4 +1,4 @@
-"""A model's server on loopback. It speaks OpenAI's Chat Completions and Responses, also as streams."""
+"""A model's server on loopback. It speaks Chat Completions, Responses and Anthropic's Messages."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ def call(tool, **arguments):
 
 class Provider(HTTPServer):
     """Gives these answers in order, and then "Done.". An answer is a status, or a list of texts and calls.
+
+    For Responses, the list may also have whole items, such as those of hosted tools.
 
     Attributes:
         cut: the numbers of the requests whose streams end halfway, in good order. They use up no answer.
@@ -65,7 +67,8 @@ class Provider(HTTPServer):
         )
         if isinstance(answer, int):
             return answer, {"error": {"message": "No."}}
-        whole, events, end = (_response if path.endswith("responses") else _completion)(answer, number, body)
+        form = _message if "/messages" in path else _response if "/responses" in path else _completion
+        whole, events, end = form(answer, number, body)
         if not body.get("stream"):
             return 200, whole
         return 200, events[: len(events) // 2] if is_cut else events + end * self.has_end_marks
@@ -79,13 +82,18 @@ class _Handler(BaseHTTPRequestHandler):
         body = json.loads(self.rfile.read(int(self.headers["content-length"])))
         status, answer = self.server.respond(self.path, body)
         is_stream = isinstance(answer, list)
-        text = "".join(f"data: {json.dumps(it)}\n\n" for it in answer) if is_stream else json.dumps(answer)
+        text = "".join(map(_event, answer)) if is_stream else json.dumps(answer)
         self.send_response(status)
         self.send_header("content-type", "text/event-stream" if is_stream else "application/json")
         self.send_header("content-length", str(len(text)))
         self.send_header("retry-after", "0")
         self.end_headers()
         self.wfile.write(text.encode())
+
+
+def _event(data):
+    name = f"event: {data['type']}\n" if "type" in data else ""
+    return f"{name}data: {json.dumps(data)}\n\n"
 
 
 def _parts(answer, number):
@@ -126,7 +134,8 @@ def _response(answer, number, body):
         {"type": "function_call", "id": f"fc_{id}", "call_id": id, "name": tool, "arguments": arguments}
         for id, tool, arguments in calls
     ]
-    output = [each | {"status": "completed"} for each in output]
+    items = [each for each in answer if isinstance(each, dict)]
+    output = items + [each | {"status": "completed"} for each in output]
     usage = {"input_tokens": 100, "output_tokens": 10, "total_tokens": 110}
     usage |= {"input_tokens_details": {"cached_tokens": 5}, "output_tokens_details": {"reasoning_tokens": 2}}
     begun = {"id": f"resp_{number}", "object": "response", "created_at": 1, "model": body["model"]}
@@ -141,3 +150,23 @@ def _response(answer, number, body):
         events += [{"type": "response.output_text.delta", "delta": it, **place} for it in halves if is_text]
         events.append({"type": "response.output_item.done", "item": item, **place})
     return whole, events, [{"type": "response.completed", "response": whole}]
+
+
+def _message(answer, number, body):
+    """Return an answer of Anthropic's Messages: whole, as events, and the events that end it."""
+    text, halves, calls = _parts(answer, number)
+    deltas = [{"type": "text_delta", "text": each} for each in halves]
+    blocks = [({"type": "text", "text": text}, {"text": ""}, deltas)] * bool(text)
+    for id, tool, arguments in calls:
+        block = {"type": "tool_use", "id": id, "name": tool, "input": json.loads(arguments)}
+        blocks.append((block, {"input": {}}, [{"type": "input_json_delta", "partial_json": arguments}]))
+    begun = {"id": f"msg_{number}", "type": "message", "role": "assistant", "model": body["model"]}
+    begun |= {"content": [], "usage": {"input_tokens": 100, "output_tokens": 1}}
+    events = [{"type": "message_start", "message": begun}]
+    for at, (block, empty, deltas) in enumerate(blocks):
+        events.append({"type": "content_block_start", "index": at, "content_block": block | empty})
+        events += [{"type": "content_block_delta", "index": at, "delta": each} for each in deltas]
+        events.append({"type": "content_block_stop", "index": at})
+    stop, usage = {"stop_reason": "tool_use" if calls else "end_turn"}, begun["usage"] | {"output_tokens": 10}
+    whole = begun | stop | {"content": [each[0] for each in blocks], "usage": usage}
+    return whole, events, [{"type": "message_delta", "delta": stop, "usage": usage}, {"type": "message_stop"}]

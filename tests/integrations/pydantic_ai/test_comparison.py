@@ -5,7 +5,9 @@ from __future__ import annotations
 import dataclasses
 from dataclasses import dataclass
 from datetime import date
+from functools import partial
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -30,12 +32,14 @@ from pydantic_ai import (
     ToolReturn,
     UsageLimits,
     UserPromptPart,
+    WebSearchTool,
     capture_run_messages,
 )
 from pydantic_ai.capabilities import (
     AbstractCapability,
     Capability,
     HandleDeferredToolCalls,
+    NativeTool,
     ProcessHistory,
     durable_operation,
 )
@@ -43,7 +47,7 @@ from pydantic_ai.exceptions import ToolFailed
 from pydantic_ai.messages import CustomEvent, repair_messages
 from pydantic_ai.models import ModelRequestContext
 from pydantic_ai.models.fallback import FallbackModel
-from pydantic_ai.models.openai import OpenAIChatModel, OpenAIResponsesModel
+from pydantic_ai.models.openai import OpenAIChatModel, OpenAICompaction, OpenAIResponsesModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from pydantic_ai.toolsets import FunctionToolset
 
@@ -210,6 +214,20 @@ def deferred_capability(model, effects):
     return Agent(model, capabilities=[bank])
 
 
+@feature([call("pay", cents=1)], [call("pay", cents=2)])
+def mcp_tools(model, effects):
+    fastmcp = pytest.importorskip("fastmcp", reason="pip install fastmcp")
+    from pydantic_ai.mcp import MCPToolset
+
+    def pay(cents: int) -> Invoice:
+        effects.append(cents)
+        if cents == 1:
+            raise fastmcp.exceptions.ToolError("Too little.")
+        return Invoice(cents=cents)
+
+    return Agent(model, toolsets=[MCPToolset(fastmcp.FastMCP("bank", tools=[pay])).approval_required()])
+
+
 # ---- limits and errors
 
 
@@ -235,9 +253,15 @@ def passing_error(model, effects):
 
 @feature(403, ["Hello."])
 def fallback_model(model, effects):
-    return Agent(
-        FallbackModel(model, type(model)("other", provider=OpenAIProvider(openai_client=model.client)))
-    )
+    return Agent(FallbackModel(model, type(model)("other", provider=model.provider)))
+
+
+@feature(["Bad."], ["Good."], differs="requests outcomes", listed="FallbackModel")
+def fallback_model_that_judges_answers(model, effects):
+    def is_bad(response: ModelResponse) -> bool:
+        return response.text == "Bad."
+
+    return Agent(FallbackModel(model, type(model)("other", provider=model.provider), fallback_on=is_bad))
 
 
 # ---- hooks and the history
@@ -289,6 +313,33 @@ class Redacting(AbstractCapability):
 @feature(differs="effects", listed="@durable_operation")
 def durable_operation_on_a_request(model, effects):
     return Agent(model, capabilities=[Redacting(effects=effects)])
+
+
+@dataclass(kw_only=True)
+class Looking(AbstractCapability):
+    """Its operation returns a value that JSON would refuse or change."""
+
+    value: object
+    id: str = "looking"
+
+    async def after_model_request(self, ctx, *, request_context, response):
+        assert await self.look(ctx) == self.value
+        return response
+
+    @durable_operation("look")
+    async def look(self, ctx: RunContext) -> Any:
+        ctx.usage.input_tokens += 1
+        return self.value
+
+
+@feature([call("pay", cents=1)])
+def durable_operation_with_an_object(model, effects):
+    return Agent(model, tools=[payer(effects)], capabilities=[Looking(value=object())])
+
+
+@feature([call("pay", cents=1)])
+def durable_operation_with_bytes(model, effects):
+    return Agent(model, tools=[payer(effects)], capabilities=[Looking(value=(1, b"x"))])
 
 
 @feature(differs="effects", listed="instructions")
@@ -387,6 +438,34 @@ def loading_a_capability(model, effects):
     return with_work(model, lambda ctx: ctx.load_capability("bank"), capabilities=[bank])
 
 
+# ---- what only Responses has
+
+OF_RESPONSES = Features()
+SEARCH = {
+    "type": "web_search_call",
+    "id": "ws",
+    "status": "completed",
+    "action": {"type": "search", "query": "a"},
+}
+COMPACTED = {"type": "compaction", "id": "cmp", "encrypted_content": "short"}
+
+
+@OF_RESPONSES.add([SEARCH, call("pay", cents=1)])
+def hosted_tool(model, effects):
+    tools = [payer(effects, requires_approval=True)]
+    return Agent(model, tools=tools, capabilities=[NativeTool(WebSearchTool())])
+
+
+@OF_RESPONSES.add([call("pay", cents=1)], [COMPACTED, "Paid."])
+def compaction_by_the_server(model, effects):
+    return Agent(model, tools=[payer(effects)], capabilities=[OpenAICompaction()])
+
+
+@OF_RESPONSES.add([call("pay", cents=1)], ["Paid."], [COMPACTED], ["Short."])
+def compaction_on_demand(model, effects):
+    return Agent(model, tools=[payer(effects)], capabilities=[OpenAICompaction(message_count_threshold=4)])
+
+
 # ---- the two sides
 
 
@@ -419,15 +498,32 @@ async def in_job(agent, options, job, prompt, chat):
 
 
 @pytest.mark.gate
+@pytest.mark.filterwarnings("ignore:`FallbackModel` response handlers")
 @pytest.mark.parametrize(
-    "kind", [OpenAIChatModel, pytest.param(OpenAIResponsesModel, marks=pytest.mark.slow)]
+    "api", ["chat", *(pytest.param(each, marks=pytest.mark.slow) for each in ("responses", "messages"))]
 )
 @pytest.mark.parametrize("name", FEATURES)
-async def test_a_feature_behaves_alike_or_is_listed_as_a_difference(async_store, name, kind):
-    def model_of(client):
-        return kind("m", provider=OpenAIProvider(openai_client=client))
+async def test_a_feature_behaves_alike_or_is_listed_as_a_difference(async_store, name, api):
+    await compare(async_store, FEATURES[name], partial(model_for, api), alone, in_job)
 
-    await compare(async_store, FEATURES[name], model_of, alone, in_job)
+
+@pytest.mark.gate
+@pytest.mark.parametrize("name", OF_RESPONSES)
+async def test_a_feature_of_responses_behaves_alike(async_store, name):
+    await compare(async_store, OF_RESPONSES[name], partial(model_for, "responses"), alone, in_job)
+
+
+def model_for(api, client):
+    if api != "messages":
+        kind = OpenAIChatModel if api == "chat" else OpenAIResponsesModel
+        return kind("m", provider=OpenAIProvider(openai_client=client))
+    anthropic = pytest.importorskip("anthropic", reason="pip install anthropic")
+    from pydantic_ai.models.anthropic import AnthropicModel
+    from pydantic_ai.providers.anthropic import AnthropicProvider
+
+    client = anthropic.AsyncAnthropic(base_url=str(client.base_url), api_key="fake", max_retries=0)
+    provider = AnthropicProvider(anthropic_client=client)
+    return AnthropicModel("claude-opus-4-6", provider=provider, settings={"max_tokens": 999})
 
 
 def test_each_member_of_the_context_is_compared_or_listed():

@@ -16,9 +16,10 @@ from pydantic_ai.models.openai import OpenAIChatModel, OpenAIResponsesModel
 from pydantic_ai.providers.openai import OpenAIProvider
 
 from raftstate.integrations.pydantic_ai import run_agent
-from tests.integrations.dialogues.both import BothFrameworks
+from tests.integrations.dialogues.both import PILLS, BothFrameworks
 from tests.integrations.dialogues.comparison import job_for, play
 from tests.integrations.dialogues.provider import Provider
+from tests.integrations.pydantic_ai.test_comparison import model_for
 
 
 def model_of(provider, api="chat", name="m"):
@@ -69,3 +70,12 @@ async def test_a_summary_stands_for_the_earlier_turns_until_one_of_them_is_edite
         assert await sent("four", "chat") == ["one", "two", "aside", "three", "four"]
         await chat.edit((await chat.messages())[0].id, {"role": "user", "content": "ONE"})
         assert await sent("five") == ["ONE", "two", "aside", "three", "four", "five"]
+
+
+@pytest.mark.gate
+async def test_a_stream_of_anthropic_without_an_end_mark_is_asked_for_again(async_store):
+    with Provider([PILLS]) as provider:
+        provider.cut, agent = {1}, Agent(model_for("messages", provider.client))
+        reply = job_for(lambda job, text, chat: run_agent(job, agent, text))
+        await play(async_store, reply, "Both?")
+    assert (provider.streamed, reply.outcomes["Both?"].output) == ([True, False], PILLS)

@@ -24,6 +24,15 @@ class Order(sqlmodel.SQLModel, table=True):
     cents: int = sqlmodel.Field(default=0, alias="amount")
 
 
+class Account(sqlmodel.SQLModel, table=True):
+    id: int | None = sqlmodel.Field(default=None, primary_key=True)
+    name: str = ""
+    changed: str | None = sqlmodel.Field(default=None, sa_column_kwargs={"onupdate": sqlmodel.func.now()})
+
+    def __init__(self, first, last):
+        super().__init__(name=f"{first} {last}")
+
+
 class Page(pydantic.BaseModel):
     orders: list[Order]
 
@@ -67,6 +76,24 @@ def test_a_row_that_a_commit_has_emptied_is_refused_with_advice(session):
     session.commit()
     with pytest.raises(InvalidArgumentError, match=r"session\.refresh"):
         shape_of(Order, "it").encode(row, "result")
+
+
+def test_a_row_comes_back_without_a_call_of_its_own_init(session):
+    session.add(round_trip(shape_of(Account, "it"), Account("Ann", "Lee")))
+    session.commit()
+    assert session.exec(sqlmodel.select(Account.name)).all() == ["Ann Lee"]
+
+
+def test_a_row_comes_back_though_the_database_has_set_a_column_anew(session):
+    session.add(row := Account("Ann", "Lee"))
+    session.flush()
+    row.name = "Ann Day"
+    session.flush()
+    back = round_trip(shape_of(Account, "it"), row)
+    assert (back.id, back.name) == (1, "Ann Day")
+    session.merge(back)
+    session.commit()
+    assert session.exec(sqlmodel.select(Account.changed)).one() is not None
 
 
 def asked(path, answer, **request):

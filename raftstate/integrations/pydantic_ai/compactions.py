@@ -1,0 +1,62 @@
+"""Makes a provider's compaction of the history a step, named like `compaction before model 3`.
+
+The framework compacts with the bare model, so the wrapper of `Steps` doesn't see that request.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
+from pydantic_ai.models.wrapper import WrapperModel
+
+from raftstate._util.private_names import PrivateNames, require
+from raftstate.integrations._shared.agents.run import AgentRun
+from raftstate.integrations.pydantic_ai.steps import RESPONSE
+from raftstate.models.queue.stored.wait_keys import StepRow
+
+_COMPACTS = PrivateNames(
+    "pydantic-ai-slim", "pydantic_ai.capabilities.abstract", words="_has_compact_history"
+)
+
+
+def compactions_for(run: AgentRun, agent: Any, capabilities: list[Any]) -> list[Any]:
+    """Return our capability if another one compacts. Its hook alone would change how an overflow ends."""
+    require(_COMPACTS)
+    with suppress(NotImplementedError):  # an agent of the program's own class may have none
+        capabilities = [agent.root_capability, *capabilities]
+    compacts = any(getattr(each, "_has_compact_history", False) for each in capabilities)
+    return [_Compactions(run)] if compacts else []
+
+
+class _Compactions(AbstractCapability[Any]):
+    def __init__(self, run: AgentRun) -> None:
+        self._run = run
+
+    def get_ordering(self) -> CapabilityOrdering:
+        return CapabilityOrdering(position="outermost")
+
+    async def compact_history(self, ctx: Any, request: Any) -> None:
+        """Give the capabilities after this one our model, and let them compact."""
+        given = request.conversation_request
+        request.conversation_request = replace(given, model=_Model(given.model, self._run))
+
+
+class _Model(WrapperModel):
+    def __init__(self, wrapped: Any, run: AgentRun) -> None:
+        super().__init__(wrapped)
+        self._run = run
+
+    async def compact_messages(self, request_context: Any, **options: Any) -> Any:
+        async def compact() -> str:
+            response = await self.wrapped.compact_messages(request_context, **options)
+            return RESPONSE.dump_json([response]).decode()
+
+        run, model = self._run, f"model {self._run.turns + 1}"
+        name = run.numbered(f"{run.prefix}compaction before {model}")
+        # A run of release 434de23a has no such step. Its calls must stay those of its journal.
+        is_past = await run.has_stored(StepRow.RESULT, run.prefix + model)
+        is_step = not is_past or await run.has_stored(StepRow.RESULT, name)
+        return RESPONSE.validate_json(await (run.job.step(name, compact) if is_step else compact()))[0]
