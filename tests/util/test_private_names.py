@@ -106,6 +106,10 @@ FEATURES = {
         lambda module: module.RaftSession("s", raftstate.connect(URL)),
     ),
     "integrations.openai_agents.streams": ("agents", lambda module: module.server_for(None)),
+    "integrations.pydantic_ai.compactions": (
+        "pydantic_ai",
+        lambda module: module.compactions_for(None, None, []),
+    ),
     "integrations.pydantic_ai.operations": (
         "pydantic_ai",
         lambda module: module.install(None, None).send(None),

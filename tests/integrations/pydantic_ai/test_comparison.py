@@ -471,6 +471,8 @@ def compaction_on_demand(model, effects):
 
 def told(result):
     usage = result.usage
+    for each in getattr(result.output, "calls", ()):
+        each.args = each.args_as_dict()  # the manual lists this difference
     return result.output, usage.requests, usage.tool_calls, usage.input_tokens, usage.output_tokens
 
 
