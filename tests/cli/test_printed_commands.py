@@ -57,6 +57,25 @@ def test_the_printed_answer_reaches_the_job_in_the_store_that_was_named(
         assert job.result(0) is False
 
 
+@pytest.mark.gate
+@pytest.mark.parametrize(("name", "notes"), [("state.db", 0), ("password=sesame.db", 1)])
+def test_a_printed_answer_says_if_a_part_of_its_url_is_hidden(
+    run: Run, tmp_path: Path, name: str, notes: int
+) -> None:
+    url = f"sqlite:///{tmp_path}/{name}"
+
+    @raftstate.job
+    def ask(job: raftstate.JobContext) -> bool:
+        return job.receive(raftstate.Topic("ok", bool), question="Pay?")
+
+    with raftstate.connect(url, timeout=60) as store:
+        store.queue(ask).add(id="j")
+        store.work(ask, until_empty=True)
+    shown = run("queue", "show", "ask", "j", "--url", url).out.decode()
+    assert "sesame" not in shown
+    assert (shown.count("***"), shown.count("replace *** in --url")) == (3 * notes, notes), shown
+
+
 def test_doctor_repeats_a_command_that_its_table_has_wrapped(capfd: pytest.CaptureFixture[str]) -> None:
     short, long = command("queue wake", "q", "j"), command("queue wake", "q", "a long id " * 30)
     doctor._show([warning("jobs", "it waits", f"wake it ({short}) or ({long})")])

@@ -170,11 +170,14 @@ def _print_wait(job: Job, wait: Wait, send: str) -> None:
         _print_field("to free it", "roll back the deploy, or let it go on with this code:")
         for each in answer_commands(job.queue, job.id, wait.name, send):
             _print_field("", each)
-        return
-    _print_field("waits for", printable(_describe_wait(wait).encode()))
-    if wait.topic is not None and wait.schema == {"type": "boolean"}:
+    else:
+        _print_field("waits for", printable(_describe_wait(wait).encode()))
+        if wait.topic is None or wait.schema != {"type": "boolean"}:
+            return
         for name, answer in (("to answer", "true"), ("or", "false")):
             _print_field(name, command(send, job.queue, job.id, wait.topic, answer))
+    if "***" in send:
+        _print_field("", "first replace *** in --url with what you gave; it is hidden, as it may be a secret")
 
 
 def _print_field(name: str, text: str) -> None:
