@@ -5,30 +5,45 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from raftstate._util.logs import hiding_logger
 from raftstate._util.textfile import decoded, read_limited
 from raftstate.errors import ConfigError, InvalidArgumentError
 
 TOKEN_VARIABLE = "RAFTSTATE_TOKEN"
 FILE_VARIABLE = "RAFTSTATE_TOKEN_FILE"
 
+log = hiding_logger("raftstate.client")
+
 
 class Token:
     """A token, or the file that holds it.
 
     The file is read whenever a call or stream begins, so a program takes a new token without a restart.
+    While the file is being replaced, it may be missing or empty. The last token serves meanwhile.
     """
 
     def __init__(self, token: str = "", file: str = "") -> None:
         self._token = token
         self._file = file
+        self._has_warned = False
 
     def __repr__(self) -> str:
         return f"Token(file={self._file!r})" if self._file else "Token(...)"
 
     def read(self) -> str:
-        """Return the token; empty: there is none. Raises `ConfigError` when the file can't be read."""
-        if not self._file:
-            return self._token
+        """Return the token; empty: there is none. Raises if the file has never given a token."""
+        if self._file:
+            try:
+                self._token, self._has_warned = self._read_file(), False
+            except (ConfigError, InvalidArgumentError) as error:
+                if not self._token:
+                    raise
+                if not self._has_warned:
+                    self._has_warned = True
+                    log.warning("%s; going on with the token that the file had before", error.message)
+        return self._token
+
+    def _read_file(self) -> str:
         try:
             text = decoded(read_limited(Path(self._file)))
         except (OSError, ValueError) as error:

@@ -31,6 +31,28 @@ def test_a_token_is_taken_from_the_argument_the_variable_or_the_file(
     assert "given" not in repr(token_from("given"))
 
 
+@pytest.mark.parametrize("spoil", [Path.unlink, lambda file: file.write_text("")], ids=["missing", "empty"])
+def test_the_last_token_serves_while_its_file_is_replaced(
+    tmp_path: Path, spoil: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    file = tmp_path / "token"
+    file.write_text("first-token")
+    monkeypatch.setenv("RAFTSTATE_TOKEN_FILE", str(file))
+    token = token_from(None)
+    for last, new in (("first-token", "second-token"), ("second-token", "third-token")):
+        caplog.clear()
+        spoil(file)
+        assert [token.read(), token.read()] == [last, last]
+        [warning] = caplog.messages
+        assert str(file) in warning
+        assert last not in warning
+        file.write_text(new)
+        assert token.read() == new
+    spoil(file)
+    with pytest.raises((ConfigError, InvalidArgumentError)):
+        token_from(None)  # a new client has no last token
+
+
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
 def test_a_token_file_may_have_the_encoding_that_a_windows_editor_gives_it(
     tmp_path: Path, encoding: str, monkeypatch: pytest.MonkeyPatch

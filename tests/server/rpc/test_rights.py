@@ -51,6 +51,7 @@ async def test_a_client_continues_with_the_present_token_of_its_file(
     monkeypatch.setattr(guarded.node, "status", lambda: status)
     async with raftstate.connect_async(f"127.0.0.1:{guarded.server.port}") as client:
         await asyncio.gather(client.put(KEY, b"1"), client.get(KEY))
+        file.write_text("")  # as a shell's `>` leaves it for a moment
         async with client.watch(KEY) as watch:
             await guarded.change(RotateToken("user2", hash_of("new")))
             file.write_text("new")
