@@ -231,7 +231,7 @@ def _by_aliases(kind: Any, data: dict[Any, Any]) -> dict[Any, Any]:
 
 def _is_table(kind: Any) -> bool:
     """Return whether a model is a table of SQLModel. Its `__init__` validates nothing."""
-    return bool(kind.model_config.get("table")) and hasattr(kind, "__table__")
+    return bool(kind.model_config.get("table")) and "__mapper__" in vars(kind)  # a subclass is not mapped
 
 
 def _is_expired(row: Any) -> bool:
@@ -258,8 +258,9 @@ def _new_row(kind: Any, stored: dict[str, Any]) -> Any:
     row = mapper.class_manager.new_instance()
     sys.modules["sqlmodel"].SQLModel.__init__(row, **stored)
     for name in _set_by_database(kind) - stored.keys():
-        if vars(row).get(name, ...) is None:
-            del vars(row)[name]  # it still reads as None, but `merge` then keeps the database's value
+        column = mapper.columns[name]
+        if vars(row).get(name) is None or column.onupdate is not None or column.server_onupdate is not None:
+            vars(row).pop(name, None)  # it reads as None, and `merge` keeps the database's value
     return row
 
 

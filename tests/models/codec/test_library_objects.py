@@ -24,10 +24,15 @@ class Order(sqlmodel.SQLModel, table=True):
     cents: int = sqlmodel.Field(default=0, alias="amount")
 
 
+class Draft(Order):
+    pass
+
+
 class Account(sqlmodel.SQLModel, table=True):
     id: int | None = sqlmodel.Field(default=None, primary_key=True)
     name: str = ""
     changed: str | None = sqlmodel.Field(default=None, sa_column_kwargs={"onupdate": sqlmodel.func.now()})
+    version: int = sqlmodel.Field(default=0, sa_column_kwargs={"onupdate": sqlmodel.text("version + 1")})
 
     def __init__(self, first, last):
         super().__init__(name=f"{first} {last}")
@@ -94,6 +99,12 @@ def test_a_row_comes_back_though_the_database_has_set_a_column_anew(session):
     session.merge(back)
     session.commit()
     assert session.exec(sqlmodel.select(Account.changed)).one() is not None
+    assert session.exec(sqlmodel.select(Account.version)).one() == 1
+
+
+def test_a_subclass_of_a_table_comes_back_though_it_is_not_mapped():
+    back = round_trip(shape_of(Draft, "it"), Draft.model_construct(id=1, status="paid", cents=5))
+    assert (type(back), vars(back)["status"]) == (Draft, "paid")
 
 
 def asked(path, answer, **request):
