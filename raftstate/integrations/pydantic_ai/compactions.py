@@ -58,5 +58,5 @@ class _Model(WrapperModel):
         name = run.numbered(f"{run.prefix}compaction before {model}")
         # A run of release 434de23a has no such step. Its calls must stay those of its journal.
         is_past = await run.has_stored(StepRow.RESULT, run.prefix + model)
-        is_step = not is_past or await run.has_stored(StepRow.RESULT, name)
+        is_step = not is_past or await run.has_outcome(name)
         return RESPONSE.validate_json(await (run.job.step(name, compact) if is_step else compact()))[0]

@@ -9,19 +9,20 @@ A run that began without the first step goes on without the others, so its calls
 
 from __future__ import annotations
 
+from dataclasses import is_dataclass
 from functools import partial
 from importlib import import_module
 from types import GenericAlias
 from typing import Any
 
-from pydantic import PydanticUserError, TypeAdapter
+from pydantic import BaseModel, PydanticUserError, TypeAdapter
 from pydantic_ai import RunContext, UserError
 from pydantic_ai.capabilities import HandleDeferredToolCalls, WrapperCapability
 
 from raftstate._util.private_names import PrivateNames, require
 from raftstate.integrations._shared.agents.logs import warn
 from raftstate.integrations._shared.agents.run import AgentRun
-from raftstate.integrations.pydantic_ai.outcomes import BYTES, call_in_step, own_context
+from raftstate.integrations.pydantic_ai.outcomes import BYTES, RUN_CHANGES, call_in_step, own_context
 from raftstate.models.queue.stored.wait_keys import StepRow
 
 _OPERATIONS = PrivateNames(
@@ -105,8 +106,16 @@ class _Operation:
             return await self._function(*args, **named)
 
         values: list[Any] = []
+        changes: list[str] = []
+
+        def change_run(method: str, *given: Any, **options: Any) -> Any:
+            changes.append(method)
+            return getattr(ctx, method)(*given, **options)
 
         def function(own: Any) -> Any:
+            for method in RUN_CHANGES:  # a tool can't call them, but an operation can run again
+                setattr(own, method, partial(change_run, method))
+
             def in_step(value: Any) -> Any:
                 return own if isinstance(value, RunContext) else value
 
@@ -114,6 +123,9 @@ class _Operation:
 
         async def call(own: Any) -> str | None:
             values[:] = [await function(own)]
+            if changes:
+                await self._warn(f"calls ctx.{changes[0]}(), which can't be stored", "Call that in the hook")
+                return None
             return await self._dump(values)
 
         run = self._run
@@ -127,14 +139,33 @@ class _Operation:
         """Return a list with a result as JSON. None: it would not come back equal."""
         try:
             dumped = self._results.dump_json(values, warnings=False)
-            if self._results.validate_json(dumped) == values:
+            restored = self._results.validate_json(dumped)
+            if restored == values and _has_same_types(values, restored):
                 return dumped.decode()
             why = "JSON changes it"
         except Exception as error:  # noqa: BLE001 - serializers, validators and `==` are the program's code
             why = type(error).__name__
-        await warn(
-            self._run.job,
-            f"the result of the @durable_operation {self._name} can't be stored ({why}). So it runs again in"
-            " each replay. Return a type that Pydantic can restore, and name it in the annotation",
+        await self._warn(
+            f"has a result that can't be stored ({why})",
+            "Return a type that Pydantic can restore, and name it in the annotation",
         )
         return None
+
+    async def _warn(self, problem: str, advice: str) -> None:
+        await warn(
+            self._run.job,
+            f"the @durable_operation {self._name} {problem}. So it runs again in each replay. {advice}",
+        )
+
+
+def _has_same_types(value: Any, restored: Any) -> bool:
+    """Return whether two equal values also have the same types. An `IntEnum` equals its plain number."""
+    if type(value) is not type(restored):
+        return type(value) is int and type(restored) is float  # `-> float` allows an int
+    if isinstance(value, dict):
+        items = {key: (key, part) for key, part in restored.items()}
+        return all(_has_same_types(each, items.get(each[0])) for each in value.items())
+    if isinstance(value, BaseModel) or is_dataclass(value):
+        own, others = getattr(value, "__dict__", {}), getattr(restored, "__dict__", {})
+        return all(_has_same_types(own[name], others[name]) for name in own.keys() & others.keys())
+    return not isinstance(value, list | tuple) or all(map(_has_same_types, value, restored))

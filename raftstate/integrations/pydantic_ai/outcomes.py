@@ -60,6 +60,10 @@ def _refused(method: str) -> Callable[..., NoReturn]:
     return refuse
 
 
+RUN_CHANGES = ("submit_output", "load_capability", "request_compaction")
+"""The methods that `_ContextInStep` refuses."""
+
+
 class _ContextInStep(RunContext[Any]):
     """A tool's context. It refuses the changes to the run that we can't store."""
 

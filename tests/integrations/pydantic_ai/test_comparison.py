@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date
 from functools import partial
+from http import HTTPStatus
 from types import SimpleNamespace
 from typing import Any
 
@@ -43,7 +45,7 @@ from pydantic_ai.capabilities import (
     ProcessHistory,
     durable_operation,
 )
-from pydantic_ai.exceptions import ToolFailed
+from pydantic_ai.exceptions import ModelHTTPError, ToolFailed
 from pydantic_ai.messages import CustomEvent, repair_messages
 from pydantic_ai.models import ModelRequestContext
 from pydantic_ai.models.fallback import FallbackModel
@@ -323,7 +325,7 @@ class Looking(AbstractCapability):
     id: str = "looking"
 
     async def after_model_request(self, ctx, *, request_context, response):
-        assert await self.look(ctx) == self.value
+        assert repr(await self.look(ctx)) == repr(self.value)
         return response
 
     @durable_operation("look")
@@ -340,6 +342,40 @@ def durable_operation_with_an_object(model, effects):
 @feature([call("pay", cents=1)])
 def durable_operation_with_bytes(model, effects):
     return Agent(model, tools=[payer(effects)], capabilities=[Looking(value=(1, b"x"))])
+
+
+@feature([call("pay", cents=1)])
+def durable_operation_with_an_enum_that_equals_its_number(model, effects):
+    return Agent(model, tools=[payer(effects)], capabilities=[Looking(value={"a": [HTTPStatus.OK]})])
+
+
+@feature([call("pay", cents=1)])
+def durable_operation_with_nan(model, effects):
+    return Agent(model, tools=[payer(effects)], capabilities=[Looking(value=float("nan"))])
+
+
+@dataclass(kw_only=True)
+class Changing(AbstractCapability):
+    """Its operation changes the run in a way that a step can't store."""
+
+    change: Any
+    id: str = "changing"
+
+    async def after_model_request(self, ctx, *, request_context, response):
+        if response.tool_calls:
+            await self.apply_change(ctx)
+        return response
+
+    @durable_operation("change")
+    async def apply_change(self, ctx: RunContext) -> None:
+        self.change(ctx)
+
+
+@feature(WORK, [call("pay", cents=1)])
+def durable_operation_that_loads_a_capability(model, effects):
+    bank = Capability(id="bank", description="Pays.", tools=[payer(effects)], defer_loading=True)
+    changing = Changing(change=lambda ctx: ctx.load_capability("bank"))
+    return with_work(model, lambda ctx: None, capabilities=[bank, changing])
 
 
 @feature(differs="effects", listed="instructions")
@@ -464,6 +500,34 @@ def compaction_by_the_server(model, effects):
 @OF_RESPONSES.add([call("pay", cents=1)], ["Paid."], [COMPACTED], ["Short."])
 def compaction_on_demand(model, effects):
     return Agent(model, tools=[payer(effects)], capabilities=[OpenAICompaction(message_count_threshold=4)])
+
+
+@OF_RESPONSES.add([call("pay", cents=1)], [COMPACTED], ["Paid."])
+def compaction_that_an_operation_requests(model, effects):
+    capabilities = [
+        OpenAICompaction(message_count_threshold=99),
+        Changing(change=lambda ctx: ctx.request_compaction()),
+    ]
+    return Agent(model, tools=[payer(effects)], capabilities=capabilities)
+
+
+class CompactingTwice(OpenAICompaction):
+    """Asks the provider twice, and goes on if the first request fails."""
+
+    async def compact_history(self, ctx, request):
+        with suppress(ModelHTTPError):
+            await super().compact_history(ctx, request)
+        return await super().compact_history(ctx, request)
+
+
+@OF_RESPONSES.add([call("pay", cents=1)], ["Paid."], [COMPACTED], [COMPACTED], ["Short."])
+def two_compactions(model, effects):
+    return Agent(model, tools=[payer(effects)], capabilities=[CompactingTwice(message_count_threshold=4)])
+
+
+@OF_RESPONSES.add([call("pay", cents=1)], ["Paid."], 403, [COMPACTED], ["Short."])
+def compaction_that_fails(model, effects):
+    return Agent(model, tools=[payer(effects)], capabilities=[CompactingTwice(message_count_threshold=4)])
 
 
 # ---- the two sides

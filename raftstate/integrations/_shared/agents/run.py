@@ -32,6 +32,7 @@ from raftstate.integrations._shared.agents.logs import warn
 from raftstate.integrations._shared.agents.model_errors import is_passing, retry_after_s
 from raftstate.integrations._shared.agents.servers import NoEndMarkError, Server, needs_plain_request
 from raftstate.models import AsyncConversation
+from raftstate.models.base.scan import scan
 from raftstate.models.base.steps.running import FINISH_S, idempotency_key, log
 from raftstate.models.base.tuples import pack
 from raftstate.models.conversation.drafts import Draft
@@ -39,7 +40,7 @@ from raftstate.models.queue.definition import Topic
 from raftstate.models.queue.run.calls import QUESTION_BYTES_MAX, Time
 from raftstate.models.queue.run.escaping import Escaping
 from raftstate.models.queue.run.raised import note_task
-from raftstate.models.queue.stored.wait_keys import StepRow
+from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stream.tokens import Tokens
 from raftstate.models.queue.timeline.dialogue import (
     APPROVAL,
@@ -152,6 +153,14 @@ class AgentRun:
         """Return whether an earlier run has stored a `StepRow` of this kind for a call."""
         claim = self._job_run.claim
         return bool(await claim.stored(claim.keys.named(kind, name)))
+
+    async def has_outcome(self, name: str) -> bool:
+        """Return whether an earlier run has stored a step's result, or an error that the program caught."""
+        if await self.has_stored(StepRow.RESULT, name):
+            return True
+        claim = self._job_run.claim
+        errors = below(claim.keys.named(StepRow.ERROR, name))
+        return bool([row async for row in scan(claim.rows.store, *errors)])
 
     def nested(self, call: ToolCall) -> AgentRun:
         """Return the run of an agent that answers a call. Its tools are siblings of this run's tools."""
