@@ -10,6 +10,7 @@ A run that began without the first step goes on without the others, so its calls
 from __future__ import annotations
 
 from dataclasses import is_dataclass
+from datetime import datetime
 from functools import partial
 from importlib import import_module
 from types import GenericAlias
@@ -162,6 +163,8 @@ def _has_same_types(value: Any, restored: Any) -> bool:
     """Return whether two equal values also have the same types. An `IntEnum` equals its plain number."""
     if type(value) is not type(restored):
         return type(value) is int and type(restored) is float  # `-> float` allows an int
+    if isinstance(value, datetime) and value.tzinfo is not None:
+        return value.tzinfo.utcoffset(None) is not None  # JSON keeps an offset, but not a zone's rules
     if isinstance(value, dict):
         items = {key: (key, part) for key, part in restored.items()}
         return all(_has_same_types(each, items.get(each[0])) for each in value.items())

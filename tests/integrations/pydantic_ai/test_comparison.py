@@ -5,11 +5,12 @@ from __future__ import annotations
 import dataclasses
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import date
+from datetime import date, datetime
 from functools import partial
 from http import HTTPStatus
 from types import SimpleNamespace
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -347,6 +348,18 @@ def durable_operation_with_bytes(model, effects):
 @feature([call("pay", cents=1)])
 def durable_operation_with_an_enum_that_equals_its_number(model, effects):
     return Agent(model, tools=[payer(effects)], capabilities=[Looking(value={"a": [HTTPStatus.OK]})])
+
+
+class LookingAtTheClock(Looking):
+    @durable_operation("look")
+    async def look(self, ctx: RunContext) -> datetime:
+        return self.value
+
+
+@feature([call("pay", cents=1)])
+def durable_operation_with_a_time_zone(model, effects):
+    looking = LookingAtTheClock(value=datetime(2026, 1, 1, tzinfo=ZoneInfo("Europe/Paris")))
+    return Agent(model, tools=[payer(effects)], capabilities=[looking])
 
 
 @feature([call("pay", cents=1)])
