@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import raftstate
 from raftstate.integrations._shared.agents.run import AgentRun
+from raftstate.integrations._shared.agents.servers import server_of
 from raftstate.models.queue.timeline.dialogue import ModelTurn, ToolCall, ToolResult
 
 NATIVE = "only a framework reads this"
@@ -39,7 +40,7 @@ async def play(job, turns, **options):
                 tokens = {"input_tokens": 1_000, "output_tokens": 20}
                 return ModelTurn(model="small-1", text=text, calls=calls, native=NATIVE, **tokens)
 
-            await run.model(answer)
+            await run.model(answer, server_of("small-1", ""))
             for call, (_, _, how) in zip(calls, uses, strict=True):
                 await use(call, how)
         await run.finish(text, "[]")

@@ -582,7 +582,9 @@ def test_a_question_is_drawn_in_the_order_in_which_the_job_reads_it(browser, tmp
             browser.sees("will get yes", "dialog")
             assert set(browser.js(DRAWN, "dialog")) == {True}, id
             browser.click("Answer yes", "dialog")
-            browser.until(lambda id=id: not store.queue(pay).job(id).waiting_for, "it has no answer")
+            # The form leads to a new page, which would replace one that we opened before it came.
+            browser.until(lambda: not browser.js("document.querySelector('dialog[open]')"), "it stays open")
+            assert not store.queue(pay).job(id).waiting_for
         store.work(pay, until_empty=True)
         assert [job.result(0) for job in jobs] == [True] * 3
 
