@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-from types import SimpleNamespace
 
 import pytest
 
@@ -189,7 +188,7 @@ async def test_transactions_over_three_models_are_done_once_although_answers_are
 
     async with store.session(None) as session:
         session["cart"] = []
-    monkeypatch.setattr(together, "time", SimpleNamespace(time=lambda: 2e9))  # midnight brings a new mark
+    monkeypatch.setattr(together, "_DAY_MS", 10**11)  # midnight brings a new mark
     monkeypatch.setattr(store, "_execute", unreliably)
     for _ in range(100):
         await store.together(save)
