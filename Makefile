@@ -242,7 +242,7 @@ site: $(VENV)/.site  ## Build the manual as a site with search, in site/.
 	@echo "to read it: $(PY) -m http.server --bind 127.0.0.1 --directory site 8000"
 
 # It takes all of the machine: what else runs there is in the figures, too.
-bench: $(VENV)/.peers  ## Measure beside etcd, Redis, SQLite, PostgreSQL and DBOS (some 30 minutes); write docs/evidence/performance.md and the README's table.
+bench: $(VENV)/.peers  ## Measure beside etcd, Redis, SQLite, PostgreSQL and DBOS (some 40 minutes); write docs/evidence/performance.md and the README's figures.
 	@$(PY) -m bench all --json bench/results.json
 	@$(PY) -m bench.plots
 	@$(PY) docs/generate.py

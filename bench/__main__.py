@@ -5,6 +5,7 @@
     python -m bench compare --workload put-unary --concurrency 1,64 --peers etcd
     python -m bench compare --workload put --concurrency 1 --runs 7 --against 99c2b6cc
     python -m bench write --concurrency 1,64,256,1024 --seconds 5
+    python -m bench lone --peers etcd,redis
     python -m bench idle --peers etcd
     python -m bench agents --json -
     python -m bench sessions
@@ -20,6 +21,7 @@
     python -m bench sqlite --parts calls start
     python -m bench lag --runs 3 --peers etcd-batched,etcd,release
     python -m bench lag --rates 2000,8000,12000 --runs 7 --peers etcd-batched --against 99c2b6cc
+    python -m bench lag --rates 2000,4000,highest --cores 1 --peers etcd-batched
     python -m bench overload --runs 3
     python -m bench failover --times 25 --peers etcd
     python -m bench growth
@@ -53,6 +55,7 @@ from bench import (
     keys,
     lag,
     large,
+    lone,
     memory,
     overload,
     pages,
@@ -69,6 +72,7 @@ from bench.systems import UnavailableError
 
 ALONE = {
     "all": suite,
+    "lone": lone,
     "idle": idle,
     "agents": agents,
     "sessions": sessions,

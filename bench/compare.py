@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from rich.box import SIMPLE_HEAD
 from rich.console import Console
@@ -30,6 +30,7 @@ HELP = "compare raftstate with other systems"
 SEED = 20_250_101
 TIMEOUT_S = 60.0
 """A system that takes this much longer than planned counts as stuck."""
+Name = TypeVar("Name")
 
 
 class Case(NamedTuple):
@@ -109,7 +110,7 @@ def measure(
     return rows
 
 
-def in_turns(names: Sequence[str], runs: int) -> Iterator[tuple[int, str]]:
+def in_turns(names: Sequence[Name], runs: int) -> Iterator[tuple[int, Name]]:
     """Yield the number of each run, from 1, with each system. Every second run is in reverse order."""
     for number in range(1, runs + 1):
         for name in names if number % 2 else reversed(names):

@@ -2,7 +2,7 @@
 
 The probe of `raftstate lag` times single writes, while another process writes at a share of the highest load.
 That is the load which 4,096 writers reach beside the same probe. Each run starts a system afresh, the systems
-take turns, and the times of all runs are pooled.
+take turns, and the times of all runs are pooled. `spread` has the lowest and the highest figure of a run.
 
     raftstate      idle, at 50 % and 80 % of its highest load, with more than it can carry, and at the highest
     etcd-batched   at the same rates and at its own highest, with concurrent puts in one transaction
@@ -31,6 +31,7 @@ from bench.compare import in_turns
 from bench.folder import RELEASE, unpack_release
 from bench.options import numbers, positive, positive_int
 from bench.output import progress
+from bench.processes import on_cores
 from bench.systems import OURS, etcd, parse_peers
 from raftstate.admin.lag_probe import summary
 
@@ -79,6 +80,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=_rates,
         help=f"comma-separated writes a second or `{HIGHEST}`, instead of shares of the highest load",
     )
+    parser.add_argument("--cores", type=positive_int, help="keep all servers and clients on so many cores")
     against.add_option(parser)
 
 
@@ -100,7 +102,7 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     peers = systems(args.peers)[1:]
     runs: dict[str, dict[str, list[dict[str, Any]]]] = defaultdict(lambda: defaultdict(list))
     highest: dict[str, float] = {}
-    with against.versions(args.against, peers) as codes:
+    with against.versions(args.against, peers) as codes, on_cores(args.cores) as cores:
         for number, name in in_turns([*codes, *peers], args.runs):
             subject = SUBJECTS[OURS if name in codes else name]
             if number > 1 and not subject.is_repeated:
@@ -117,8 +119,12 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
                 runs[name][load].append(each)
     figures = {
         "release": RELEASE,
+        "cores": cores,
         "highest_per_s": {name: round(per_s) for name, per_s in highest.items()},
-        "systems": {name: {load: pooled(each) for load, each in its.items()} for name, its in runs.items()},
+        "systems": {
+            name: {load: pooled(each) | {"spread": spread(each)} for load, each in its.items()}
+            for name, its in runs.items()
+        },
     }
     if args.against:
         figures["pairs"] = {
@@ -156,6 +162,16 @@ def pooled(runs: Sequence[dict[str, Any]]) -> dict[str, Any]:
     }
 
 
+def spread(runs: Sequence[dict[str, Any]]) -> dict[str, list[float]]:
+    """Return the lowest and the highest value that a single run had, of the lag's p99 and of the rate."""
+    rows = [pooled([run]) for run in runs]
+    figures = {
+        "p99_ms": [row["after_acknowledgement_ms"]["p99"] for row in rows],
+        "load_per_s": [row["load_per_s"] for row in rows],
+    }
+    return {name: [min(values), max(values)] for name, values in figures.items()}
+
+
 def _of_each(runs: Sequence[dict[str, Any]]) -> list[dict[str, float]]:
     """Return the figures of each run that are compared in pairs."""
     kinds = ("propagation", "after_acknowledgement", "watch", "acknowledged", "bound")
@@ -173,18 +189,18 @@ def print_figures(console: Console, args: argparse.Namespace, figures: dict[str,
         pad_edge=False,
         collapse_padding=True,
         caption="p50 and p99 of the lag: ms from a write's acknowledgement until reads at a follower show it."
-        " Further p99s: the lag by a watch; from the sending; the age that reads promised."
-        " MB/s: written to all disks of the machine",
+        " Range: of the runs' p99. Further p99s: the lag by a watch; from the sending; the age that reads"
+        " promised. MB/s: written to all disks of the machine",
     )
-    for column in ("system", "load", "writes/s", "p50", "p99", "watch", "sent", "bound", "MB/s"):
-        table.add_column(column, justify="left" if column in ("system", "load") else "right")
+    for column in ("system", "load", "writes/s", "p50", "p99", "range", "watch", "sent", "bound", "MB/s"):
+        table.add_column(column, justify="left" if column in ("system", "load") else "right", overflow="fold")
     for name, loads in figures["systems"].items():
         for load, row in loads.items():
             lag = row["after_acknowledgement_ms"]
             others = (row.get(f"{kind}_ms", {}).get("p99") for kind in ("watch", "propagation", "bound"))
-            cells = (lag["p50"], lag["p99"], *others, row["disk_mb_per_s"])
-            texts = ("" if cell is None else f"{cell:.1f}" for cell in cells)
-            table.add_row(name, load, f"{row['load_per_s']:,}", *texts)
+            further = ("" if cell is None else f"{cell:.1f}" for cell in (*others, row["disk_mb_per_s"]))
+            lags = f"{lag['p50']:.1f}", f"{lag['p99']:.1f}", "{:.0f}-{:.0f}".format(*row["spread"]["p99_ms"])
+            table.add_row(name, load, f"{row['load_per_s']:,}", *lags, *further)
     console.print(table)
     for load, compared in figures.get("pairs", {}).items():
         against.print_pairs(console, f"{load}: {OURS}/{args.against}, and their ratio", compared, _PAIRED)

@@ -13,7 +13,7 @@ from bench.interpreter import describe_python
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "bench" / "results.json"
-WRITTEN = ("bench/results.json", "docs/evidence/performance.md", "docs/evidence/performance.png", "README.md")
+WRITTEN = ("bench/results.json", "docs/evidence/performance.*", "docs/evidence/lag.png", "README.md")
 """The files that `make bench` writes. Changes to them don't affect the measurements."""
 
 

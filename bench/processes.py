@@ -10,6 +10,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from bench.systems import UnavailableError
+
 _STOP_TIMEOUT_S = 2.0
 """For stopping all servers together. Then the rest are killed, because their files are deleted anyway."""
 
@@ -138,6 +140,23 @@ def stolen_seconds() -> float:
     with Path("/proc/stat").open() as lines:
         ticks = int(next(lines).split()[8])
     return ticks / os.sysconf("SC_CLK_TCK") / (os.cpu_count() or 1)
+
+
+@contextmanager
+def on_cores(count: int | None) -> Iterator[int]:
+    """Keep the processes that this thread starts on so many cores (None: on all), and yield their number.
+
+    Raises `UnavailableError` if there are fewer.
+    """
+    allowed = os.sched_getaffinity(0)
+    count = count or len(allowed)
+    if count > len(allowed):
+        raise UnavailableError(f"--cores is {count}, but this process may use only {len(allowed)}")
+    os.sched_setaffinity(0, sorted(allowed)[:count])
+    try:
+        yield count
+    finally:
+        os.sched_setaffinity(0, allowed)
 
 
 def anonymous_bytes(pid: int) -> int:

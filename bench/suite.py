@@ -1,4 +1,4 @@
-"""Measures everything that docs/evidence/performance.md shows, in one run of some 30 minutes.
+"""Measures everything that docs/evidence/performance.md shows, in one run of some 40 minutes.
 
 Run nothing else on the machine during that time. This only checks that all parts work:
 
@@ -15,7 +15,21 @@ from typing import Any
 
 from rich.console import Console
 
-from bench import agents, compare, durable, failover, idle, jobs, keys, lag, large, memory, overload, sessions
+from bench import (
+    agents,
+    compare,
+    durable,
+    failover,
+    idle,
+    jobs,
+    keys,
+    lag,
+    large,
+    lone,
+    memory,
+    overload,
+    sessions,
+)
 from bench.compare import Case
 from bench.large.data import KEYS_DEFAULT
 from bench.large.record import recorded_trials
@@ -26,19 +40,16 @@ from bench.systems import parse_peers
 
 HELP = "measure everything in docs/evidence/performance.md, like `make bench`"
 CASES = (
-    Case("put", 1),
     Case("put", 64),
     Case("put", 256),
-    Case("get", 1),
     Case("get", 64),
     Case("get-follower", 64),
-    Case("put-unary", 1),
     Case("put-unary", 64),
-    Case("get-unary", 1),
     Case("get-unary", 64),
     Case("put-pipeline", 64),
 )
-LAG_RATES = "2000,8000,12000,highest"
+LAG_RATES = "2000,4000,8000,12000,highest"
+ONE_CORE_LAG_RATES = "2000,4000,8000,highest"
 Parts = dict[str, tuple[ModuleType, argparse.Namespace]]
 
 
@@ -47,7 +58,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--seconds", type=positive, default=1.5, help="of each case of `compare`; other parts scale with it"
     )
-    parser.add_argument("--runs", type=positive_int, default=3, help="runs of each system")
+    parser.add_argument(
+        "--runs", type=positive_int, default=3, help="runs of each system; the lag gets nearly twice as many"
+    )
     parser.add_argument("--times", type=positive_int, default=8, help="how often a leader is stopped")
     parser.add_argument("--jobs", type=positive_int, default=jobs.SIZES["jobs"], help="in each run of `jobs`")
     parser.add_argument("--memories", type=positive_int, default=10_000, help="how many `memory` searches")
@@ -57,9 +70,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def _parts(args: argparse.Namespace) -> Parts:
     """Return the parts after `compare` with their options, in the order in which they run."""
     seconds, runs = args.seconds, args.runs
+    # The lag's probe times only 50 writes a second, so a p99 needs more time and more runs.
+    lag_options = {"seconds": 3 * seconds, "runs": 2 * runs - 1, "peers": lag.BATCHED}
     return {
-        # It times only 50 writes a second, so it needs longer.
-        "lag": _part(lag, seconds=3 * seconds, runs=runs, peers=lag.BATCHED, rates=LAG_RATES),
+        "lone": _part(lone, turns=math.ceil(seconds * 20), runs=runs, peers="etcd,redis"),
+        "lag": _part(lag, **lag_options, rates=LAG_RATES),
+        "lag_one_core": _part(lag, **lag_options, rates=ONE_CORE_LAG_RATES, cores=1),
         "durable": _part(durable, seconds=seconds / 1.5, runs=runs),
         "idle": _part(idle, seconds=2 * seconds, peers="etcd"),
         "failover": _part(failover, times=args.times, peers="etcd"),
@@ -98,7 +114,7 @@ def _require_peers(parts: Parts) -> None:
 def run(args: argparse.Namespace) -> dict[str, Any]:
     """Measure; return the figures of each part."""
     began_s, parts = time.monotonic(), _parts(args)
-    peers = parse_peers("etcd,redis")
+    peers = parse_peers("raftstate_grpc,etcd,redis")
     _require_peers(parts)
     rows = compare.measure(CASES, peers, Keys("uniform:10000"), seconds=args.seconds, runs=args.runs)
     figures: dict[str, Any] = {

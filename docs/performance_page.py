@@ -5,31 +5,54 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from figures import failover_ms, lag_ms, lag_rate, of_runs
 from large_sections import describe_runs, further_trials, large_store
 from text_blocks import prose, table
 
-NOT_MEASURED = "not measured"
 METHOD = """
-`make bench` measured this at commit `{commit}` on one machine: {machine}. All nodes and clients share its
-cores and its disk, so the figures compare systems, and don't tell what your machines will do.
+One run of `make bench` measured this at commit `{commit}`, on one machine: {machine}. All nodes and clients
+share its cores and its disk. So the figures compare systems, and don't tell what your machines will do.
 
-Every write waits for the disk. Unless a section says otherwise, each system has {runs} runs, and the figures
-are their medians. Each run starts a system afresh, and the systems take turns, so that noise affects all of
-them. Clients that make a load pause their garbage collection. `python -m bench PART` runs one part alone;
-the sections name their parts.
+Every write waits for the disk. Unless a section says otherwise, each system has {runs} runs. A figure is the
+median of the runs, and brackets hold the lowest and the highest run. Each run starts a system afresh, and the
+systems take turns, so that noise affects all of them. Clients that make a load pause their garbage
+collection. Each section names its part of the benchmark, and `python -m bench PART` runs that part alone.
+
+A program can reach raftstate in three ways, and they differ in speed:
 """
+TRANSPORTS = {
+    "raftstate": """The Python client, with its default settings. It sends reads, writes and watches over
+        **a TCP stream of our own**, because a message of gRPC costs Python several times as much. All
+        figures of raftstate are measured this way, unless their row says otherwise.""",
+    "raftstate_grpc": """The Python client **over gRPC alone**. It falls back to that if it can't reach the
+        port of the streams, for example behind a proxy, or if the nodes have `listen_streams = "off"`.""",
+    "generated gRPC code": """Calls by [the contract](../../proto/raftstate/v1/README.md), without our client.
+        Programs in other languages work this way. etcd is always called with generated gRPC code.""",
+}
 LAG = """
-The lag is the time from a write's acknowledgement until a follower shows it, here in milliseconds (`lag`).
-The probe is that of
-[`raftstate lag`](../operations/monitoring.md#measure-the-lag). It times 50 writes a second, while another
-process makes the load. The times of all runs are pooled, and none is left out.
+The lag is the time from a write's acknowledgement until a read at a follower shows the write (`lag`). The
+probe of [`raftstate lag`](../operations/monitoring.md#measure-the-lag) times 50 writes a second, while
+another process makes the load. Each system has {runs} runs of {seconds:g} s at each load. The percentiles are
+those of all runs' writes together, and no write is left out. All times are in milliseconds.
+
+![The lag of raftstate and etcd over the load, on all cores and on one](lag.png)
+
+The bands go from the lowest p99 of a run to the highest.
 """
-LAG_NOTES = """
-The bound is the age that raftstate's bounded reads promised.
-`etcd-batched` is etcd, with the puts that are due together in one transaction; its reads promise
-no age. If a system can't reach its rate, up to 4,096 writes queue before it. "Stolen" is the time that the
-virtual machine's host gave to others. Both raise the lags.
+ONE_CORE = """
+The next table has all nodes, the load and the probe on a single core (`lag --cores 1`). It shows what to
+expect when the nodes are short of CPU time.
 """
+LAG_NOTES = {
+    "etcd-batched": """etcd, with the puts that are due together in one transaction. raftstate's client
+        batches puts by itself, so this is the fair comparison.""",
+    "highest": """4,096 writers send their next put as soon as they have an answer. If a system can't reach a
+        fixed rate, as many writes wait for it.""",
+    "by a watch": "the lag until a watch at the follower delivers the write.",
+    "from the sending": "the lag, counted from the moment at which the write was due to be sent.",
+    "bound": "the greatest age that raftstate's bounded reads reported. etcd's reads report no age.",
+    "stolen CPU": "the time that the virtual machine's host gave to others. It raises the lags.",
+}
 SILENCE = """
 The leader's process is stopped, and its connections stay open (`failover`). These are the milliseconds until
 a write is acknowledged again.
@@ -38,20 +61,33 @@ STALLS = """
 The same part times the longest single write while the nodes do maintenance. It leaves out writes that waited
 while the machine itself stood still.
 """
+LONE = """
+These are the milliseconds of one call, without other load (`lone`). The values have 256 bytes, and gets are
+linearizable, except on Redis. All systems run side by side, and the callers take turns of 20 calls, so that
+a slow moment of the disk affects all of them.
+"""
+CALLERS = {
+    "raftstate": ("raftstate", "Python client, own TCP stream"),
+    "raftstate_grpc": ("raftstate", "Python client, gRPC"),
+    "raftstate_unary": ("raftstate", "generated gRPC code"),
+    "etcd": ("etcd", "generated gRPC code"),
+    "redis": ("Redis", "redis-py, Redis's protocol"),
+}
 REQUESTS = """
-Requests a second, and the median time of one, from one Python process (`compare`). Keys are drawn from
-10,000, and values have 256 bytes. `get-follower` reads from a node that does not lead. raftstate's client
-batches concurrent requests, and the peers' clients here don't.
+These are the requests a second that one Python process reaches (`compare`). Keys are drawn from 10,000, and
+values have 256 bytes. `get-follower` reads from a node that does not lead. raftstate's client batches
+concurrent requests, and the peers' clients here don't; the [next section](#plain-grpc-calls-and-the-pipeline)
+has etcd with batches.
 """
 PLOT = """
-![Latency of single requests, and throughput of many, beside other systems](performance.png)
+![The rates of concurrent requests, beside other systems](performance.png)
 
 The thin lines go from the lowest run to the highest.
 """
 GRPC = """
-These calls go to the leader with gRPC's generated code alone, without a session, as a program in another
-language makes them. `put-unary` and `get-unary` make one call for each request. `put-pipeline` sends the puts
-that are issued together as one message: to raftstate over
+These are the requests a second with generated gRPC code alone, as a program in another language makes them.
+They go to the leader, and use no session. `put-unary` and `get-unary` make one call for each request.
+`put-pipeline` sends the puts that are issued together as one message: to raftstate over
 [`Pipeline.Write`](../../proto/raftstate/v1/README.md#the-pipeline), and to etcd as one transaction.
 """
 OVERLOAD = """
@@ -61,8 +97,8 @@ program makes {reads_per_s} plain gRPC reads a second at the leader, with a dead
 It also holds a lock with `ttl={ttl_s:g}`, and lets new clients ask all nodes for their status.
 """
 CPU = """
-These are the microseconds of CPU time for each request above, of the client and the three servers together.
-Processes that a server forks are not counted.
+The next table has the CPU time for each of these requests, in microseconds, of the client and the three
+servers together. Processes that a server forks are not counted.
 """
 JOBS = """
 {callers} callers in one process add {jobs:,} jobs that do nothing (`jobs`). Then {workers} worker processes
@@ -82,11 +118,11 @@ DURABLE_SYSTEMS = {
     "three nodes": ("nodes", "raftstate"),
 }
 DURABLE_CASES = {
-    "a lone job of ten steps, ms": "{lone_ms:.1f}",
-    "such jobs a second": "{many_per_s:,.0f}",
-    "jobs without steps a second": "{plain_per_s:,.0f}",
-    "the 10th exchange, ms": "{exchange_10_ms:.1f}",
-    "the 300th exchange, ms": "{exchange_300_ms:.1f}",
+    "a lone job of ten steps, ms": "lone_ms",
+    "such jobs a second": "many_per_s",
+    "jobs without steps a second": "plain_per_s",
+    "the 10th exchange, ms": "exchange_10_ms",
+    "the 300th exchange, ms": "exchange_300_ms",
 }
 DURABLE_NOTES = """
 A job's time runs from adding it to its result. The rates come from 32 callers that each wait for a result
@@ -99,8 +135,7 @@ queue, holds no worker while it waits, and is replayed for each message. DBOS ge
 workflow runs in the thread that calls it, without a queue, and stays in memory while it waits.
 """
 AGENTS = """
-Milliseconds for one synchronous call at a time (`agents`): the median, and in brackets the time within which
-90 % ended.
+These are the milliseconds of one synchronous call, without other load (`agents`).
 """
 CALLS = {
     "checkpoint": """a workflow's `checkpoint` with 256 bytes of new text, or a saver's `put` of the same
@@ -141,8 +176,8 @@ KEYS = "A plain and an encrypted cluster take {turns} turns each (`keys`)."
 def measurements(results: dict[str, Any]) -> str:
     """Return the sections with the measurements of `make bench`."""
     sections: list[tuple[str, str, Callable[[Any], Iterator[str]]]] = [
-        ("How far followers are behind", "lag", _lag),
         ("When the leader falls silent", "failover", _failover),
+        ("One call at a time", "lone", _lone),
         ("Requests", "compare", _requests),
         ("Plain gRPC calls, and the pipeline", "grpc", _grpc),
         ("Beside bulk writers", "overload", _overload),
@@ -154,14 +189,11 @@ def measurements(results: dict[str, Any]) -> str:
         ("Web sessions", "sessions", _sessions),
         ("Encryption", "keys", _keys),
     ]
-    blocks = _paragraphs(METHOD.format(**results))
+    blocks = [*_paragraphs(METHOD.format(**results)), _terms(TRANSPORTS)]
+    blocks += ["## How far followers are behind", *_lag(results["lag"], results["lag_one_core"])]
     for heading, part, blocks_of in sections:
-        blocks.append(f"## {heading}")
-        blocks += (
-            blocks_of(results[part]) if part in results else [f"This was {NOT_MEASURED} at that commit."]
-        )
-    if "large" in results:
-        blocks += ["## A large store", *_own_run(results["large"]), *large_store(results["large"])]
+        blocks += [f"## {heading}", *blocks_of(results[part])]
+    blocks += ["## A large store", *_own_run(results["large"]), *large_store(results["large"])]
     if "large_trials" in results:
         blocks += ["## Sizes that were tried", *further_trials(results["large_trials"])]
     return "\n\n".join(blocks)
@@ -171,41 +203,48 @@ def _paragraphs(text: str) -> list[str]:
     return [prose(paragraph) for paragraph in text.split("\n\n")]
 
 
+def _terms(meanings: dict[str, str]) -> str:
+    return "\n".join(f"- **{term}:** {prose(meaning)}" for term, meaning in meanings.items())
+
+
 def _settings(systems: dict[str, Any]) -> str:
-    return "\n".join(f"- **{name}:** {its['settings']}" for name, its in systems.items())
+    return _terms({name: its["settings"] for name, its in systems.items()})
 
 
-def _lag(figures: dict[str, Any]) -> Iterator[str]:
-    systems = figures["systems"]
-    columns = {
-        "lag by reads: median": ("after_acknowledgement_ms", "p50"),
-        "99 %": ("after_acknowledgement_ms", "p99"),
-        "longest": ("after_acknowledgement_ms", "max"),
-        "by a watch: 99 %": ("watch_ms", "p99"),
-        "from the sending: 99 %": ("propagation_ms", "p99"),
-        "bound: 99 %": ("bound_ms", "p99"),
+def _lag(figures: dict[str, Any], on_one_core: dict[str, Any]) -> Iterator[str]:
+    yield from _paragraphs(LAG.format(**figures))
+    yield _lag_table(figures["systems"])
+    yield _terms(LAG_NOTES)
+    yield prose(ONE_CORE)
+    yield _lag_table(on_one_core["systems"])
+
+
+def _lag_table(systems: dict[str, Any]) -> str:
+    further = {
+        "by a watch, p99": "watch_ms",
+        "from the sending, p99": "propagation_ms",
+        "bound, p99": "bound_ms",
     }
     rows = []
     for load in systems["raftstate"]:
         rate = load if load == "highest" else f"{int(load.removeprefix('rate')):,}"
         for name, loads in systems.items():
             row = loads[load]
-            lags = [f"{row[kind][rank]:.1f}" if kind in row else "" for kind, rank in columns.values()]
-            rows.append((rate, name, f"{row['load_per_s']:,}", *lags, f"{row['stolen_percent']:.1f}"))
-    yield prose(LAG)
-    yield from _own_run(figures)
-    if figures["against"]:
-        yield f"`{figures['against']}` is raftstate at that commit, in the same runs."
-    yield table(("writes/s", "system", "reached", *columns, "stolen CPU, %"), rows)
-    yield prose(LAG_NOTES)
+            lag = row["after_acknowledgement_ms"]
+            lags = f"{lag['p50']:.1f}", lag_ms(row).text(), f"{lag['max']:.1f}"
+            others = (f"{row[kind]['p99']:.1f}" if kind in row else "" for kind in further.values())
+            rows.append((rate, name, lag_rate(row).text(), *lags, *others, f"{row['stolen_percent']:.1f}"))
+    return table(
+        ("writes/s", "system", "reached", "median", "p99", "longest", *further, "stolen CPU, %"), rows
+    )
 
 
 def _failover(figures: dict[str, Any]) -> Iterator[str]:
     yield prose(SILENCE)
     yield table(
-        ("system", "times", "median", "longest"),
+        ("system", "failovers", "ms"),
         [
-            (name, str(len(its["all_ms"])), f"{its['median_ms']:,.0f}", f"{its['max_ms']:,.0f}")
+            (name, str(len(its["all_ms"])), failover_ms(its).text())
             for name, its in figures["systems"].items()
         ],
     )
@@ -219,7 +258,18 @@ def _failover(figures: dict[str, Any]) -> Iterator[str]:
     )
 
 
-def _workloads(rows: list[dict[str, Any]], cell: str = "{ops_per_s:,.0f}/s, {p50_ms:.2f} ms") -> str:
+def _lone(figures: dict[str, Any]) -> Iterator[str]:
+    yield prose(LONE)
+    yield table(
+        ("system", "reached by", "put", "get"),
+        [
+            (*CALLERS[name], *(of_runs(its[kind], "p50_ms").text() for kind in ("put", "get")))
+            for name, its in figures["systems"].items()
+        ],
+    )
+
+
+def _workloads(rows: list[dict[str, Any]], figure: str = "ops_per_s") -> str:
     """Return a table with a row for each workload, and a column for each system."""
     names = list(rows[0]["systems"])
     return table(
@@ -228,7 +278,7 @@ def _workloads(rows: list[dict[str, Any]], cell: str = "{ops_per_s:,.0f}/s, {p50
             (
                 f"`{row['workload']}`",
                 str(row["concurrency"]),
-                *(cell.format(**row["systems"][name]) for name in names),
+                *(of_runs(row["systems"][name], figure).text() for name in names),
             )
             for row in rows
         ],
@@ -241,7 +291,7 @@ def _requests(rows: list[dict[str, Any]]) -> Iterator[str]:
     yield _settings(rows[0]["systems"])
     yield from _paragraphs(PLOT)
     yield prose(CPU)
-    yield _workloads(rows, "{cpu_us_per_op:,.0f}")
+    yield _workloads(rows, "cpu_us_per_op")
 
 
 def _grpc(rows: list[dict[str, Any]]) -> Iterator[str]:
@@ -278,17 +328,18 @@ def _idle(figures: dict[str, Any]) -> Iterator[str]:
 def _jobs(figures: dict[str, Any]) -> Iterator[str]:
     systems, look = figures["systems"], figures["look_ms"]
     columns = {
-        "added/s": "{added_per_s:,.0f}",
-        "done/s": "{done_per_s:,.0f}",
-        "CPU for each job done, us": "{cpu_us_per_job:,.0f}",
-        "begins after, ms": "{begin_ms:.1f}",
+        "added/s": "added_per_s",
+        "done/s": "done_per_s",
+        "CPU for each job done, us": "cpu_us_per_job",
+        "begins after, ms": "begin_ms",
     }
     yield prose(JOBS.format(**figures))
-    rows = [(name, *(cell.format(**its) for cell in columns.values())) for name, its in systems.items()]
+    rows = [(name, *(of_runs(its, key).text() for key in columns.values())) for name, its in systems.items()]
     yield table(("system", *columns), rows)
     yield (
-        f"On three nodes, a worker's search for jobs takes {look['few']:.2f} ms past {figures['few_delayed']}"
-        f" that are not due, and {look['many']:.2f} ms past {figures['delayed']:,}."
+        f"On three nodes, a worker's search for jobs takes {look['few']:.2f} ms if the queue holds"
+        f" {figures['few_delayed']} jobs that are not due, and {look['many']:.2f} ms if it holds"
+        f" {figures['delayed']:,}."
     )
     yield _settings(systems)
 
@@ -303,22 +354,21 @@ def _own_run(figures: dict[str, Any]) -> Iterator[str]:
 def _durable(figures: dict[str, Any]) -> Iterator[str]:
     systems = [figures["figures"][engine]["systems"][name] for engine, name in DURABLE_SYSTEMS.values()]
     yield prose(DURABLE)
-    yield from _own_run(figures)
     yield table(
         ("", *DURABLE_SYSTEMS),
-        [(case, *(cell.format(**its) for its in systems)) for case, cell in DURABLE_CASES.items()],
+        [(case, *(of_runs(its, key).text() for its in systems)) for case, key in DURABLE_CASES.items()],
     )
     yield from _paragraphs(DURABLE_NOTES)
 
 
 def _agents(figures: dict[str, Any]) -> Iterator[str]:
-    systems, cell = figures["systems"], "{p50_ms:.2f} ({p90_ms:.2f})"
+    systems = figures["systems"]
     yield prose(AGENTS)
     yield table(
         ("system", *CALLS),
-        [(name, *(cell.format(**its[call]) for call in CALLS)) for name, its in systems.items()],
+        [(name, *(of_runs(its[call], "p50_ms").text() for call in CALLS)) for name, its in systems.items()],
     )
-    yield "\n".join(f"- **{call}:** {prose(meaning)}" for call, meaning in CALLS.items())
+    yield _terms(CALLS)
     yield "The systems are set up like this:"
     yield _settings(systems)
 

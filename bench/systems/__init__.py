@@ -14,7 +14,7 @@ from typing import Protocol
 from bench.systems.workloads import Operation
 
 OURS = "raftstate"
-PEERS = ("etcd", "redis", "raftstate_tls")
+PEERS = ("etcd", "redis", "raftstate_grpc", "raftstate_tls")
 
 
 class UnavailableError(Exception):

@@ -22,12 +22,15 @@ WORKLOADS = tuple(load.WORKLOADS)
 class RaftstateStore:
     """A client of the cluster, and one that reads from a follower."""
 
-    settings = (
-        "3 nodes, fsync before every acknowledgement, AsyncClient; reads of a follower are bounded by 50 ms"
-    )
     errors = RaftstateError
 
-    def __init__(self, cluster: LocalCluster, client: AsyncClient, of_follower: AsyncClient) -> None:
+    def __init__(
+        self, cluster: LocalCluster, client: AsyncClient, of_follower: AsyncClient, transport: str
+    ) -> None:
+        self.settings = (
+            f"3 nodes, fsync before every acknowledgement, AsyncClient over {transport};"
+            " reads of a follower are bounded by 50 ms"
+        )
         self.address = cluster.url
         self._cluster = cluster
         self._client = client
@@ -145,9 +148,19 @@ def missing() -> None:
 
 @asynccontextmanager
 async def start(
-    scratch: Path, tls: Path | None = None, command: Sequence[str] = SERVE_COMMAND
+    scratch: Path,
+    tls: Path | None = None,
+    command: Sequence[str] = SERVE_COMMAND,
+    transport: str = "its own TCP streams",
 ) -> AsyncIterator[RaftstateStore]:
-    """See `System.start`. `tls`: certificates of the nodes; None: no TLS. `command`: runs a node."""
+    """See `System.start`.
+
+    Args:
+        scratch: the folder for the nodes' files.
+        tls: the certificates of the nodes; None: no TLS.
+        command: runs a node.
+        transport: how the client reaches such nodes, for the report.
+    """
     cluster = LocalCluster(scratch / "raftstate", nodes=3, port=0, tls=tls, command=command)
     try:
         await asyncio.to_thread(cluster.start)
@@ -157,6 +170,6 @@ async def start(
             connect_async(cluster.url, timeout=30) as client,
             connect_async(follower, timeout=30, tls=tls) as of_follower,
         ):
-            yield RaftstateStore(cluster, client, of_follower)
+            yield RaftstateStore(cluster, client, of_follower, transport)
     finally:
         await asyncio.to_thread(cluster.stop)

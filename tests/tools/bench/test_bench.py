@@ -6,15 +6,17 @@ import itertools
 import json
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from bench import failover
+from bench import failover, lone
 from bench.compare import Case, figures_of, in_turns
 from bench.load import Keys, Measurement, UsageError, prefill, run_closed
-from bench.plots import PLOT, RESULTS, is_drawn_from
+from bench.plots import LAG_PLOT, RATES_PLOT, RESULTS, is_drawn_from
 from bench.systems import PEERS, UnavailableError, missing, parse_peers, system
+from raftstate.pb.v1 import cluster_pb2, cluster_pb2_grpc
 
 
 def bench(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -90,6 +92,40 @@ async def test_every_system_can_run_its_workloads(name: str, tmp_path: Path) -> 
             measured = await run_closed(store, workload, keys, concurrency=3, seconds=0.1, seed=1)
             assert measured.ops_per_s > 0, workload
             assert measured.cpu_us_per_op > 0, workload
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize(("name", "uses_streams"), [("raftstate", True), ("raftstate_grpc", False)])
+async def test_a_system_has_the_transport_that_its_figures_name(
+    name: str, uses_streams: bool, tmp_path: Path
+) -> None:
+    async with system(name).start(tmp_path) as store, store.channel() as channel:
+        status = await cluster_pb2_grpc.ClusterStub(channel).Status(cluster_pb2.StatusRequest())
+    assert bool(status.stream_port) is uses_streams is ("TCP streams" in store.settings)
+
+
+async def test_lone_calls_take_turns_and_the_first_of_a_turn_is_not_timed() -> None:
+    made = []
+
+    async def call(name: str, key: bytes, value: bytes) -> None:
+        made.append(name)
+
+    operations = {(name, "put"): partial(call, name) for name in "ab"}
+    times = await lone.time_in_turns(operations, Keys("sequential").stream(1), turns=3)
+    assert made == [name for name in "abbaab" for _ in range(1 + lone.TURN_CALLS)]
+    assert [len(each) for each in times.values()] == [3 * lone.TURN_CALLS] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_lone_returns_the_times_of_each_transport() -> None:
+    done = bench("lone", "--turns", "1", "--runs", "1", "--json", "-")
+    assert done.returncode == 0, done.stderr
+    systems = json.loads(done.stdout)["systems"]
+    assert list(systems) == ["raftstate", "raftstate_grpc", "raftstate_unary"]
+    for kinds in systems.values():
+        assert all(0 < kinds[kind]["p50_ms"] <= kinds[kind]["p99_ms"] for kind in ("put", "get"))
 
 
 @pytest.mark.parametrize("peer", ["etcd", "redis"])
@@ -195,11 +231,12 @@ def test_growth_returns_the_size_of_the_checkpoints() -> None:
     assert sizes["stored_bytes"] > 0
 
 
-def test_the_image_in_the_docs_shows_the_stored_figures() -> None:
+@pytest.mark.parametrize("plot", [RATES_PLOT, LAG_PLOT], ids=lambda plot: plot.name)
+def test_an_image_in_the_docs_shows_the_stored_figures(plot: Path) -> None:
     results = json.loads(RESULTS.read_text())
-    assert is_drawn_from(PLOT, results), "docs/evidence/performance.png is stale; run `python -m bench.plots`"
-    results["compare"][0]["systems"]["raftstate"]["p50_ms"] += 1
-    assert not is_drawn_from(PLOT, results)
+    assert is_drawn_from(plot, results), f"{plot.name} is stale; run `python -m bench.plots`"
+    results["lag_one_core"]["systems"]["raftstate"]["highest"]["load_per_s"] += 1
+    assert not is_drawn_from(plot, results)
 
 
 def test_failover_accepts_only_systems_that_elect_a_new_leader() -> None:

@@ -5,13 +5,18 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from bench.against import pairs, versions
+from bench.lag import spread
 from bench.lag_run import time_writes
 from bench.load import without_garbage_collection
+from bench.processes import on_cores
 from bench.systems import UnavailableError, etcd
 from raftstate import connect_async
 from tests.tools.bench.test_agents import skip_if
@@ -32,6 +37,25 @@ def test_the_median_of_pairs_is_that_of_their_ratios() -> None:
 )
 def test_against_refuses_a_commit_that_is_unknown_or_named_like_a_system(commit: str, says: str) -> None:
     with pytest.raises(UnavailableError, match=says), versions(commit, ["release"]):
+        pass
+
+
+def test_the_range_is_that_of_single_runs() -> None:
+    def run(lag_ms: float, acknowledged: int) -> dict:
+        times = {"propagation_ms": [1.0], "after_acknowledgement_ms": [lag_ms]}
+        totals = {"load_s": 2, "seconds": 2, "unwritten": 0, "disk_bytes": 0, "stolen_s": 0}
+        return {"times_ms": times, "acknowledged": acknowledged, **totals}
+
+    assert spread([run(7, 40), run(3, 20), run(5, 60)]) == {"p99_ms": [3, 7], "load_per_s": [10, 30]}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux keeps a process on chosen cores")
+def test_children_get_only_the_chosen_number_of_cores() -> None:
+    before = os.sched_getaffinity(0)
+    with on_cores(1):
+        assert subprocess.check_output(["nproc"]) == b"1\n"
+    assert os.sched_getaffinity(0) == before
+    with pytest.raises(UnavailableError, match=f"may use only {len(before)}"), on_cores(len(before) + 1):
         pass
 
 

@@ -29,9 +29,10 @@ def stored() -> dict[str, Any]:
 def with_durable() -> dict[str, Any]:
     """Return results in which raftstate beats DBOS only in its rates."""
 
-    def system(ms: float, per_s: float) -> dict[str, float]:
+    def system(ms: float, per_s: float) -> dict[str, Any]:
         times = {"lone_ms": ms, "exchange_10_ms": ms + 1, "exchange_300_ms": ms + 2}
-        return times | {"many_per_s": per_s, "plain_per_s": 10 * per_s}
+        run = times | {"many_per_s": per_s, "plain_per_s": 10 * per_s}
+        return compare.summary([{name: share * its for name, its in run.items()} for share in (2, 0.5, 1)])
 
     figures = {
         engine: {"systems": {"raftstate": system(10 * number, 100 * number)}}
@@ -45,24 +46,28 @@ def test_the_readme_shows_dbos_and_marks_the_faster_peer() -> None:
     assert [
         line for line in readme(README, with_durable()).splitlines() if "DBOS " in line and "| " in line
     ] == [
-        "| jobs of ten steps a second, on PostgreSQL | 100 | DBOS 50 |",
-        "| one job of ten steps, on PostgreSQL | 10.0 ms | **beaten by** DBOS 5.0 ms |",
-        "| a job handles its 300th message, on PostgreSQL | 12.0 ms | **beaten by** DBOS 7.0 ms |",
+        "| jobs of ten steps a second | PostgreSQL | 100 (50.0 to 200) | DBOS 50.0 (25.0 to 100) |",
+        "| one job of ten steps | PostgreSQL | 10.0 ms (5.00 to 20.0) | **DBOS 5.00 ms (2.50 to 10.0)** |",
+        "| a job handles its 300th message | PostgreSQL | 12.0 ms (6.00 to 24.0)"
+        " | **DBOS 7.00 ms (3.50 to 14.0)** |",
     ]
 
 
 def test_the_page_shows_each_engine_beside_dbos() -> None:
     lines = measurements(with_durable()).splitlines()
     assert "|  | PostgreSQL | DBOS | SQLite | folder | three nodes |" in lines
-    assert "| a lone job of ten steps, ms | 10.0 | 5.0 | 20.0 | 30.0 | 40.0 |" in lines
-    assert "| jobs without steps a second | 1,000 | 500 | 2,000 | 3,000 | 4,000 |" in lines
+    assert (
+        "| a lone job of ten steps, ms | 10.0 (5.00 to 20.0) | 5.00 (2.50 to 10.0) | 20.0 (10.0 to 40.0)"
+        " | 30.0 (15.0 to 60.0) | 40.0 (20.0 to 80.0) |"
+    ) in lines
 
 
-def test_a_part_that_was_not_measured_says_so() -> None:
-    results = with_durable()
-    del results["durable"]
-    assert "## Jobs with steps\n\nThis was not measured at that commit." in measurements(results)
-    assert "| one job of ten steps, on PostgreSQL | not measured |  |" in readme(README, results)
+def test_the_figures_of_the_readme_come_from_one_run() -> None:
+    """A part that was measured apart, and so could be the best of several, would have its own commit."""
+    results = stored()
+    assert "dirty" not in results["commit"]
+    apart = [part for part, figures in results.items() if isinstance(figures, dict) and "commit" in figures]
+    assert apart in ([], ["large"])
 
 
 def test_the_page_shows_reads_beside_bulk_writers() -> None:
