@@ -120,7 +120,7 @@ with tempfile.TemporaryDirectory() as name:
     (folder / "constraints.txt").write_text(constraints())
     # pip writes into the folder that it builds from, and other steps use the clone meanwhile.
     shutil.copytree(ROOT / "raftstate", folder / "source" / "raftstate")
-    for file in ("pyproject.toml", "README.md", "LICENSE"):
+    for file in ("pyproject.toml", "README.md", "LICENSE", "NOTICE"):
         shutil.copy(ROOT / file, folder / "source")
     run(oldest_python(), "-m", "venv", "--without-pip", "venv", folder=folder)
     pip = (sys.executable, "-m", "pip", "--python", python, "--quiet", "--disable-pip-version-check")

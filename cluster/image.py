@@ -120,7 +120,7 @@ def _put_wheels(folder: Path, target: _Python) -> None:
     pip: list[str | Path] = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
     with tempfile.TemporaryDirectory(prefix="raftstate-wheel-") as copy:
         # A build leaves files beside the code, and would include long deleted modules from them.
-        for name in ("pyproject.toml", "README.md", "LICENSE"):
+        for name in ("pyproject.toml", "README.md", "LICENSE", "NOTICE"):
             shutil.copy(ROOT / name, copy)
         shutil.copytree(ROOT / "raftstate", Path(copy) / "raftstate")
         # With the current time in it, every wheel would be different, and docker would rebuild everything.

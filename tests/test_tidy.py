@@ -92,6 +92,7 @@ IN_THE_ROOT = {
     "LICENSE",
     "MANIFEST.in",
     "Makefile",
+    "NOTICE",
     "README.md",
     "constraints.txt",
     "mkdocs.yml",

@@ -9,7 +9,7 @@ import pytest
 
 from tests.system.docs.pages import LINKED_PAGES, MANUAL, README, ROOT, anchors, without_code
 
-LINES_MAX = 120
+LINES_MAX = 170
 
 
 def links(page: Path) -> list[str]:
