@@ -75,6 +75,7 @@ def _bars(axes: Any, rows: list[dict[str, Any]]) -> None:
 def draw_lag(results: dict[str, Any], image: Path) -> None:
     """Draw the lag over the rate that each system has reached, with the range of the runs as a band."""
     from matplotlib.figure import Figure
+    from matplotlib.ticker import LogLocator, NullLocator
 
     figure = Figure(figsize=(10, 3.8), layout="constrained")
     panels = figure.subplots(1, len(LAG_PARTS), sharey=True)
@@ -94,6 +95,8 @@ def draw_lag(results: dict[str, Any], image: Path) -> None:
         axes.xaxis.set_major_formatter("{x:,.0f}")
         _tidy(axes)
     panels[0].set_ylabel("a follower's lag, p99 in ms")
+    panels[0].yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+    panels[0].yaxis.set_minor_locator(NullLocator())
     panels[0].yaxis.set_major_formatter("{x:,.0f}")
     figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False)
     figure.savefig(image, dpi=110, metadata={"Description": digest(results)})
