@@ -13,6 +13,7 @@ from raftstate._util.fsync import sync_content, sync_file
 from raftstate._util.mounts import Mount, mount_of, read_mounts
 from raftstate._util.threads import Workers
 from raftstate.admin.doctor.finding import Finding, all_of, failed, note, ok, warning
+from raftstate.config.disk_floors import default_hard_floor_bytes, default_soft_floor_bytes
 
 WRITES = 200
 WRITE_BYTES = 4_096
@@ -24,12 +25,6 @@ P99_S_MAX = 0.200
 """Half the time after which a leader hands over (`leadership.LOG_WRITE_STALL_NS`)."""
 P50_S_DOUBTFUL = 0.000_020
 """No disk is this fast. It is memory, or a write-back cache that a power cut empties."""
-
-FREE_SOFT_BYTES = 1 << 30
-FREE_HARD_BYTES = 256 << 20
-"""The default minimums of free space. Below the soft one a node refuses puts, and below the hard one it only
-serves reads. On a small disk, they are lowered to a tenth and a 25th of its size.
-"""
 
 _MEMORY = frozenset({"tmpfs", "ramfs", "devtmpfs"})
 _LAYERED = frozenset({"overlay", "aufs"})
@@ -97,14 +92,13 @@ def check_space(folder: Path) -> Iterator[Finding]:
 
 def judge_space(free_bytes: int, total_bytes: int) -> Finding:
     """Evaluate the free space."""
-    soft = min(FREE_SOFT_BYTES, total_bytes // 10)
-    hard = min(FREE_HARD_BYTES, total_bytes // 25)
+    soft, hard = default_soft_floor_bytes(total_bytes), default_hard_floor_bytes(total_bytes)
     found = f"{free_bytes / 1e9:,.1f} of {total_bytes / 1e9:,.1f} GB free"
     if free_bytes < hard:
         return failed("disk space", f"{found}; below {hard / 1e6:,.0f} MB only reads go on", "make room now")
     if free_bytes < soft:
         return failed("disk space", f"{found}; below {soft / 1e6:,.0f} MB no puts are taken", "make room")
-    if free_bytes < 4 * soft:
+    if free_bytes < min(4 * soft, 0.4 * total_bytes):  # four floors would be most of a small disk
         return warning(
             "disk space", f"{found}; below {soft / 1e6:,.0f} MB no puts are taken", "make room soon"
         )

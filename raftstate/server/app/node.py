@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from raftstate._util.address import split_address
 from raftstate._util.logs import get_logger, name_nodes
 from raftstate._util.threads import Workers
+from raftstate.config.disk_floors import SOFT_FLOOR_BYTES_MAX
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import FailedPreconditionError, ListenError, StorageError
 from raftstate.server.app.directory_watch import DirectoryWatch
@@ -30,7 +31,7 @@ from raftstate.server.node.consensus.leader_logging import LeaderLogging
 from raftstate.server.node.environment import GoneError, World
 from raftstate.server.node.files.applier import ApplierEvents, StateApplier
 from raftstate.server.node.files.defragment import Defragmenter
-from raftstate.server.node.files.disk_space import SOFT_FLOOR_BYTES_MAX, DiskSettings, DiskWatch
+from raftstate.server.node.files.disk_space import DiskSettings, DiskWatch
 from raftstate.server.node.files.erase import Eraser
 from raftstate.server.node.files.erase_files import NodeFiles
 from raftstate.server.node.files.old_entries import OldEntries

@@ -21,6 +21,8 @@ from raftstate.client import NodeStatus
 from raftstate.config.folder import write_node_file
 from raftstate.errors import UnauthenticatedError
 from raftstate.protocol.types import MemberStatus, PeerProgress
+from raftstate.server.node.files.disk_space import DiskSettings, Limits
+from raftstate.server.storage.space import FileSystem
 from raftstate.supervisor import LocalCluster
 from tests.server.app.test_first_start import settings_in
 from tests.support.commands import Run
@@ -90,6 +92,15 @@ def test_file_systems(kind: str, options: str, verdict: Verdict, told: str) -> N
 )
 def test_disk_space(free: int, total: int, verdict: Verdict) -> None:
     assert disk.judge_space(free, total).verdict is verdict
+
+
+@pytest.mark.parametrize("total", [GB // 10, 2 * GB, 7 * GB, 200 * GB])
+def test_disk_space_fails_exactly_below_the_floors_of_a_node(total: int) -> None:
+    limits = Limits.of(DiskSettings(), FileSystem(total_bytes=total, free_bytes=0), GB, GB)
+    soft, hard = limits.soft_floor_bytes, limits.hard_floor_bytes
+    findings = [disk.judge_space(free, total) for free in (soft, soft - 1, hard, hard - 1)]
+    assert [each.verdict for each in findings] == [WARNING, FAILED, FAILED, FAILED]
+    assert ["only reads go on" in str(each) for each in findings] == [False, False, False, True]
 
 
 @pytest.mark.parametrize(

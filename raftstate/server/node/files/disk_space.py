@@ -31,6 +31,7 @@ from pathlib import Path
 
 from raftstate._util.logs import get_logger
 from raftstate._util.threads import Workers
+from raftstate.config.disk_floors import default_hard_floor_bytes, default_soft_floor_bytes
 from raftstate.errors import RaftstateError, ResourceExhaustedError
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
@@ -56,11 +57,8 @@ OLD_READER_NS = 60_000_000_000
 """A reader in another process is reported when it has read the same old commit for so long. Its process may
 be paused, or has forgotten to end the read. Meanwhile, old pages can't be used again."""
 
-SOFT_FLOOR_BYTES_MAX, SOFT_FLOOR_PART = 1 << 30, 5
-HARD_FLOOR_BYTES_MAX, HARD_FLOOR_PART = 256 << 20, 10
 RESERVE_BYTES_MAX, RESERVE_PART = 16 << 20, 100
-"""Defaults for the floors and the reserve: `..._BYTES_MAX`, but at most one part in `..._PART` of the
-disk."""
+"""The default reserve: `..._BYTES_MAX`, but at most one part in `..._PART` of the disk."""
 QUOTA_HEADROOM_BYTES_MAX, LOG_HEADROOM_BYTES_MAX, HEADROOM_PART = 1 << 30, 256 << 20, 8
 """How much of the state's map and of the log's map is kept free, by the same rule. Deleting needs free pages
 before it frees others, and pages that somebody still reads can't be used again yet."""
@@ -100,10 +98,10 @@ class Limits:
         """Return the limits, with defaults for settings that are None."""
         hard, soft = settings.hard_floor_bytes, settings.soft_floor_bytes
         if hard is None:
-            hard = min(HARD_FLOOR_BYTES_MAX, disk.total_bytes // HARD_FLOOR_PART)
+            hard = default_hard_floor_bytes(disk.total_bytes)
             hard = hard if soft is None else min(hard, soft)
         if soft is None:
-            soft = max(hard, min(SOFT_FLOOR_BYTES_MAX, disk.total_bytes // SOFT_FLOOR_PART))
+            soft = max(hard, default_soft_floor_bytes(disk.total_bytes))
         quota = settings.quota_bytes
         if quota is None:
             quota = state_map_bytes - min(QUOTA_HEADROOM_BYTES_MAX, state_map_bytes // HEADROOM_PART)
