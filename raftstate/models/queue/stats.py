@@ -1,4 +1,8 @@
-"""The statistics of a queue. The number of reads is bounded, however many jobs it has."""
+"""The statistics of a queue. The number of reads is bounded, however many jobs it has.
+
+Each job has one row in a *list*, a key range that indexes the jobs of one status; see `stored.rows`. So the
+store can count the jobs of a status without sending them. A *span* is a key range, as (start, end).
+"""
 
 from __future__ import annotations
 
@@ -13,20 +17,30 @@ from raftstate.models.base.scan import ListReader, read_keys
 from raftstate.models.base.store import Timeout
 from raftstate.models.queue.stored.rows import WAITING, JobRows, Listed
 
-_COUNTED: tuple[Listed, ...] = ("waiting", "delayed", "running", "done", "dead", "cancelled", "scheduled")
-_MEAN_OF = 100
-_PAGES, _PAGE_ROWS = 10, 50
-"""How much is read to find the oldest job. Each page reaches at least one further priority."""
+_Span = tuple[bytes, bytes]
+
+_STATUSES: tuple[Listed, ...] = ("waiting", "delayed", "running", "done", "dead", "cancelled", "scheduled")
+_MEAN_JOBS = 100
+"""`mean_s` is the mean over this many jobs."""
+_PAGE_ROWS = 50
+_PAGES_MAX = 12
+"""Limits the search for the oldest job: a page for schedules, one for delayed jobs, and ten priorities."""
 
 
 class QueueStats(msgspec.Struct, frozen=True):
     """The figures of a queue. The counts are those of one moment, so each job counts once.
 
-    `waiting`: jobs that wait for a worker or for their turn. `delayed`: those that are not due yet, retries
-    included. `done`, `dead`, `cancelled`: those that are still kept. `oldest_s`: for how long a job that
-    could run has waited at most; with more than 10 priorities, the lowest may be left out. `mean_s`: the mean
-    time of the last try, over the last 100 jobs that are done. `held`: jobs that are on hold after a deploy;
-    they count as delayed, too.
+    Attributes:
+        waiting: jobs that wait for a worker, or for their turn in a group.
+        delayed: jobs that are not due yet, including retries.
+        running: jobs that a worker has claimed.
+        done, dead, cancelled: ended jobs that are still kept.
+        schedules: the queue's schedules.
+        workers: workers that are alive.
+        oldest_s: the longest time for which a job that could run has been waiting. With more than 10
+            priorities, the lowest may be left out.
+        mean_s: the mean duration of the last try, over the last 100 jobs that are done; None: there are none.
+        held: jobs that are on hold after a deploy. They also count as delayed.
     """
 
     waiting: int
@@ -44,43 +58,90 @@ class QueueStats(msgspec.Struct, frozen=True):
 
 async def stats_of(rows: JobRows, timeout: Timeout) -> QueueStats:
     """Return the figures of a queue."""
-    reader = ListReader(rows.store, timeout)
-
-    async def count(spans: list[tuple[bytes, bytes]]) -> int:
-        reads = (reader.page(*span, 1, keys_only=True, skip_count=False) for span in spans)
-        return sum(page.count for page in await asyncio.gather(*reads))
-
-    spans = {status: rows.spans_of(status) for status in _COUNTED}
-    # The delayed jobs are the end of the lists of waiting ones, so cut those lists short.
-    not_due = {end: start for start, end in spans["delayed"]}
-    spans["waiting"] = [(start, not_due.get(end, end)) for start, end in spans["waiting"]]
-    workers = await count([rows.live_workers])  # the first read chooses the revision, so it goes alone
-    counts = await asyncio.gather(*map(count, [*spans.values(), [rows.held]]))
-    waiting, delayed, running, done, dead, cancelled, schedules, held = counts
-    last = await rows.store.range(*rows.kept("done"), limit=_MEAN_OF, skip_count=True, timeout=timeout)
-    took_s = [(job.ended_ms - job.started_ms) / 1_000 for job in await rows.of(last.kvs, timeout=timeout)]
-    since_ms = min(await asyncio.gather(*(_oldest_ms(rows, name, timeout) for name in WAITING)))
+    counts = await _count_lists(rows, timeout)
+    mean_s = await _read_mean_duration_s(rows, timeout)
+    due_ms = min(await asyncio.gather(*(_find_earliest_due_ms(rows, family, timeout) for family in WAITING)))
+    may_have_due_job = counts["waiting"] > 0 or counts["scheduled"] > 0
     return QueueStats(
-        *(waiting, delayed, running, done, dead, cancelled, schedules, workers),
-        oldest_s=(now_ms() - since_ms) / 1_000 if waiting or schedules else 0.0,
-        mean_s=statistics.fmean(took_s) if took_s else None,
-        held=held,
+        waiting=counts["waiting"],
+        delayed=counts["delayed"],
+        running=counts["running"],
+        done=counts["done"],
+        dead=counts["dead"],
+        cancelled=counts["cancelled"],
+        schedules=counts["scheduled"],
+        workers=counts["workers"],
+        oldest_s=(now_ms() - due_ms) / 1_000 if may_have_due_job else 0.0,
+        mean_s=mean_s,
+        held=counts["held"],
     )
 
 
-async def _oldest_ms(rows: JobRows, name: str, timeout: Timeout) -> int:
-    """Return since when the oldest job of a list has been due.
+async def _count_lists(rows: JobRows, timeout: Timeout) -> dict[str, int]:
+    """Return the count for each status, for "held" and for "workers", all at one revision."""
+    spans: dict[str, list[_Span]] = {status: rows.spans_of(status) for status in _STATUSES}
+    spans["waiting"] = _exclude_delayed(spans["waiting"], spans["delayed"])
+    spans["held"] = [rows.held]
 
-    It is enough to read the first schedule, the first delayed job, and the first job of each priority.
+    reader = ListReader(rows.store, timeout)
+    # The reader's first read chooses the revision, so it must end before the others begin.
+    workers = await _count_rows(reader, [rows.live_workers])
+    counts = await asyncio.gather(*(_count_rows(reader, each) for each in spans.values()))
+    return dict(zip(spans, counts, strict=True), workers=workers)
+
+
+def _exclude_delayed(waiting: list[_Span], delayed: list[_Span]) -> list[_Span]:
+    """Cut the delayed jobs off the spans of waiting jobs. Each delayed span is the tail of a waiting one."""
+    tail_starts = {end: start for start, end in delayed}
+    return [(start, tail_starts.get(end, end)) for start, end in waiting]
+
+
+async def _count_rows(reader: ListReader, spans: list[_Span]) -> int:
+    reads = [reader.page(start, end, limit=1, keys_only=True, skip_count=False) for start, end in spans]
+    return sum(page.count for page in await asyncio.gather(*reads))
+
+
+async def _read_mean_duration_s(rows: JobRows, timeout: Timeout) -> float | None:
+    """Return how long the last try of the newest done jobs took on average; None: no job is done."""
+    newest = await rows.store.range(*rows.kept("done"), limit=_MEAN_JOBS, skip_count=True, timeout=timeout)
+    jobs = await rows.of(newest.kvs, timeout=timeout)
+    if not jobs:
+        return None
+    return statistics.fmean((job.ended_ms - job.started_ms) / 1_000 for job in jobs)
+
+
+async def _find_earliest_due_ms(rows: JobRows, family: str, timeout: Timeout) -> int:
+    """Return when the oldest job in one of the `WAITING` lists became due; the present time if none is due.
+
+    The list consists of sections, and each section is sorted by time:
+
+        (family, "cron", due_ms, id)              the schedules
+        (family, "later", due_ms, id)             the jobs with a due time
+        (family, "now", -priority, time_us, id)   the other jobs, with a section for each priority
+
+    Only the first row of a section can be the oldest. So after each page, the search skips the rest of the
+    section in which the page has ended.
     """
-    since_ms, (start, end) = now_ms(), rows.span(name)
-    for _ in range(2 + _PAGES):
+    earliest_ms = now_ms()
+    start, end = rows.span(family)
+    for _ in range(_PAGES_MAX):
         page = await read_keys(rows.store, start, end, _PAGE_ROWS, timeout)
         for row in page.kvs:
-            path = rows.elements(row.key)
-            is_timed, time = path[1] != "now", cast(int, path[-2])
-            since_ms = min(since_ms, time if is_timed else time // 1_000)
+            earliest_ms = min(earliest_ms, _read_due_ms(rows, row.key))
         if not page.more:
             break
-        start = rows.span(*path[: 2 if is_timed else 3])[1]
-    return since_ms
+        start = _find_section_end(rows, page.kvs[-1].key)
+    return earliest_ms
+
+
+def _read_due_ms(rows: JobRows, key: bytes) -> int:
+    _family, kind, *_priority, time, _id = rows.elements(key)
+    if kind == "now":
+        return cast(int, time) // 1_000  # microseconds
+    return cast(int, time)
+
+
+def _find_section_end(rows: JobRows, key: bytes) -> bytes:
+    *section, _time, _id = rows.elements(key)
+    _start, end = rows.span(*section)
+    return end

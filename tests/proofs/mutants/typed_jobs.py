@@ -12,13 +12,13 @@ MUTANTS = (
     Mutant(
         119,
         "only the replay after a wait heeds the markers of events, and a retry does not",
-        Edit(_WRITER, "self._markers[marker] > 0 or (", "("),
+        Edit(_WRITER, "if has_same_data or (", "if ("),
         caught_by="test_events_come_once_whatever_their_order_their_data_and_the_retries",
     ),
     Mutant(
         120,
         "a writer takes its own event for another's when its commit is refused",
-        Edit(_WRITER, "if row is not None and row.value == event:", "if False:"),
+        Edit(_WRITER, "if occupant.value == event:", "if False:"),
         caught_by="test_writers_in_several_processes_lose_no_event_and_repeat_none",
     ),
     Mutant(
