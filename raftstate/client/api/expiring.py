@@ -96,21 +96,23 @@ class ExpiringPuts:
             begun_s = max(called_s, self._succeeded_s) if timeout is None else called_s
             return begun_s + timeout_s - boot_s()
 
-        def rest() -> float | None:
+        def request_timeout() -> float | None:
             # None gives the write a whole timeout that restarts, so only a put that hasn't waited gets that.
-            return None if timeout is None and left_s() > 0.9 * timeout_s else max(0.001, left_s())
+            if timeout is None and left_s() > 0.9 * timeout_s:
+                return None
+            return max(0.001, left_s())
 
         while left_s() > 0:
             if not await _acquire(connections.expiring_puts, left_s()):
                 continue
             try:
                 slot = self._slot(client, ttl_s)
-                finding = self._take_place(client, slot)
+                finding = self._assign_lease(client, slot)
                 if not finding.done():
                     await asyncio.wait([finding], timeout=left_s())
-                lease_id = await _usable_lease(client, finding, rest())
+                lease_id = await _usable_lease(client, finding, request_timeout())
                 if lease_id is not None:
-                    result = await send(lease_id, rest())
+                    result = await send(lease_id, request_timeout())
                     self._succeeded_s = boot_s()
                     return result
             except RaftstateError as error:
@@ -140,7 +142,7 @@ class ExpiringPuts:
             slot = self._slots[key] = _Slot(length_s, end_s, _shared_ids(client, length_s, end_s))
         return slot
 
-    def _take_place(self, client: BaseClient, slot: _Slot) -> asyncio.Task[_Lease]:
+    def _assign_lease(self, client: BaseClient, slot: _Slot) -> asyncio.Task[_Lease]:
         """Count a put, and return the task that has its lease."""
         if slot.lease is None or not slot.puts_left or _has_failed(slot.lease):
             slot.lease = client._spawn(self._find_lease(client, slot), "raftstate-expiring")
@@ -174,8 +176,11 @@ class ExpiringPuts:
         except LeaseNotFoundError:
             return None
         spare_s = asked_s + status.remaining_ms / 1_000 - slot.end_s
-        lasts = spare_s >= slot.length_s / 4 or status.ttl_ms == LEASE_TTL_MS_MAX
-        return _Lease(lease_id, status.ttl_ms) if lasts and abs(spare_s) <= slot.length_s else None
+        lasts_long_enough = spare_s >= slot.length_s / 4 or status.ttl_ms == LEASE_TTL_MS_MAX
+        ends_near_slot = abs(spare_s) <= slot.length_s
+        if lasts_long_enough and ends_near_slot:
+            return _Lease(lease_id, status.ttl_ms)
+        return None
 
 
 async def _acquire(semaphore: asyncio.Semaphore, timeout_s: float) -> bool:

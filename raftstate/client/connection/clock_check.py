@@ -76,7 +76,8 @@ def may_hold_time(operation: object) -> bool:
 def conclude(clocks: Clocks) -> None:
     """End a comparison, and log its result if that is news."""
     clocks.note_compared()
-    was_apart, clocks.has_warned = clocks.has_warned, bool(clocks.apart_ms)
+    was_apart = clocks.has_warned
+    clocks.has_warned = bool(clocks.apart_ms)
     if clocks.has_warned and not was_apart:
         advice = f". With {OFFSET_VARIABLE}=300, its models' writes would be refused"
         log.warning(
@@ -87,6 +88,12 @@ def conclude(clocks: Clocks) -> None:
         )
     elif was_apart and not clocks.has_warned:
         log.info("this machine's clock agrees with the store's again")
+
+
+def _majority_agrees(is_far: dict[int, bool], members: int) -> bool:
+    """Return whether more than half of the members have given the same verdict."""
+    most_votes = max(Counter(is_far.values()).values(), default=0)
+    return 2 * most_votes > members
 
 
 class ClockCheck:
@@ -139,20 +146,25 @@ class ClockCheck:
 
         Later answers still count. After a final error, the waiting call goes on, and reports that itself.
         """
-        loop, is_far, has_failed = asyncio.get_running_loop(), dict[int, bool](), False
-        members, agreed_at_s = len(self._tracker.endpoints), math.inf
+        loop = asyncio.get_running_loop()
+        is_far: dict[int, bool] = {}  # by node id: whether its clock is far from this machine's
+        has_failed = False
+        members = len(self._tracker.endpoints)  # a guess, until a node's status lists them
+        first_answer_s = math.inf
         pending = {self._spawn(self._ask(each), "raftstate-clocks") for each in self._tracker.all_addresses}
-        while pending and 2 * max(Counter(is_far.values()).values(), default=0) <= members:
-            is_quiet = is_far and not any(is_far.values())
-            wait_s = agreed_at_s + _OTHERS_S - loop.time() if is_quiet else None
+        while pending and not _majority_agrees(is_far, members):
+            all_are_near = bool(is_far) and not any(is_far.values())
+            wait_s = first_answer_s + _OTHERS_S - loop.time() if all_are_near else None
             done, pending = await asyncio.wait(pending, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
             if not done:
                 break
             for answer in (task.result() for task in done):
                 if isinstance(answer, _Answer):
                     is_far[answer.node_id] = answer.is_far
-                    members, agreed_at_s = answer.members or members, min(agreed_at_s, loop.time())
-                has_failed |= answer == "failed"
+                    members = answer.members or members
+                    first_answer_s = min(first_answer_s, loop.time())
+                elif answer == "failed":
+                    has_failed = True
         if is_far:
             self._term = self._tracker.term
             conclude(self._clocks)
@@ -173,7 +185,8 @@ class ClockCheck:
         if reply.header.cluster_id != self._tracker.cluster_id:
             return "failed"
         offset_s, node_id = 0.0, reply.header.node_id
-        if (sample := Sample.of(reply.wall_clock_ms, asked_s)) is not None:
+        sample = Sample.of(reply.wall_clock_ms, asked_s)
+        if sample is not None:
             clocks.note(node_id, sample, [member.id for member in reply.members])
             offset_s = sample.offset_s(booted_at_s())
             if self._round is not None and self._round.done():  # a late answer may change the result

@@ -75,6 +75,19 @@ class Saver:
         self._pruned_revision = 0
         """The revision of the row that `_pruned` was read from."""
 
+    def _choose_schema(self, encoded: bytes, source: Loaded | None) -> int:
+        """Return how many migrations a new state has been through. Raises FailedPreconditionError."""
+        schema = schema_of(source) if source else self._schema
+        if not schema and self.last is not None and self.last.state == encoded:
+            schema = schema_of(self.last)  # a tool without migrations may save a state unchanged
+        if not schema and source is None and schema_of(self.last):
+            raise FailedPreconditionError(
+                f"the state of workflow {self._rows.workflow!r} has been through {schema_of(self.last)}"
+                " migrations, and this program has none, so its states may be of an older form. Nothing was"
+                " saved. Update the program, or open the workflow with the same migrations="
+            )
+        return schema
+
     async def save(
         self,
         encoded: bytes,
@@ -97,15 +110,7 @@ class Saver:
             was_expired = await self._expiry.before_write(timeout)
         if was_expired:
             self.last = None
-        schema = schema_of(source) if source else self._schema
-        if not schema and self.last is not None and self.last.state == encoded:
-            schema = schema_of(self.last)  # a tool without migrations may save a state unchanged
-        if not schema and source is None and schema_of(self.last):
-            raise FailedPreconditionError(
-                f"the state of workflow {self._rows.workflow!r} has been through {schema_of(self.last)}"
-                " migrations, and this program has none, so its states may be of an older form. Nothing was"
-                " saved. Update the program, or open the workflow with the same migrations="
-            )
+        schema = self._choose_schema(encoded, source)
         sequence = (self.sequence or 0) + 1
         checkpoint_id = f"{sequence}-{self._writer}"
         origin = None

@@ -48,7 +48,8 @@ def as_pushed(job: JobRecord) -> Pushed | None:
     horizon_ms = now_ms() + AHEAD_MS
     if not horizon_ms < job.due_ms < NEVER_MS:
         return None
-    if (due_ms := corrected_due_ms(job)) is not None:
+    due_ms = corrected_due_ms(job)
+    if due_ms is not None:
         return Pushed(job, "schedule", f"its next time should be {moment(due_ms)}")
     if job.status != "waiting":
         return None
@@ -61,7 +62,8 @@ def as_pushed(job: JobRecord) -> Pushed | None:
             return None  # a message has made it due, or the job has named this time
         cause, since_ms = "wait", wait.since_ms
     elif job.started_ms:
-        cause, last = "retry", job.attempts[-1] if job.attempts else None
+        cause = "retry"
+        last = job.attempts[-1] if job.attempts else None
         if last is not None and last.ended_at is not None and last.started_at == time_of(job.started_ms):
             since_ms = ms_of(last.ended_at)
     elif job.group == f"schedule {schedule_id_in(job.id)}":  # see `postpone_behind_strays`

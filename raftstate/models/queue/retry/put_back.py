@@ -15,6 +15,7 @@ from raftstate.models.queue import inbox
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
+from raftstate.models.queue.stored.wait_record import WaitRecord
 from raftstate.models.queue.timeline.history import Call
 
 
@@ -23,26 +24,38 @@ async def numbers_for(
 ) -> dict[Element, int]:
     """Return the numbers of the messages that go back, by `Call.part`. `calls`: the latest first."""
     keys = rows.keys_of(job)
-    taken = {
-        call.part: call.wait
-        for call in calls
-        if call.wait and call.wait.value is not None and not all(it.entry.dropped_by for it in call.written)
-    }
+    waits = _find_answered_waits(calls)
+    used = {wait.number for wait in waits.values()}
+
+    lowest: dict[str, int] = {}  # for each topic of `send_or_add`: the number of its first unread message
+    for topic in {wait.topic for wait in waits.values() if wait.topic is not None}:
+        if await rows.store.get(keys.next_data(topic), timeout=timeout) is None:
+            continue  # `send_or_add` has not used this topic
+        last = inbox.last_number(await rows.store.get(keys.message_count, timeout=timeout))
+        listed = scan(rows.store, *below(keys.message(topic)), keys_only=True, timeout=timeout)
+        unread = [inbox.number_of(row) async for row in listed]
+        used.update(unread)
+        lowest[topic] = min(unread, default=last + 1)
+
     numbers: dict[Element, int] = {}
-    used = {wait.number for wait in taken.values()}
-    lowest: dict[str, int] = {}
-    for topic in {wait.topic for wait in taken.values() if wait.topic is not None}:
-        if await rows.store.get(keys.next_data(topic), timeout=timeout) is not None:
-            last = inbox.last_number(await rows.store.get(keys.message_count, timeout=timeout))
-            listed = scan(rows.store, *below(keys.message(topic)), keys_only=True, timeout=timeout)
-            unread = [inbox.number_of(row) async for row in listed]
-            used.update(unread)
-            lowest[topic] = min(unread, default=last + 1)
-    for part, wait in taken.items():
-        if wait.topic is not None and wait.topic in lowest:
-            # Earlier releases did not note the number, so take the highest free one that keeps the order.
-            free = (each for each in count(lowest[wait.topic] - 1, -1) if each not in used)
-            numbers[part] = number = wait.number or next(free)
-            used.add(number)
-            lowest[wait.topic] = min(lowest[wait.topic], number)
+    for part, wait in waits.items():
+        if wait.topic is None or wait.topic not in lowest:
+            continue
+        # Earlier releases did not note the number, so take the highest free one that keeps the order.
+        free = (each for each in count(lowest[wait.topic] - 1, -1) if each not in used)
+        number = wait.number or next(free)
+        numbers[part] = number
+        used.add(number)
+        lowest[wait.topic] = min(lowest[wait.topic], number)
     return numbers
+
+
+def _find_answered_waits(calls: list[Call]) -> dict[Element, WaitRecord]:
+    """Return the waits that have a result, by `Call.part`. Leave out those that were dropped before."""
+    waits = {}
+    for call in calls:
+        if call.wait is None or call.wait.value is None:
+            continue
+        if not all(written.entry.dropped_by for written in call.written):
+            waits[call.part] = call.wait
+    return waits

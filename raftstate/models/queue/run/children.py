@@ -68,9 +68,8 @@ class _Adding:
     async def read(self) -> None:
         """Find the children that are there already."""
         for child in self.missing:
-            if (
-                row := await self._run.claim.stored(self._run.claim.keys.named(StepRow.CHILD, child.name))
-            ) is not None:
+            row = await self._run.claim.stored(self._run.claim.keys.named(StepRow.CHILD, child.name))
+            if row is not None:
                 link = link_in(row)
                 self.started[child.name] = child._replace(
                     queue=link.queue, record=replace(child.record, id=link.id)
@@ -156,10 +155,8 @@ async def _add(run: JobRun, call: Call, batch: list[Child]) -> list[Child]:
     with telemetry.trace_add(batch[0].queue, batch[0].record.id):
         for each in batch:
             child = adding.with_trace(await adding.restrict(rows, each.record, None), run.claim.record.trace)
-            key, link = (
-                run.claim.keys.named(StepRow.CHILD, each.name),
-                JobLink(each.queue, child.id, each.name),
-            )
+            key = run.claim.keys.named(StepRow.CHILD, each.name)
+            link = JobLink(each.queue, child.id, each.name)
             puts = (
                 Put(key, msgspec.msgpack.encode(link)),
                 run.claim.entry(TimelineRow("child", each.name, child=link)),

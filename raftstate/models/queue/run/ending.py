@@ -138,7 +138,10 @@ async def _until_handlers_end(run: JobRun) -> None:
             await asyncio.sleep(LINGER_S / 2)  # sooner than an ordinary wait would park the job
     for task in handlers.tasks.intersection(handlers.told) - failed:
         error = handlers.failure_of(task)
-        if run.ending is None and error is not None and isinstance(error := unwrap_error(error), Exception):
+        if run.ending is not None or error is None:
+            continue
+        error = unwrap_error(error)
+        if isinstance(error, Exception):
             run.error, run.late_failure = error, encode_error(error)  # an undo has failed, so the try has
 
 
@@ -191,8 +194,9 @@ def outcome_of(run: JobRun, result: bytes | Failure | Ending) -> bytes | Failure
         return run.ending
     ended_by_cancel = isinstance(result, Failure) and result.name == JobCancelledError.__name__
     if run.has_calls and run.calls.cancels.is_told and (ended_by_cancel or isinstance(result, bytes)):
-        is_undo_failed = _waits_for_handlers(run) and run.late_failure
-        return is_undo_failed or Tidied(run.calls.cancels.warning)
+        if _waits_for_handlers(run) and run.late_failure:  # a handler has failed to undo its work
+            return run.late_failure
+        return Tidied(run.calls.cancels.warning)
     if isinstance(result, Failure) and run.not_before_ms:
         result = replace(result, not_before_ms=run.not_before_ms)
     return run.late_failure or result

@@ -69,7 +69,8 @@ class StoredErrors:
         ranks.discard(0)
         self._ranks = count(max(ranks, default=0) + 1)
         with suppress(DataLossError):  # the next failure replaces the row
-            if (causes := await claim.stored(claim.keys.of_run(StepRow.CAUSES))) is not None:
+            causes = await claim.stored(claim.keys.of_run(StepRow.CAUSES))
+            if causes is not None:
                 self.failures = decode_row(causes.value, Causes, "the causes of a job's failure").failures
 
     def key_of(self, journal: Journal, name: str) -> bytes:
@@ -83,24 +84,19 @@ class StoredErrors:
         `is_cancelled`: tidy cancels still apply. `top`: the journal of the job's function.
         """
         key = self.key_of(journal, name)
-        row, value = await self._claim.stored(key), None
-        if self.has_stored and (scopes := self._untaken.get((_part(name), journal.errors.counts[name]))):
-            scopes.pop(journal.scope and _part(journal.scope), None)
-            moved = [] if row else [each for each in scopes if self._has_moved_from(each, top)]
-            value = scopes.pop(moved[0]).value if moved else None
-        if (
-            row is None
-            and value is None
-            and self.has_stored
-            and top.record.is_new_before_end(top.key_of(name))
-        ):
-            value = await self._passed_to_outer_step(name)
-        if value is not None:
-            await self._claim.write(Put(key, value))  # the old row stays for a rollback
-        elif row is not None:
+        row = await self._claim.stored(key)
+        if not self.has_stored and row is None:
+            return None
+        by_scope = self._untaken.get((_part(name), journal.errors.counts[name]), {})
+        by_scope.pop(journal.scope and _part(journal.scope), None)  # this call takes its own scope's error
+        if row is not None:
             value = row.value
         else:
-            return None
+            moved = await self._take_moved_error(name, by_scope, top)
+            if moved is None:
+                return None
+            value = moved
+            await self._claim.write(Put(key, value))  # the old row stays for a rollback
         caught = decode_row(value, Caught, f"an error of {self._claim.what}")
         journal.errors.unasked_ranks.discard(caught.order)
         if not caught.is_cancel:
@@ -109,6 +105,17 @@ class StoredErrors:
             await self._claim.write(Delete(key))
             return None
         return caught
+
+    async def _take_moved_error(
+        self, name: str, by_scope: dict[Element | None, Row], top: Journal
+    ) -> bytes | None:
+        """Return the encoded error that a call has stored elsewhere, before a deploy moved the call."""
+        old_scopes = [scope for scope in by_scope if self._has_moved_from(scope, top)]
+        if old_scopes:
+            return by_scope.pop(old_scopes[0]).value
+        if top.record.is_new_before_end(top.key_of(name)):
+            return await self._passed_to_outer_step(name)
+        return None
 
     def _has_moved_from(self, scope: Element | None, top: Journal) -> bool:
         """Return whether the current call is the one that has stored an error in another scope.
@@ -133,7 +140,8 @@ class StoredErrors:
             self._history = await History.read(claim.rows, claim.record, 0, None)
         call = self._history.get(name)
         attempt = None if call is None or call.last("step") else call.last("attempt")
-        if call is None or attempt is None or (failure := attempt.entry.failure) is None:
+        failure = None if attempt is None else attempt.entry.failure
+        if call is None or failure is None:
             return None
         for step in self._history.outer_steps(call):
             scopes = {} if step.name in claim.call_order.began else self._untaken.get((step.part, 0), {})
@@ -157,7 +165,7 @@ class StoredErrors:
 
     def note(self, journal: Journal, raised: Raised) -> None:
         """Record that the function gets an error now."""
-        journal.errors.counts[raised.call.name] += raised.row is not None
+        journal.errors.counts[raised.call.name] += 0 if raised.row is None else 1
         if not journal.is_closed:
             journal.errors.add(raised)
         self.raised.append((journal, raised))

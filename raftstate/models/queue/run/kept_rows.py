@@ -96,7 +96,10 @@ class KeptRows:
         """Keep the rows of a job that was just parked, if that is worth it."""
         job, rows = kept.parked, kept.rows.values()
         self.take(queue, job)
-        if len(rows) < ROWS_MIN or (size_bytes := _size_bytes(rows)) > BYTES_MAX:
+        if len(rows) < ROWS_MIN:
+            return
+        size_bytes = _size_bytes(rows)
+        if size_bytes > BYTES_MAX:
             return
         if any(row.owner not in (None, job.owner) for row in rows):  # `refresh` would miss its `forget`
             return
@@ -108,11 +111,13 @@ class KeptRows:
 
     def prefetch(self, queue: JobRows, job: JobRecord) -> Shortcut | None:
         """Begin to read the changes for a job that is about to be claimed. Return what awaits its rows."""
-        if (kept := self.take(str(queue.name), job)) is None:
+        kept = self.take(str(queue.name), job)
+        if kept is None:
             return None
         if len(job.resumes_after or ()) != 1:  # `inbox.take_back` may change a row after the claim
             return partial(kept.refresh, queue)
-        self._reads.add(task := asyncio.create_task(kept.refresh(queue), name="raftstate-worker"))
+        task = asyncio.create_task(kept.refresh(queue), name="raftstate-worker")
+        self._reads.add(task)
         task.add_done_callback(self._reads.discard)
         return partial(asyncio.shield, task)
 

@@ -23,12 +23,14 @@ _PLAIN_OPTIONS = frozenset({"name", "timeout", "default"})
 
 
 def _step(steps: JobSteps, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    if len(args) < 2 or type(name := args[0]) is not str or type(args[1]) is not FunctionType:
+    if len(args) < 2 or type(args[0]) is not str or type(args[1]) is not FunctionType:
         return NOT_REPLAYED
+    name = args[0]
     if steps.run.calls.tasks.is_shared:  # the step needs its fingerprint
         return NOT_REPLAYED
     try:
-        if (encoded := steps.cached_result(name)) is None:
+        encoded = steps.cached_result(name)
+        if encoded is None:
             return NOT_REPLAYED
         shape = result_shape(args[1], args[2:], name, kwargs)
         if shape.has_validators:  # they must not run twice
@@ -40,12 +42,14 @@ def _step(steps: JobSteps, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any
 
 
 def _receive(steps: JobSteps, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    if len(args) != 1 or type(topic := args[0]) is not Topic or not kwargs.keys() <= _PLAIN_OPTIONS:
+    if len(args) != 1 or type(args[0]) is not Topic or not kwargs.keys() <= _PLAIN_OPTIONS:
         return NOT_REPLAYED
+    topic = args[0]
     name = kwargs.get("name", topic.name)
     try:
         wait = steps.cached_wait(name, "message") if type(name) is str else None
-        if wait is None or (encoded := wait.noted_value) is None or topic._shape.has_validators:
+        encoded = None if wait is None else wait.noted_value
+        if encoded is None or topic._shape.has_validators:
             return NOT_REPLAYED
         message = topic._shape.decode(encoded, name)
     except RaftstateError:

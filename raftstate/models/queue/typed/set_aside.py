@@ -43,9 +43,11 @@ async def set_aside_if_fatal(run: JobRun, name: str, failure: Failure) -> bool:
 
 async def _is_last_try(claim: JobClaim) -> bool:
     """Return whether a failure would kill the job. A wait that this try has ended gives the retries back."""
-    job, waited = claim.record, await claim.rows.store.get(claim.keys.of_run(StepRow.WAITED))
+    job = claim.record
+    waited = await claim.rows.store.get(claim.keys.of_run(StepRow.WAITED))
     has_waited = waited is not None and waited.mod_revision > claim.token
-    return (1 if has_waited else job.tries - job.excused) > claim.rules.retries
+    counted_tries = 1 if has_waited else job.tries - job.excused
+    return counted_tries > claim.rules.retries
 
 
 async def _has_gone_past(claim: JobClaim, name: str) -> bool:
@@ -54,7 +56,8 @@ async def _has_gone_past(claim: JobClaim, name: str) -> bool:
     Runs that have refused the message don't count. Their later calls are those of other tasks.
     """
     history = await History.read(claim.rows, claim.record, 0, None)
-    if (wait := history.get(name)) is None:
+    wait = history.get(name)
+    if wait is None:
         return True
     end = history.end_of(wait)
     refusals = scan(claim.rows.store, *below(claim.keys.named(StepRow.REFUSED, name)), keys_only=True)
@@ -69,7 +72,8 @@ async def _set_aside(claim: JobClaim, name: str, failure: Failure) -> None:
     key = keys.named(StepRow.WAIT, name)
     while (row := await get(key)) is not None:
         wait = decode_row(row.value, WaitRecord, "a wait")
-        if (message := wait.noted_value) is None:
+        message = wait.noted_value
+        if message is None:
             return  # only the reply to the commit was lost
         topic = f"{wait.topic}{SET_ASIDE}"
         text = f"it stays unread on the topic {topic!r:.100}: {failure.text}"

@@ -43,12 +43,11 @@ class HeldJobs:
         """Return up to so many jobs to claim. The claims of the last ones must be over."""
         found: list[JobRecord] = []
         if self._listed or self._behind:
-            count = int(min(1 if self._rows.limits.limit_per_key else count, await self._slots(WHOLE_QUEUE)))
-        for key_hash, behind in list(self._behind.items()):
-            if count > 0 and not self._listed and await self._slots(key_hash) > 0:
-                self._listed.append(behind.pop())
-                if not behind:
-                    self._behind.pop(key_hash, None)
+            if self._rows.limits.limit_per_key:
+                count = 1  # so that only one key's slots need a check
+            count = int(min(count, await self._slots(WHOLE_QUEUE)))
+        if count > 0:
+            await self._list_unblocked_job()
         while count > 0 and self._listed and not found:
             listed = self._listed
             jobs = await self._rows.of(listed[-count:])
@@ -60,6 +59,14 @@ class HeldJobs:
         self._offered.update(map(_hold_of, found))
         self.is_busy = bool(found or self._listed or self._behind)
         return found
+
+    async def _list_unblocked_job(self) -> None:
+        """If no job is listed, list one whose key has a free slot by now."""
+        for key_hash, behind in list(self._behind.items()):
+            if not self._listed and await self._slots(key_hash) > 0:
+                self._listed.append(behind.pop())
+                if not behind:
+                    self._behind.pop(key_hash, None)
 
     async def _slots(self, key_hash: bytes) -> float:
         """Return how many slots are free. Rates don't count: other jobs would wait behind all replays."""

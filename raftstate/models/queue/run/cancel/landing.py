@@ -97,7 +97,8 @@ async def _meet_deploy(run: JobRun, call: Call) -> None:
         await calls.journal.let_record_go_first(call)
     if is_known or (is_whole and _runs_in_spared_step(run, call)):
         return
-    if not (unreplayed := await unreplayed_calls(run)):
+    unreplayed = await unreplayed_calls(run)
+    if not unreplayed:
         return
     if not is_whole:
         calls.cancels.doubt(f"a deploy has put {call.name!r:.80} before recorded calls")

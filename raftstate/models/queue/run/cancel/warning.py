@@ -29,7 +29,8 @@ async def warn_of_doubts(run: JobRun, is_last_run: bool) -> str:
     key = claim.keys.of_run(StepRow.CANCEL_WARNING)
     row = await claim.stored(key)
     old = CancelWarning([], "") if row is None else codec.decode_row(row.value, CancelWarning, "a warning")
-    if not (doubts := list(dict.fromkeys([*old.doubts, *cancels.doubts]))[:DOUBTS_MAX]):
+    doubts = list(dict.fromkeys([*old.doubts, *cancels.doubts]))[:DOUBTS_MAX]
+    if not doubts:
         return ""
     history = await History.read(claim.rows, claim.record, 0, None)
     undoing = {call.name for call in run.calls.journal.errors.calls if call.handling is not None}
@@ -48,7 +49,8 @@ async def warn_of_doubts(run: JobRun, is_last_run: bool) -> str:
 
 async def _note_last_doubts(run: JobRun) -> None:
     calls = run.calls
-    if unreplayed := await unreplayed_calls(run):
+    unreplayed = await unreplayed_calls(run)
+    if unreplayed:
         calls.cancels.doubt(f"the function has not come to the finished {format_names(unreplayed)}")
     history = await History.read(run.claim.rows, run.claim.record, 0, None)
     for call in finished_calls(history):

@@ -71,20 +71,26 @@ class Fingerprints:
         if name not in self._own:
             return False
         while self._uncompared:
-            other = self._uncompared.pop()
-            if (row := await self._claim.stored(self._key(other))) is not None:
-                stored = codec.decode_row(row.value, bytes, "a fingerprint")
-                if stored != self._own[other]:
-                    self._displaced[stored] += 1
-                    self._displaced[self._own[other]] -= 1
-                    self._names[stored].append(other)
+            await self._compare_with_stored(self._uncompared.pop())
         own = self._own[name]
         return self._displaced[own] > 0 and any(self._shares_opaque(name, each) for each in self._names[own])
 
+    async def _compare_with_stored(self, name: str) -> None:
+        """Take note if an earlier run has used this name for another function, or other arguments."""
+        row = await self._claim.stored(self._key(name))
+        if row is None:
+            return
+        stored = codec.decode_row(row.value, bytes, "a fingerprint")
+        if stored != self._own[name]:
+            self._displaced[stored] += 1
+            self._displaced[self._own[name]] -= 1
+            self._names[stored].append(name)
+
     def _shares_opaque(self, name: str, other: str) -> bool:
         """Return whether each opaque object of a call is also one of another call."""
-        known = [it for each in self._opaque[other] if (it := each()) is not None]
-        return all(any(each() is it for it in known) for each in self._opaque[name])
+        objects = [reference() for reference in self._opaque[other]]
+        alive = [each for each in objects if each is not None]
+        return all(any(reference() is each for each in alive) for reference in self._opaque[name])
 
 
 def _parts_of(values: tuple[object, ...]) -> Iterator[bytes | _Reference]:
@@ -96,10 +102,13 @@ def _parts_of(values: tuple[object, ...]) -> Iterator[bytes | _Reference]:
         else:
             yield f"{type(value).__qualname__}\n".encode()
             is_long = isinstance(value, list) and len(value) > _ITEMS_MAX
-            if not is_long and (encoded := _encoded(value)):
+            encoded = b"" if is_long else _encoded(value)
+            if encoded:
                 yield encoded
-            else:  # a collection may be large, and is mostly made for one call
-                yield (lambda: None) if isinstance(value, list | tuple | dict | set) else _reference(value)
+            elif isinstance(value, list | tuple | dict | set):
+                yield lambda: None  # counts as gone: it may be large, and is mostly made for one call
+            else:
+                yield _reference(value)
 
 
 def _parts_of_function(function: object) -> Iterator[bytes | _Reference]:
@@ -109,8 +118,10 @@ def _parts_of_function(function: object) -> Iterator[bytes | _Reference]:
         code = function.__code__
         constants = [each for each in code.co_consts if isinstance(each, str | int | float)]
         yield ascii((code.co_names, code.co_freevars, constants)).encode()
-    if (owner := getattr(function, "__self__", None)) is not None:
-        yield from () if isinstance(owner, ModuleType) else [_reference(owner)]
+    owner = getattr(function, "__self__", None)
+    if owner is not None:
+        if not isinstance(owner, ModuleType):  # a built-in function has its module as `__self__`
+            yield _reference(owner)
     elif "<" in name or not hasattr(function, "__qualname__"):  # a local function, a lambda or an instance
         yield _reference(function)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from itertools import groupby
 
 from raftstate.models.queue.run.journal.order import name_in, short_name
@@ -27,17 +27,27 @@ def finished_calls(history: History) -> list[Call]:
 async def unreplayed_calls(run: JobRun) -> list[str]:
     """Return their names. Long ones may be cut."""
     calls = run.calls
-    record, asked = calls.journal.record, {*map(short_name, calls.order.began)}
+    record = calls.journal.record
+    asked = {short_name(name) for name in calls.order.began}
     names = [name_in(key) for key in record.unreplayed()]
     if not calls.tasks.is_shared:  # steps that follow each other store no order until the first wait
         listed = {name_in(key) for key in record.listed}
         steps = _outside_replayed_steps(await read_history(run), asked)
         for _, of_run in groupby(steps, lambda each: each.began.run):
-            left: list[str] = []
-            for name in (short_name(each.map_name or each.name) for each in of_run):
-                left = [] if name in asked else [*left, name]  # a step before a replayed one was removed
-            names += (name for name in left if name not in listed)
+            names += (name for name in _names_after_last_replayed(of_run, asked) if name not in listed)
     return [name for name in dict.fromkeys(names) if name not in asked]
+
+
+def _names_after_last_replayed(steps: Iterable[Call], asked: Container[str]) -> list[str]:
+    """Return the steps that may still come. If this run has skipped an earlier one, that was removed."""
+    names: list[str] = []
+    for step in steps:
+        name = short_name(step.map_name or step.name)
+        if name in asked:
+            names.clear()
+        else:
+            names.append(name)
+    return names
 
 
 def _outside_replayed_steps(history: History, asked: Container[str]) -> Iterator[Call]:
@@ -45,11 +55,13 @@ def _outside_replayed_steps(history: History, asked: Container[str]) -> Iterator
 
     A call that began during a step may be within it, although it has no `outer`, as from a pool of threads.
     """
-    finished, until = {each.name for each in finished_calls(history)}, None
+    finished = {each.name for each in finished_calls(history)}
+    until = None  # the latest end of a replayed step so far
     for call in history.in_order():
         is_asked = short_name(call.name) in asked
         is_within = call.outer is not None or (not is_asked and until is not None and call.began < until)
         if call.name in finished and not is_within:
             yield call
-        if is_asked and (end := call.last("step") or call.last("attempt")) is not None:
+        end = call.last("step") or call.last("attempt")
+        if is_asked and end is not None:
             until = end.moment if until is None else max(until, end.moment)

@@ -110,7 +110,8 @@ class Journal:
             return False
         self._outcomes[name] = count + 1
         if self.errors.raised:
-            self.errors.note_call(call := Made(name, kind, caller))
+            call = Made(name, kind, caller)
+            self.errors.note_call(call)
             self.errors.note_end(call)
         return True
 
@@ -317,10 +318,8 @@ class Journal:
     def _wait_for_former_calls(self) -> bool:
         """Wait for the missing calls before the first early one, or go on without them. Return False."""
         former, place, now_s = self.record.former, self._early[0][0], time.monotonic()
-        others, makers = (
-            [it for it in self._open.values() if not it.is_early],
-            former.makers_of_missing(place),
-        )
+        others = [it for it in self._open.values() if not it.is_early]
+        makers = former.makers_of_missing(place)
         is_race = bool(others) and awaits_race(self._main, {each.caller for each in self._open.values()})
         self._early_since_s = min(self._early_since_s, now_s)
         verdict = decisions.judge_early(

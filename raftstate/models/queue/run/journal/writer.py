@@ -67,7 +67,8 @@ class Writer:
 
     def add(self, call: Call, change: Change) -> asyncio.Future[bool]:
         """Queue an outcome. The future says whether it is stored; False: a compare has failed."""
-        self.ended.append(ended := _Ended(call, change, call.loop.create_future()))
+        ended = _Ended(call, change, call.loop.create_future())
+        self.ended.append(ended)
         return ended.is_stored
 
     def close(self) -> None:
@@ -113,8 +114,12 @@ class Writer:
             else:
                 self._record.order.drop_outcome(index)
         for each in batch:
-            if not each.is_stored.done():
-                each.is_stored.set_exception(failure) if failure else each.is_stored.set_result(is_stored)
+            if each.is_stored.done():
+                continue
+            if failure:
+                each.is_stored.set_exception(failure)
+            else:
+                each.is_stored.set_result(is_stored)
         self.task = None
         self._on_written(None if batch else failure)
 
@@ -127,7 +132,8 @@ class Writer:
         last = pages.pop() if pages and not is_large else []
         for rows in pages:
             await self._claim.write_lasting(*rows)
-        if is_stored := await self.commit(change + Change((), tuple(last))):
+        is_stored = await self.commit(change + Change((), tuple(last)))
+        if is_stored:
             self.has_order = True
             self.notes.clear()
             self._record.note_saved()
@@ -137,7 +143,8 @@ class Writer:
         """Commit a change without an entry. Return False if a compare has failed, and it is not stored."""
         claim = self._claim
         if change.compares:  # it writes the key that it compares first
-            if (hoping := self._cancels.compares) and await claim.commit(change + Change(hoping)):
+            no_cancel = self._cancels.compares
+            if no_cancel and await claim.commit(change + Change(no_cancel)):
                 self._cancels.note_none()
                 return True
             if await claim.commit(change):
