@@ -71,8 +71,9 @@ def connect_async(
 
     Several processes may share an embedded store's folder. These are the rare cases:
 
-    - The host stands still, in a debugger or in a call that keeps the GIL. It stays the host. Guests wait
-      until their timeout, and the error names its pid.
+    - The *host* is the process that runs the folder's node, and the others are its *guests*. If the host
+      stands still, in a debugger or in a call that keeps the GIL, it stays the host. Guests wait until their
+      timeout, and the error names its pid.
     - The folder is not there. A program, or a command that writes, begins a store. A command that only reads
       shows an empty one, and makes nothing. `backup`, `export` and `doctor` fail.
     - The folder is deleted. Its clients get errors, and a new `connect` starts afresh.
@@ -97,9 +98,9 @@ def connect_async(
             `etcd://host:port[,host:port...]` uses an etcd. `postgresql://user@host/database` uses a
             PostgreSQL, and needs the extra `postgres`. None: the environment variable RAFTSTATE_URL, or
             else 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003.
-        timeout: the default timeout of all calls, in seconds. While a call waits for others of this client,
-            it begins anew whenever the cluster has answered one of them. The timeout of a single call does
-            not.
+        timeout: the default timeout of all calls, in seconds. While a call is queued behind other calls of
+            this client, its timeout restarts whenever the cluster answers one of them. A `timeout` that you
+            pass to a single call never restarts.
         cluster: the cluster's id, as `raftstate status` shows it. Nodes of other clusters are ignored. None:
             the id in the URL, or else the id of the cluster that the client finds at the addresses. Calls
             raise `WrongClusterError` if it finds several. A client never changes to another cluster.

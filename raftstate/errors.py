@@ -66,7 +66,7 @@ class InvalidArgumentError(RaftstateError, ValueError):
 
 
 class ResourceExhaustedError(RaftstateError):
-    """A limit, rate or floor was reached. Try again later."""
+    """A limit or a rate was reached, or the disk is nearly full. Try again later."""
 
 
 class OutOfRangeError(RaftstateError):
@@ -104,11 +104,15 @@ class LockLostError(RaftstateError):
 
 
 class StepFailedError(RaftstateError):
-    """A step has failed for good. Its failure was kept, as configured, and the step is not repeated."""
+    """A step has failed for good. Its error was stored because of `keep_errors`, and the step is not
+    repeated.
+    """
 
 
 class JobFailedError(RaftstateError):
-    """A job has no result: it was cancelled, or it is dead and its exception can't be made again."""
+    """A job has no result: it was cancelled, or it is dead and its exception can't be rebuilt in this
+    process.
+    """
 
 
 class JobCancelledError(RaftstateError):

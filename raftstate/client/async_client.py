@@ -326,8 +326,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         Raises:
             InvalidArgumentError: it has more than about 1,000 reads and writes in all, or 8 MiB; on an etcd,
                 more than 120 keys or 1.5 MB. Nothing was written.
-            ConflictError: it ran 200 times in vain.
-            IndefiniteError: the answer to the commit was lost, and nobody could be asked what came of it.
+            ConflictError: the function ran 200 times, and each commit met a conflict.
+            IndefiniteError: the answer to the commit was lost, and its outcome could not be found out.
             RaftstateError: otherwise as `put`.
         """
         attempts, loan = count(), Loan(self)
@@ -379,7 +379,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         protection.
 
         Until the sweep, clients hide the owner's rows. That slows their transactions and key listings, and
-        counts still include the rows. A transaction deletes those that it compares, and needs the right to.
+        counts still include the rows. A transaction deletes the hidden rows that it compares, and needs the
+        right to delete them.
 
         A fork of a conversation loses the owner's messages and summaries, and keeps the others at their
         positions. A message and its edits belong to the conversation in which it was first written. If the
@@ -399,8 +400,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
 
         Raises:
             FailedPreconditionError: the client has no keys, or the store still has values in clear. With
-                `plain`: all is deleted but conversations of which others have forks. On PostgreSQL:
-                `copies_expire` is missing.
+                `plain`: other owners have forks of some conversations, so those remain; everything else is
+                deleted. On PostgreSQL: `copies_expire` is missing.
             ConflictError: with `plain`, a program keeps writing for the owner.
             ConfigError: with `plain`, the store is encrypted, and the client has no keys.
             UnimplementedError: the store is an encrypted etcd.
@@ -420,10 +421,10 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
     async def upkeep(self, *, timeout: Timeout = None) -> dict[str, int]:
         """Delete everything that has outlived its `keep`, in all models.
 
-        Nobody sees such things any more, and each model deletes a few of its own as it is used. This frees
-        the room of the rest. Call it now and then, as `raftstate upkeep` does. It also enters what older
-        releases have written into the lists of conversations, workflows and threads, fires the timeouts of
-        agents, and finishes each `forget`.
+        Expired things are already invisible, and each model deletes a few of its own as it is used. This call
+        deletes the rest, and frees their space. Call it now and then, as `raftstate upkeep` does. It also
+        adds what older releases have written to the lists of conversations, workflows and threads, fires the
+        timeouts of agents, and finishes each `forget`.
 
         Args:
             timeout: in seconds, for each request; None: the client's.

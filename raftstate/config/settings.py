@@ -112,8 +112,8 @@ class ClusterConfig(_Section):
     """The settings that all nodes of a cluster share."""
 
     cluster_id: Annotated[int, BeforeValidator(_from_hex)] = Field(ge=1, lt=1 << 63)
-    """Random number, drawn once. It keeps clusters apart. With 0x before it, it has the digits that
-    `raftstate status` and the log show.
+    """Random number, drawn once. It keeps clusters apart. `raftstate status` and the log show it in
+    hexadecimal; write it with 0x to use those digits.
     """
     members: tuple[MemberConfig, ...]
     """The voters of the first configuration. For a node that joins later: the members when it was added,
@@ -132,9 +132,9 @@ class ClusterConfig(_Section):
         validate_default=True,
         json_schema_extra={"default": 80},
     )
-    """Time between the leader's heartbeats, in ms. A follower that nobody reads from may learn that late what
-    was committed last, and leases end up to two heartbeats late. Default: a fifth of
-    `election_timeout_ms`, at most 80.
+    """Time between the leader's heartbeats, in ms. A follower without readers may hear of the latest commit
+    this much later, and leases end up to two heartbeats late. Default: a fifth of `election_timeout_ms`, at
+    most 80.
     """
     history_retention_s: int = Field(default=3_600, ge=0, le=HISTORY_RETENTION_S_MAX)
     """History is kept at least this long, in seconds: you can read the store as of any time within it, and
@@ -185,7 +185,7 @@ class NodeSettings(_Section):
     `raftstate recover --accept-loss`, and goes on without what is lost.
     """
     auto_recover_backup: str = ""
-    """The place of the backups from which `auto_recover` takes lost values; empty: none."""
+    """The location of the backups from which `auto_recover` restores lost values; empty: none."""
     join: bool = False
     """Whether this node was added to an existing cluster (`raftstate member add`). It then starts empty and
     receives the cluster's data.
@@ -251,8 +251,8 @@ class NodeSettings(_Section):
     """
     disk_hard_floor_bytes: int | None = Field(default=None, ge=0)
     """If the disk has less room than this, in bytes, the node only serves reads and hands leadership over.
-    The rest is for terms, votes and writes in progress. None: 256 MiB, or a tenth of a small disk. 0: no such
-    floor.
+    The remaining space is kept for terms, votes and writes in progress. None: 256 MiB, or a tenth of a small
+    disk. 0: no such floor.
     """
     disk_reserve_bytes: int | None = Field(default=None, ge=0, le=1 << 30)
     """Size in bytes of a reserve file in the data directory. The node gives it up when the disk is full, so
@@ -261,8 +261,8 @@ class NodeSettings(_Section):
     """
     quota_bytes: int | None = Field(default=None, ge=1 << 20)
     """Maximum size of the stored rows in bytes, including history, sessions and leases. Above it, the leader
-    refuses puts, transactions with puts, and new leases. None: state_map_bytes less an eighth (at most 1
-    GiB), which replacing rows needs temporarily.
+    refuses puts, transactions with puts, and new leases. None: state_map_bytes less a reserve of an eighth
+    (at most 1 GiB). Replacing rows needs that reserve temporarily.
     """
     log_margin_entries: int = Field(default=50_000, ge=1)
     """How many log entries before the last checkpoint are kept for followers that were away. A follower that
@@ -278,9 +278,10 @@ class NodeSettings(_Section):
     automatically.
     """
     scrub_rate_bytes_per_s: int = Field(default=16 << 20, ge=0)
-    """How fast the node re-reads and verifies its files, in bytes per second. Each row counts 1 KiB more than
-    its size. This takes a few percent of a processor. 0: never, except for log entries that a start left
-    unverified, and when another node finds this one's snapshot damaged.
+    """How fast the node re-reads and verifies its files, in bytes per second. Each row counts as its size
+    plus 1 KiB. This takes a few percent of a processor. 0: no regular checks. The node then still verifies
+    the log entries that it skipped at its start, and checks its files if another node finds its snapshot
+    damaged.
     """
     log_level: LogLevel = "info"
     """Lowest level that is logged: debug, info, warning or error."""

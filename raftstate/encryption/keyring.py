@@ -35,8 +35,8 @@ class Keyring:
 
     A client raises `ConfigError` if the keyring lacks the store's master key, has another key of that name,
     or has a mistyped one. The message names the key and its source. It raises `DataLossError` if a value was
-    changed, moved to another key or is plaintext. So it does if a row of keys is damaged or was deleted by
-    hand, which is never taken for a forget.
+    changed, moved to another key or is plaintext. It also raises that if a stored encryption key is damaged,
+    or was deleted by hand. Such a loss is never mistaken for a `forget`.
 
     A client with keys differs in these ways:
 

@@ -1,7 +1,8 @@
 """What a client knows about the difference between its machine's clock and the store's.
 
-The models take the time from this machine. A wrong clock would delete what is kept and end waits, for all
-programs. The store's clock can't replace it, because that may be the wrong one. So the models consult both.
+The models take the time from this machine. If that clock is wrong, they would delete data too early and end
+waits too soon, which affects all programs. The store's clock can't replace it, because that may be the wrong
+one. So the models consult both.
 
 A node's time is noted relative to `boot_s`, which nobody can set. So a jump of this machine's time of day
 shows at once, without a request.
@@ -32,7 +33,9 @@ sets_no_deadline: ContextVar[bool] = ContextVar("raftstate_sets_no_deadline", de
 """While this is true, no write is refused; see `without_deadlines`."""
 
 on_refusal: ContextVar[Callable[[], None] | None] = ContextVar("raftstate_on_refusal", default=None)
-"""Is called before a write is refused. In a job's function it raises, so that no `except` sees the error."""
+"""Is called before a write is refused. In a job's function it suspends the run, so that no `except` of the
+job sees the error.
+"""
 
 _MISSED_MAX = 10
 """A node's time counts until it has missed this many comparisons."""
@@ -115,7 +118,11 @@ def offset_limit_s() -> float:
 
 
 class Sample(NamedTuple):
-    """The bounds of another clock's time of day, minus `boot_s`. They differ by the request's duration."""
+    """One reading of another clock: a lower and an upper bound for its time of day minus `boot_s`.
+
+    The node may have read its clock at any moment of the request, so the bounds differ by the request's
+    duration, plus the clock's resolution.
+    """
 
     low_s: float
     high_s: float

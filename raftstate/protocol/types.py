@@ -67,7 +67,7 @@ class KeyValue(_Aged, frozen=True):
 
     @property
     def owner(self) -> str | None:
-        """The owner whose key has sealed the value; None: it is no owner's.
+        """The owner whose key has encrypted the value; None: the value has no owner.
 
         If you pass it on to a put as `owner`, that put is refused once the owner is forgotten.
         """
@@ -338,14 +338,14 @@ class MemberAdded(msgspec.Struct, frozen=True):
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The status of a node. If `error` is set, the node did not answer, and only `endpoint` is valid.
 
-    `birth` tells clusters apart that have the same `cluster_id`. `durable_applied_index` survives a power
-    cut. `digest` is the same on all nodes that have the same `applied_index`. `compacted_revision` is the
-    oldest revision for reads of the past and for watches. `watches` counts the watches that this node serves.
-    `progress` is set on the leader only.
+    `birth` is a random number from the cluster's first start, which tells clusters with the same `cluster_id`
+    apart. `durable_applied_index` survives a power cut. `digest` is the same on all nodes that have the same
+    `applied_index`. `compacted_revision` is the oldest revision for reads of the past and for watches.
+    `watches` counts the watches that this node serves. `progress` is set on the leader only.
     `metrics_address` is host:port of the node's HTTP port, if it has one. `stream_port` is the port for the
     streams of this client. `checkpoint_age_ms`: the age of the oldest applied change that is in no durable
-    checkpoint yet. `wall_clock_ms`: the node's time of day when it answered, in ms since 1970.
-    `disk`: "ok", "slow" or "hung"; empty: unknown. `disk_wait_ms`: how long a slow or hung write takes.
+    checkpoint yet. `wall_clock_ms`: the node's time of day when it answered, in ms since 1970. `disk`: "ok",
+    "slow" or "hung"; empty: unknown. `disk_wait_ms`: how long a slow or hung write takes.
 
     `erased_index`: everything erased up to this index is gone from the node's files. Erasing is complete when
     it has reached `last_erase_index`. `state_free_bytes`: the unused part of `state_bytes`. `rebuild`: why

@@ -1,10 +1,13 @@
-"""Puts with a TTL. Keys that expire at about the same time share a lease, because a cluster has only 100,000.
+"""Puts with a TTL.
 
-Time is divided into slots, and a key gets a lease that ends just after its slot. A slot is at most 5 % of
+A cluster allows only 100,000 leases, so keys that expire at about the same time share one.
+
+Time is divided into *slots*, and a key gets a lease that ends just after its slot. A slot is at most 5 % of
 the TTL long. So all TTLs together have fewer than 600 slots, however many keys are put.
 
 A lease's id derives from its slot, so that programs that put one key and exit share leases, too. The wall
-clock only names the slots. A client asks the store how long another's lease has left before it uses it.
+clock only names the slots. Before a client uses a lease that another has granted, it asks the store how long
+that lease has left.
 """
 
 from __future__ import annotations
@@ -44,11 +47,12 @@ SLOTS_PER_TTL = 20
 SLOT_S_MIN = 0.5
 """Clients don't share leases of slots this short: a follower's estimate of the time left is too rough."""
 PUTS_PER_LEASE = 2_000
-"""The end of a lease deletes all its keys in one step, for which other writes wait. So a client moves on to
-the slot's next lease after this many puts. The n-th takes n times as many, which keeps the leases few.
+"""The end of a lease deletes all its keys in one step, and other writes wait for that. So a client moves on
+to the slot's next lease after this many puts. The slot's n-th lease takes n times as many puts, which keeps
+the number of leases low.
 """
 IDS_TRIED_MAX = 4
-"""After this many leases that end at the wrong time, a client takes one of its own."""
+"""If this many shared leases turn out to end at the wrong time, a client grants a private one."""
 
 _NO_ANSWER = NoLeaderError, DeadlineError, IndefiniteError, SessionExpiredError
 
@@ -65,7 +69,7 @@ class _Slot:
     length_s: float
     end_s: float
     ids: Iterator[int]
-    """The ids to try for its next leases."""
+    """The shared ids to try for the slot's next leases."""
     lease: asyncio.Task[_Lease] | None = None
     """Finds or grants the current lease, for all puts that wait for it."""
     puts_left: int = 0
@@ -143,7 +147,7 @@ class ExpiringPuts:
         return slot
 
     def _assign_lease(self, client: BaseClient, slot: _Slot) -> asyncio.Task[_Lease]:
-        """Count a put, and return the task that has its lease."""
+        """Count a put against the slot's lease. Return the task that finds or grants that lease."""
         if slot.lease is None or not slot.puts_left or _has_failed(slot.lease):
             slot.lease = client._spawn(self._find_lease(client, slot), "raftstate-expiring")
             slot.lease.add_done_callback(_has_failed)  # marks its error as seen, in case no put waits
@@ -211,7 +215,8 @@ async def _usable_lease(client: BaseClient, finding: asyncio.Task[_Lease], timeo
 def _shared_ids(client: BaseClient, length_s: float, end_s: float) -> Iterator[int]:
     """Return the ids that all clients with this token try for a slot. Users can't use each other's leases.
 
-    An etcd has no limit on leases, and it reports a lease's time left only together with all its keys.
+    On an etcd, clients share no leases. It has no limit on their number, and it reports a lease's remaining
+    time only together with all its keys.
     """
     if length_s == SLOT_S_MIN or not engine_of(client.endpoints).has("history"):
         return iter(())

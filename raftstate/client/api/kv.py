@@ -63,12 +63,13 @@ class KvCalls(ValueCalls):
             value: bytes-like, at most 8 MiB.
             lease: attach the key to this lease, given as a handle or an id. The key is deleted when the lease
                 ends. A key has at most one lease; 0 detaches it.
-            ttl: delete the key this many seconds after the call, from 1 to 86,400. It may stay a tenth of
-                that longer, or a second. The key shares a lease with others, so you can't give `lease` too.
+            ttl: delete the key this many seconds after the call, from 1 to 86,400. The key may outlive that
+                by a tenth of the time, or by a second. The key shares a lease with others, so you can't give
+                `lease` too.
             prev_kv: also return the previous pair.
-            needs: a key that must exist when the write is applied. This takes the right to read it.
-            owner: encrypt the value under this owner's key, so that `forget` takes it along. This needs a
-                client with keys. None: such a client uses the store's own key.
+            needs: a key that must exist when the write is applied. You need the right to read that key.
+            owner: encrypt the value under this owner's key, so that `forget` destroys it. This needs a client
+                with keys. None: such a client uses the store's own key.
             timeout: seconds for the whole call; None: the client's.
 
         Returns:
@@ -172,10 +173,10 @@ class KvCalls(ValueCalls):
     ) -> DeleteResult:
         """Delete a key, an interval of keys or all keys with a prefix.
 
-        This is one step, during which all others wait. So delete many keys with `in_portions`: 1,000 at a
-        time, in key order. Others can then see a part of the keys gone, and keys that are put meanwhile may
-        be deleted or not. If the call is interrupted, the keys that it has not reached are left; call it
-        again to delete them, too.
+        The delete is atomic, and all other writes wait while it runs. So delete many keys with `in_portions`:
+        1,000 at a time, in key order. Others can then see a part of the keys gone, and keys that are put
+        meanwhile may be deleted or not. If the call is interrupted, the keys that it has not reached are
+        left; call it again to delete them, too.
 
         Args:
             key: the key, the first key of an interval, or the prefix ("": every key).
@@ -316,8 +317,8 @@ class KvCalls(ValueCalls):
             consistency: "linearizable" includes every write acknowledged before the call. "bounded" is at
                 most `max_lag_ms` old. "local" is whatever the asked node has applied. "session" may come from
                 any node, but is never older than what this client has read or written.
-            max_lag_ms: the maximum age for a bounded read, in milliseconds. "local" and "session" don't
-                keep it, and warn if it is given.
+            max_lag_ms: the maximum age for a bounded read, in milliseconds. "local" and "session" ignore it,
+                and warn if it is given.
             if_stale: what to do when the node can't prove that a bounded read is fresh enough. "forward" asks
                 another node. "wait" waits for this node until the timeout. "fail" raises `DeadlineError`
                 after `max_lag_ms`; the error says how old the node's data may be. If the nodes are too far

@@ -469,7 +469,7 @@ class Ledger:
         )
 
     def _others_s(self) -> float:
-        """Return how long the batches in flight may take before a write has its turn."""
+        """Return the time that a write's deadline gains, because other batches are in flight before it."""
         return BATCH_S * max(0, min(self.batches_in_flight, BATCHES_MAX) - 1)
 
     def _deadline_of(self, write: Write, others_s: float) -> float:

@@ -1,8 +1,11 @@
 """Compares this machine's clock with that of the store's nodes, for clients that use models.
 
-A client's first request for a model waits for that. Later comparisons run in the background: once a minute,
-after a jump of this machine's clock, and after a change of leader. A write waits again only before it is
-refused, because the last comparison may be outdated, as after a pause of a virtual machine.
+A client's first request for a model waits for a comparison. Later comparisons run in the background: once a
+minute, after a jump of this machine's clock, and after a change of leader. Before a write is refused for a
+wrong clock, it waits for a new comparison, because the last one may be outdated, as after a pause of a
+virtual machine.
+
+A *round* is one comparison: it asks all nodes at once. `protocol.clocks` keeps the results.
 """
 
 from __future__ import annotations
@@ -45,7 +48,9 @@ may be out of reach from here for ever.
 """
 
 is_of_model = re.compile(rb"\x07(?!keys\x00|together\x00)[a-z -]+\x00").match
-"""Matches the keys of models and frameworks. Plain keys need the two kinds of rows that it leaves out."""
+"""Matches the keys of models and frameworks. It leaves out the rows of encryption keys and of `together`,
+because programs that use only plain keys need those, too.
+"""
 
 Spawn = Callable[[Coroutine[Any, Any, Any], str], asyncio.Task[Any]]
 
@@ -67,8 +72,8 @@ def model_changes(operation: object) -> list[Put | Delete]:
 def may_hold_time(operation: object) -> bool:
     """Return whether a write is refused while the clocks are over the limit.
 
-    Deletes store no time, and a logout must work in any case. The models only delete a thing for its age if
-    both clocks say so.
+    Deletes store no time, and a logout must work in any case. The models delete an expired thing only if it
+    has expired by both clocks.
     """
     return not sets_no_deadline.get() and Put in map(type, model_changes(operation))
 
@@ -144,7 +149,8 @@ class ClockCheck:
     async def _ask_all(self) -> bool:
         """Ask the nodes for their times, until most agree. Return False if none can be reached.
 
-        Later answers still count. After a final error, the waiting call goes on, and reports that itself.
+        Answers that arrive after this has returned still count. If a node gives an error that no retry can
+        fix, this returns True: the waiting call then goes on, meets the same error, and reports it.
         """
         loop = asyncio.get_running_loop()
         is_far: dict[int, bool] = {}  # by node id: whether its clock is far from this machine's

@@ -152,7 +152,8 @@ class AsyncElection:
                 ...
 
         Args:
-            vacancies: also give None when nobody leads, at the beginning and after each last candidate.
+            vacancies: also yield None when there is no leader: at the beginning, and whenever the last
+                candidate has left.
         """
         return AsyncObserver(self._client, self._queue, vacancies=limits.check_flag(vacancies, "vacancies"))
 

@@ -83,7 +83,8 @@ class Holder:
         return where(turn.key).create_revision == turn.token
 
     def check(self) -> None:
-        """Raise if this may have been lost. This uses only local knowledge and sends nothing.
+        """Raise if the lock or leadership may have been lost. This uses only local knowledge and sends
+        nothing.
 
         Raises:
             LockLostError: the key was deleted, the lease has ended, or the last renewal is older than the
@@ -93,7 +94,7 @@ class Holder:
         self._held().check()
 
     async def wait_lost(self, timeout: float | timedelta | None = None) -> LockLostError | None:
-        """Wait until this may have been lost, or is given back.
+        """Wait until the lock or leadership may have been lost, or is released.
 
         Args:
             timeout: how long to wait, in seconds; None: for ever.

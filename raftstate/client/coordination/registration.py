@@ -27,8 +27,8 @@ from raftstate.protocol.operations import Put
 from raftstate.protocol.types import Timeout
 
 POLL_S_MAX = 3.0
-"""A registration looks for its key three times in a TTL, and at least this often. It takes no watch, because
-a node serves only 10,000.
+"""A registration looks for its key three times in a TTL, and at least this often. It polls, because a node
+serves only 10,000 watches.
 """
 
 log = get_logger("raftstate.client")
@@ -56,7 +56,9 @@ class AsyncRegistration(AsyncClosing):
         """None: outside the block."""
         self._has_key = False
         self._put_at: float = 0
-        """A key that is older than this revision may lack the latest value. Infinite: any key may."""
+        """The revision of the last put. If the stored key is older, it may lack the latest value. Infinite:
+        the outcome of the last update is unknown.
+        """
         self._updates = 0
         """The number of running calls of `update`."""
         self._task: asyncio.Task[None] | None = None
@@ -67,7 +69,7 @@ class AsyncRegistration(AsyncClosing):
 
     @property
     def is_registered(self) -> bool:
-        """Whether the key was there at the last look, and its lease is alive. This sends nothing."""
+        """Whether the key existed at the last check, and its lease is alive. This sends nothing."""
         lease = self._lease
         return self._has_key and lease is not None and lease._is_alive
 

@@ -1,4 +1,4 @@
-"""The pairs of a mirror. One thread changes them, and any thread reads them at a whole revision.
+"""The pairs of a mirror. One thread changes them. Other threads never see half of a revision.
 
 Readers take no lock, because a signal handler may wait for the store in the middle of a read. Instead, the
 writer publishes a change with one assignment, and only then applies it to the dictionary. Readers lay the
@@ -43,12 +43,14 @@ class MirrorSnapshot(Mapping[Key, bytes]):
 
 @dataclass(slots=True)
 class Change:
-    """Whole revisions that become visible together. `count`: the number of pairs after them."""
+    """The changes of one or more revisions, which become visible together. `count`: the number of pairs after
+    them.
+    """
 
     values: Values
     count: int
     revision: int
-    """It also grows when the store's other keys change."""
+    """The mirror's revision. It also grows when keys outside the prefix change."""
     next: Change | None = None
 
 
@@ -62,7 +64,7 @@ class Pairs:
         self.latest = Change({}, len(pairs), revision)
 
     def advance(self, values: Values, revision: int) -> None:
-        """Move to a revision, by all changes up to it."""
+        """Move on to a revision. `values`: all changes up to that revision."""
         if not values:
             self.latest.revision = revision
             return

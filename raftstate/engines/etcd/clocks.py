@@ -40,7 +40,7 @@ class MemberClocks:
     def __init__(self, certificates: Certificates | None) -> None:
         self._certificates = certificates
         self._readings: dict[str, _Reading | None] = {}
-        """Has each member that has ever told its time. None: its reading is void."""
+        """By address, for each member that has ever told its time. None: its reading is no longer valid."""
         self._unserved_until_s: dict[str, float] = {}
         self._asked_s: dict[str, float] = {}
         self._asking = SharedTasks(self._read)
@@ -48,7 +48,8 @@ class MemberClocks:
     async def time_ms(self, address: str, wait_s: float) -> int:
         """Return a member's time in ms since 1970, to about a second; 0: unknown.
 
-        It waits until the request is `wait_s` old. A later answer serves the next call.
+        This waits for the member until `wait_s` after the request was sent. If the answer comes later, the
+        next call uses it.
         """
         now_s = asyncio.get_running_loop().time()
         if not self._known_ms(address) and now_s >= self._unserved_until_s.get(address, 0):

@@ -82,7 +82,8 @@ class LoggedIn(Channels):
     async def token(self, address: str, timeout_s: float, *, is_local: bool = False) -> str:
         """Return the token that the next call gets, after a login if necessary. Raises `RpcFailure`.
 
-        `is_local`: the call needs no quorum. A login does, so a suspect token is used meanwhile.
+        `is_local`: the call needs no quorum. A login needs one, so such a call keeps using a suspect token
+        while the login runs.
         """
         if is_local and address in self._suspects and address in self._tokens:
             self._logins.begin(address)
@@ -127,8 +128,10 @@ class LoggedIn(Channels):
         raise RpcFailure(address, StatusCode.UNAVAILABLE, text, error)
 
     def _suspect(self, address: str, token: str) -> None:
-        """Replace a token whose call got no answer. A simple token names the log index of its login, and a
-        member waits until it has reached that. A restored etcd may never do so.
+        """Mark a token for replacement, because a call with it got no answer.
+
+        etcd's "simple" tokens contain the log index of their login, and a member makes the call wait until it
+        has reached that index. A restored etcd may never reach it.
         """
         now_s = asyncio.get_running_loop().time()
         if token and self._tokens.get(address) == token and now_s >= self._kept_until_s.get(address, 0):

@@ -1,4 +1,4 @@
-"""The connections to an etcd's members. No answer of a restored etcd gets past them unchecked."""
+"""The connections to an etcd's members. They notice if the etcd was restored; see `restores`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from raftstate.engines.etcd.tasks import SharedTasks
 from raftstate.pb.etcd import rpc_pb2 as etcd
 
 QUIET_S = 5.0
-"""After so long without an answer, a member may have been restored without any call having failed."""
+"""A member is checked again after this long without an answer. It may have been restored meanwhile, although
+no call has failed.
+"""
 VERIFY_S = 5.0
 """The time limit of each request that checks a member."""
 
@@ -57,13 +59,16 @@ class Members(LoggedIn):
         self.history.raise_if_lost()
         if not is_local and not is_status and self._is_due(address, loop.time()):
             await self.check(address, deadline_s - loop.time())
-        seen = self.history.seen
+
+        seen = self.history.seen  # as of now: answers that come during the request may rightly be newer
         try:
             reply: Any = await super().unary(address, method, request, deadline_s - loop.time())
         except RpcFailure as failure:
             if failure.status in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED):
                 self.doubt(address)
             raise
+
+        # Before the caller gets the reply, rule out that it comes from a restored etcd.
         header, now_s = reply.header, loop.time()
         self.history.raise_if_lost()
         if not is_local:
@@ -74,6 +79,8 @@ class Members(LoggedIn):
                 except RpcFailure as failure:  # the request is done, so this must not look like its refusal
                     raise RpcFailure(address, StatusCode.UNAVAILABLE, failure.text, None) from failure
             self._trusted_until_s[address] = now_s + QUIET_S
+
+        # Remember the reply, so that a later check can tell whether the etcd still has it.
         if isinstance(request, etcd.RangeRequest):
             kv = reply.kvs[0] if reply.kvs else etcd.KeyValue(key=request.key)
             self.history.note(header, kv.key, kv.mod_revision)

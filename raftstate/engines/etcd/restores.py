@@ -91,8 +91,9 @@ async def _find_loss(seen: Seen, call: Call) -> str:
         )
         return found
 
+    # 1. Compare the revision and the term.
     found = await read(serializable=True)
-    if seen.is_ahead_of(found.header):
+    if seen.is_ahead_of(found.header):  # the member may only lag behind, so ask with a linearizable read
         found = await read()
     if seen.is_ahead_of(found.header) and found.header.revision >= seen.revision:
         # A member tells the term of the last entry that it has applied, which is old after it has received a
@@ -108,6 +109,8 @@ async def _find_loss(seen: Seen, call: Call) -> str:
             f"this client has seen revision {seen.revision:,} in term {seen.term}, and the etcd is at"
             f" revision {found.header.revision:,} in term {found.header.raft_term}"
         )
+
+    # 2. Look for the newest put that was seen. If its key has changed since, read the past.
     if found.header.cluster_id != seen.cluster_id or not seen.key_revision:
         return ""
     if not found.kvs or found.kvs[0].mod_revision > seen.key_revision:

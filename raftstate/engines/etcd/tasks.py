@@ -1,4 +1,4 @@
-"""Work at a member that many calls wait for."""
+"""Lets concurrent calls share one task for each member of an etcd, such as a login."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ def no_answer(address: str, timeout_s: float) -> RpcFailure:
 
 
 class SharedTasks:
-    """Runs `work` for one address at most once at a time. It goes on when its callers give up, so it must
-    have a time limit of its own.
+    """Runs `work(address)`, at most once at a time for each address.
+
+    The work goes on when its callers give up, so it needs a time limit of its own.
     """
 
     def __init__(self, work: Callable[[str], Coroutine[Any, Any, None]]) -> None:

@@ -1,6 +1,10 @@
-"""Notices keys that damage hides. A read of such a key finds nothing, and so no checksum that could fail.
+"""Notices keys that have become unreachable through damage to the file. Such a key is *hidden*.
 
-A worker would run a step again whose key is hidden, and a copy of the store would lack it.
+Checksums can't show that: a read of a hidden key finds no row, and so no checksum. The key just looks
+deleted. A worker would run a finished step again, and a copy of the store would lack the key.
+
+So each commit records the number of keys, and these checks compare it with the number that they find. They
+also compare the table `keys` with the table `log`, because both store each key.
 """
 
 from __future__ import annotations
@@ -16,13 +20,15 @@ from raftstate.protocol.limits import ALL_KEYS
 _COUNTED_MAX, _COMPARED_MAX = 100_000, 10_000
 """With this many keys, a check adds up to some tens of milliseconds to a client's first call."""
 _DISAGREEING = "select id from keys join log using (id) where log.sum = keys.sum and log.key is not keys.key"
-"""The changes that have another key than their row in `keys`. One of the two is damaged."""
+"""Finds the changes in `log` whose key differs from that of their row in `keys`. One of the two is damaged.
+"""
 
 
 def check_quickly(state: Snapshot) -> None:
     """Raise `DataLossError` for hidden keys, as far as the store is small enough for a quick check.
 
-    Other damage of a row passes, because its reads raise, and a program may want to delete its key.
+    A row that is damaged in another way is no error here. Reading it raises one, and a program must still be
+    able to delete its key.
     """
     if state.key_count <= _COUNTED_MAX:
         _check_count(state, state.one("select count(*) from keys"))
@@ -51,7 +57,7 @@ def check_all(state: Snapshot) -> None:
 
 
 def _check_count(state: Snapshot, found: int) -> None:
-    """Each commit records the number of keys."""
+    """Raise `DataLossError` if the last commit has recorded another number of keys."""
     if found != state.key_count:
         raise DataLossError(
             f"the store is damaged: it has recorded {state.key_count:,} keys, and finds {found:,}, so rows"

@@ -1,14 +1,19 @@
 """Finds out whether damage in a WAL has cut off commits, before SQLite opens it.
 
 A WAL is a header, and then a frame for each page that was written. Each checksum continues the one before it.
-When SQLite opens a WAL that nobody uses, it takes the first bad frame for the end, and says nothing. Its next
-write or close destroys the rest. See "The Write-Ahead Log" in SQLite's description of its file format.
+When SQLite opens a WAL that no other connection uses, it takes the first bad frame for the end, and says
+nothing. Its next write or close destroys the rest. See "The Write-Ahead Log" in SQLite's description of its
+file format.
 
-A crash leaves bad frames, too, and even several commits behind them: each failed commit is overwritten only
-as far as later ones reach. But a writer continues a commit only after that was synced with all before it.
-So a WAL is damaged if a frame continues a commit that SQLite won't reach. Damage in the last commit, or in
-the checksum that it continues, can't be told from a crash. Nor can a bad frame prove that it ends a commit if
-its head lies in two sectors: a power cut may have left the first one as it was before the WAL started over.
+A crash leaves bad frames, too, so a bad frame alone proves no damage. Even several commits may lie behind it,
+because a failed commit is overwritten only as far as later ones reach.
+
+The proof is this: a writer appends to a commit only after that commit, and all before it, were synced. So the
+WAL is damaged if a valid frame continues a commit that lies beyond the first bad frame.
+
+Two cases can't be told from a crash. One is damage in the last commit, or in the checksum that it continues.
+The other is a bad frame that seems to end a commit, if its header spans two sectors: after a power cut, the
+first sector may still hold data from before the WAL started over.
 
 SQLite has no locks on the WAL, so closing a descriptor of it drops none.
 """
@@ -141,10 +146,13 @@ def _read_frames(
 def _checksums(
     records: bytes, seeds: list[_Checksum], summed: list[int], order: _ByteOrder
 ) -> list[_Checksum]:
-    """Return SQLite's checksum of each of some records of one size. `summed`: which of their words count.
+    """Return SQLite's checksum for each record. All records have the same size.
 
-    A loop over all words would be several times slower. So this sums all records at once, each in its own 64
-    bits of two large integers.
+    `seeds`: the checksum that each record continues. `summed`: the indexes of the 8-byte words that count.
+
+    A loop over all words would be several times slower. So this sums all records at once, like SIMD: `first`
+    and `second` are large integers with a *lane* of 64 bits for each record, and `mask` keeps each lane's sum
+    within 32 bits.
     """
     count, pair = len(seeds), struct.Struct(">II" if order == "big" else "<II")
     words, mask = array("Q", records), int.from_bytes(b"\0\0\0\0\xff\xff\xff\xff" * count)

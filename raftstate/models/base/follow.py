@@ -232,8 +232,8 @@ class AsyncFollower(AsyncClosing, Generic[U]):
 
     It logs a warning once a minute during an outage. Its ids don't depend on the store's history. All of a
     client's readers of one object share one watch, or two for a job. Readers at the same position also share
-    their reads. A slow reader gets the parts of an answer joined. In rare cases, it sees too little or too
-    much:
+    their reads. A slow reader gets several parts of an answer as one. In rare cases, a reader sees too little
+    or too much:
 
     - Readers are not told about `migrate()`, or about edits made through another conversation that shares the
       message.
@@ -246,7 +246,7 @@ class AsyncFollower(AsyncClosing, Generic[U]):
     - An expired object is reported as "deleted" only when it is cleaned up.
 
     `close` ends a loop from another thread or task. Give a web server `sse()`. If you iterate over a sync
-    follower yourself, each reader holds one of the server's threads.
+    `Follower` yourself, each reader holds one of the server's threads.
 
     Args:
         store: the store that holds the model.

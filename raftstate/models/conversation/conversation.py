@@ -155,7 +155,7 @@ class AsyncConversation(ConversationQuestions):
         ttl: float | timedelta = CLAIM_S,
         timeout: Timeout = None,
     ) -> AsyncAnswer:
-        """Answer a pending message part by part, so that followers see the answer grow.
+        """Answer a pending message part by part, so that readers of `follow` see the answer grow.
 
             async with chat.answer("m1") as answer:
                 async for part in stream:
@@ -354,8 +354,8 @@ class AsyncConversation(ConversationQuestions):
         `convert_to_messages`; empty ones stay.
 
         - A missing result is replaced by one that says that the call was interrupted.
-        - Of a call that Anthropic runs itself, such as a web search, one half is left out if the other is
-          missing. The last turn keeps its open calls.
+        - If Anthropic runs a tool itself, such as a web search, a call without its result is left out, and so
+          is a result without its call. The last turn keeps its open calls.
         - Empty messages and blocks are left out. Arguments of a call that are no JSON become `{}`.
         - If the first message that fits is the assistant's, a short user message is put before it.
         - A streamed function call alone doesn't show that it is for the Responses API. Pass `as_items=True`

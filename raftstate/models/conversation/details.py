@@ -168,7 +168,7 @@ class ConversationDetails:
         await commit(self._store, prepare, timeout=timeout)
 
     async def _touch(self, timeout: Timeout) -> None:
-        """Wake followers, and restart `keep`. If this is refused, another write has done both."""
+        """Wake readers, and restart `keep`. If this is refused, another write has done both."""
         with suppress(OutOfRangeError):  # erased meanwhile
             seen, renewal = await self._begin_write(timeout)
             await send(self._store, renewal + self._relabel(seen), timeout)
@@ -186,7 +186,7 @@ class ConversationDetails:
         return seen, index.written(seen.head, at or self._now(), moves=False)
 
     def _relabel(self, seen: Seen, **changes: Any) -> Change:
-        """Return the change that writes the head again, which followers notice. Send it with the change of
+        """Return the change that writes the head again, which readers notice. Send it with the change of
         `_begin_write`: a conversation does not expire while its head is newer than its index row.
         """
         assert seen.head is not None

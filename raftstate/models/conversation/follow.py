@@ -161,7 +161,7 @@ class _Poll:
 
 
 def follow(chat: AsyncConversation, after: str | int | None) -> AsyncFollower:
-    """Return a follower of a conversation."""
+    """Return an iterator over the updates of a conversation."""
 
     async def poll(at: str, revision: int) -> News:
         position = _decode(at)

@@ -8,7 +8,7 @@ All keys begin with ("conversation notes", name, branch):
     ("summary", -position)      a summary of the messages up to this position
     ("text", question, end)     a part of an unfinished answer, which ends at this offset
 
-Each write of a note also writes the head of the log. So followers watch one key, and a compare of the head
+Each write of a note also writes the head of the log. So readers watch one key, and a compare of the head
 guards all notes. Only the end of a lease does not move the head.
 
 An older release that erases the conversation leaves these rows. They name a branch that is gone, so nobody

@@ -16,7 +16,7 @@ from raftstate.models.files.files import Files
 
 
 def follow(store: Store, name: str, after: str | int | None, owner: str | None = None) -> AsyncFollower:
-    """Return a follower of a file."""
+    """Return an iterator over the updates of a file."""
     files = Files(store, None, owner)
     key = files.key(name)
 

@@ -73,9 +73,10 @@ class Schedule:
     `@daily`, `@weekly` (Sunday), `@monthly` and `@yearly`. Of six fields, the first is the second; `add` then
     logs a warning with the next times, because other tools read them differently.
 
-    A step is no interval: it begins anew with each hour, day, month, year or week. So `*/90` in the minutes
-    means every hour, and `*/28` in the days means the 1st and the 29th. `add` warns of a step that doesn't
-    divide its field, or exceeds its range. If you mean those times, write a list or a range: `1-31/2`.
+    A step such as `*/15` is not an interval: it restarts with each hour, day, month, year or week. So `*/90`
+    in the minutes means every hour, and `*/28` in the days means the 1st and the 29th. `add` warns of a step
+    that doesn't divide its field, or exceeds its range. If you mean those times, write a list or a range:
+    `1-31/2`.
 
     Any worker of the queue that knows the zone adds the jobs, even a busy one. A fixed time that daylight
     saving skips runs right after the gap, and a repeated one runs once.

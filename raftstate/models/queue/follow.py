@@ -69,7 +69,7 @@ def state_checksum(job: JobRecord) -> int:
 
 
 def follow(rows: JobRows, id: str, after: str | None) -> AsyncFollower:
-    """Return a follower of a job."""
+    """Return an iterator over the updates of a job."""
 
     async def poll(text: str, revision: int) -> News:
         cursor, found = _decode(text), []

@@ -119,10 +119,10 @@ def _put_for_wait(keys: JobKeys, wait: WaitRecord, number: int, data: bytes) -> 
 
 
 def _needs_hand_over(job: JobRecord, wait: WaitRecord) -> bool:
-    """Return whether a worker of an earlier release might let another wait go before the one that is woken.
+    """Return whether a worker of an earlier release might end another wait before the woken one.
 
-    Then the message is *handed over*: it stands in the wait's row as its result, where such a worker takes it
-    first. Our workers move it to the inbox before the function runs; see `take_back`.
+    Then the message is *handed over*: it is stored in the wait's row as its result, where such a worker takes
+    it first. Our workers move it to the inbox before the function runs; see `take_back`.
     """
     others = [each for each in job.waits if each.name != wait.name]
     return any(not job.is_guarded or each.topic == wait.topic for each in others)

@@ -316,9 +316,9 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
         A message that comes after a timeout stays for the next `receive`. If no worker has handled the
         timeout yet, the message still counts. In a race against another wait, what came first wins, however
-        late the worker is. A message on another topic replays a job that waits for one, so a deploy can
-        rename a topic. Keep the wait's name then, as in `receive(NEW, name="old")`. Otherwise jobs that are
-        past it wait again.
+        late the worker is. If a job waits for a message, a message on any other topic also makes it replay,
+        so that a deploy can rename a topic. When you rename one, keep the wait's name, as in
+        `receive(NEW, name="old")`. Otherwise jobs that have already passed that wait would wait again.
 
         If a job ends with unread messages, its timeline lists them, and the logger `raftstate.queue` warns.
         `delete` and `replace=True` remove them with the job. `AsyncQueue.send_or_add` leaves none unread.
@@ -376,8 +376,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
         This clears the stored error or timeout that the job has died of, and retries the children that have
         caused it. An error stays if `keep_errors=` has stored it, or if the job has run another step after
-        it. A warning in the log `raftstate.queue` then says so. Another one comes if this is a child whose
-        parent has handled its error.
+        it. A warning in the log `raftstate.queue` then says so. There is also a warning if this job is a
+        child whose parent has handled its error.
 
         With `from_step`, earlier calls and the step's siblings stay. A dropped step loses its stored errors
         and its inner steps. If you name an inner step, the outer one runs again, too, but keeps its earlier
@@ -518,7 +518,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         """Return what happens to the job, until it has ended.
 
         The kinds of updates: "log" with a `LogLine`, "progress" with its value, "status" with a `JobStatus`,
-        and "deleted". Every line is told. Of progress and status, a slow reader gets only the newest.
+        and "deleted". A reader gets every log line. A slow reader gets only the newest progress and status.
         "trimmed" says that `keep_rounds` has deleted lines that this reader has not got.
 
         Args:

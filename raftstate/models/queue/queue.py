@@ -176,12 +176,12 @@ class AsyncQueue(Generic[In, Out]):
         """Send a message to a job. Add the job if there is none, or begin it again if it is done.
 
         The job is never done with such a message unread. If its function returns too early, the job begins a
-        new round with the `data` of that topic's last call, and the result is dropped. That needs a round
-        that has read a message, or has waited for the topic in vain. Otherwise the job is dead, and keeps its
-        messages for a retry.
+        new round with the `data` of that topic's last call, and the result is dropped. A new round begins
+        only if the last one has read a message, or has waited for that topic without getting one. Otherwise
+        the job is dead, and keeps its messages for a retry.
 
-        A message that doesn't fit its topic's type fails each try but the last. That one moves it to the
-        topic "TOPIC (set aside)", tells the timeline and the log, and waits for the next message.
+        A message that doesn't fit its topic's type fails each try but the last. The last try moves it to the
+        topic "TOPIC (set aside)", notes that in the timeline and the log, and waits for the next message.
 
         Only workers from 0.4.0 on take such a job and its children.
 
@@ -477,14 +477,14 @@ class AsyncQueue(Generic[In, Out]):
         In a long queue, a worker may hold a result for up to 0.1 s, to commit it with its next claims. Clocks
         decide only delays, rates, schedules and `keep`, never who holds a job.
 
-        No job ends a worker: `sys.exit()` fails the job, and a row that can't be read costs only its job. An
-        outage raises `NoLeaderError` only at the start. After SIGTERM the exit code is 143. A second Ctrl-C
-        ends the worker like a crash.
+        A job can't end its worker: `sys.exit()` fails the job, and an unreadable row affects only the job
+        that it belongs to. An outage raises `NoLeaderError` only at the start. After SIGTERM the exit code is
+        143. A second Ctrl-C ends the worker like a crash.
 
         Child processes are fresh interpreters, on Linux and macOS. They don't inherit the set-up of logging,
         and never host an embedded store. A child ends with its parent; on macOS, only once it has the GIL. If
-        an import or `on_start` raises in any child, the worker ends. A kill misses processes that have a
-        session or a process group of their own.
+        an import or `on_start` raises in any child, the worker ends. When a child is killed, the processes
+        that it has started survive if they have their own session or process group.
 
         A thread keeps running after a cancel or a timeout, perhaps beside the next job of its group. Its
         result is ignored, and its `log`, `progress`, steps and waits raise `ConflictError`. A step that it

@@ -275,8 +275,9 @@ class Queue(SyncWrapper[AsyncQueue[In, Out]]):
         """Run jobs until Ctrl-C or SIGTERM; see `AsyncQueue.work`. `threads`: how many run at once.
 
         A thread can't be interrupted. If its job is cancelled or takes too long, it runs on beside the
-        others, and what it returns is ignored; see `AsyncJob.is_stopped`. Up to twice `threads` may run on
-        like that. Further ones take the places of new jobs. `processes` has no such trouble.
+        others, and what it returns is ignored; see `AsyncJob.is_stopped`. After a cancel or a timeout, up to
+        twice `threads` may keep running in the background. Any more than that reduce the number of new jobs
+        that can start. `processes` doesn't have this problem.
         """
         with self.worker(*args, **options) as worker:
             worker.wait()

@@ -58,7 +58,7 @@ def _positions(stored: list[Row]) -> Iterator[tuple[_Position, bytes]]:
 
 
 def follow(rows: CheckpointRows, expiry: WorkflowExpiry, after: str | int | None) -> AsyncFollower:
-    """Return a follower of a workflow."""
+    """Return an iterator over the updates of a workflow."""
 
     async def list_keys(kind: str, revision: int) -> list[Row]:
         span = prefix_range((*rows.prefix, kind))

@@ -89,7 +89,7 @@ def raftstate_server_is_learner(p: Parts) -> Found:
 
 @counter()
 def raftstate_server_leader_changes_seen_total(p: Parts) -> Found:
-    """How often this node has seen a new leader, or one again after none."""
+    """How often this node has seen a new leader, or the same leader again after a time without one."""
     return p.driver.leadership.leader_changes
 
 
@@ -204,8 +204,8 @@ def raftstate_server_follower_visibility_lag_seconds(p: Parts) -> Found:
 
 @gauge("To")
 def raftstate_server_follower_visibility_lag_peak_seconds(p: Parts) -> Found:
-    """On the leader: a member's highest lag of the last minute, which keeps a spike until the next scrape.
-    Absent while its lag is unknown.
+    """On the leader: a member's highest lag of the last minute, so that a scrape sees spikes since the
+    previous one. Absent while its lag is unknown.
     """
     return _lags(p, PEAK_S)
 
@@ -275,7 +275,7 @@ def raftstate_server_version(p: Parts) -> Found:
 
 @gauge()
 def raftstate_tls_certificate_remaining_seconds(p: Parts) -> Found:
-    """Time until the node's certificate, or its CA's, expires: the first one to do so."""
+    """Time until the node's certificate or its CA's certificate expires, whichever comes first."""
     ends = [certificates.now().expires_s for certificates in p.certificates]
     return min(ends) - time.time() if ends else None
 
@@ -351,7 +351,7 @@ def raftstate_disk_slow(p: Parts) -> Found:
 
 @gauge()
 def raftstate_disk_hung(p: Parts) -> Found:
-    """1: a write of the log or the state does not end, so this node is not ready."""
+    """1: a write of the log or the state hangs, so this node is not ready."""
     return int(p.driver.disk.verdict == "hung")
 
 
@@ -487,7 +487,7 @@ def raftstate_server_backup_age_seconds(p: Parts) -> Found:
 
 @gauge()
 def raftstate_server_backups_failed(p: Parts) -> Found:
-    """Places whose last backup failed, in the last 26 hours."""
+    """Backup destinations whose last backup failed, in the last 26 hours."""
     notes = _notes(p, FAILED_PREFIX, FAILED_END, FailedBackup)
     if notes is None:
         return None

@@ -1,6 +1,6 @@
 """Runs a generator in a child process, one step at a time.
 
-A thread with much Python to run competes with the event loop for the interpreter. A child doesn't. It takes a
+A thread that runs much Python competes with the event loop for the GIL. A child process doesn't. It takes a
 step only when its parent asks for one. So the parent sets the pace, and a child whose parent has died ends
 after its present step. The child must only read: then it can be killed at any time.
 """

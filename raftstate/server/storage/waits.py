@@ -11,7 +11,7 @@ Only time with a major page fault counts. So a busy CPU never looks like a cold 
 The loop still waits in these cases. Each takes a limited number of requests to the disk, so it is long only
 if the disk is very slow, or hangs at that moment:
 
-- The rows that use a budget up, because nobody can tell in advance that a page of a tree is cold. After warm
+- The reads that use up a budget, because nobody can tell in advance that a page of a tree is cold. After warm
   rows, up to 16 cold ones of at most 64 KiB each may be read unnoticed, or 64 written.
 - A commit of the state, which reads LMDB's free list and writes to the page cache. Commits move to a thread
   only once pages are cold or a checkpoint is slow.
@@ -74,7 +74,8 @@ def _has_new_faults() -> bool:
 class WaitBudget:
     """The waits of one kind of work, such as reads. Create it on the event loop's thread.
 
-    Threads charge it, too, and so keep it cold. They take no lock, because a lost charge does no harm.
+    Threads charge it, too, so work stays on threads while their reads still wait for the disk. They take no
+    lock, because a lost charge does no harm.
     """
 
     def __init__(self) -> None:

@@ -31,7 +31,7 @@ class AgentCalls:
         The first event stores the agent with its table, so that other programs need only its name.
 
         Each timeout fires once, and its entry has `by="timeout"`. A worker fires timeouts only if its role
-        may write agents. `agents` fires them, too, but a follower does not. A job of `starts` has the agent's
+        may write agents. `agents` fires them, too, but `follow` does not. A job of `starts` has the agent's
         owner. If the job of `wakes` is missing, the transition goes on without it.
 
         Args:
@@ -75,8 +75,8 @@ class AgentCalls:
         newest_first: bool = False,
         timeout: Timeout = None,
     ) -> AsyncIterator[models.AsyncAgent]:
-        """Return agents as an async iterator, those first that have been idle longest. This reads only what
-        it returns. `listed` of each has its state and data.
+        """Return agents as an async iterator, sorted by how long they have been idle, the longest first. This
+        reads only what it returns. `listed` of each has its state and data.
 
         Args:
             state: only those in this state.

@@ -82,17 +82,18 @@ class QueueCalls:
     ) -> models.AsyncQueue:
         """Return a queue of jobs. Nothing is sent yet, and the queue need not exist.
 
-        The arguments from `retries` to `keep_dead` are not stored. Each worker follows its own. The limits
-        after them hold for all workers together: the first `add` or worker of this object stores those that
-        are not None. Times are seconds, or a `timedelta`.
+        The arguments from `retries` to `keep_dead` are not stored, so each worker uses the values that it was
+        given. The limits, from `limit` to `fair`, hold for all workers together: the first `add` or worker of
+        this object stores those that are not None. Times are seconds, or a `timedelta`.
 
-        A dead worker's share of a `limit` returns after its `ttl`. A `rate` counts retries, and needs clocks
-        that agree. Jobs with neither a key nor an owner are exempt from the limits per key. A worker's `keep`
-        also holds for a job that another program cancels, if that worker has run the job.
+        If a worker dies, its jobs count towards a `limit` until the worker's `ttl` has passed. A `rate`
+        counts retries, and needs clocks that agree. Jobs with neither a key nor an owner are exempt from the
+        limits per key. A worker's `keep` also holds for a job that another program cancels, if that worker
+        has run the job.
 
-        With `strict`, the other branches of a job get ten seconds to ask for their stored calls. Calls from
-        before a retry from a step don't count, nor do those after a failed step. A wait that has got nothing
-        counts only against a new wait of its kind.
+        With `strict`, a new call first waits up to ten seconds for the job's other tasks to make their stored
+        calls. Some stored calls are not required: those from before a `retry(from_step=)`, and those after a
+        failed step. A stored wait that received nothing blocks only a new wait of the same kind.
 
         Args:
             name: the queue's name, 1 to 70 bytes. Or a definition of `raftstate.job`, which has all the
@@ -108,7 +109,7 @@ class QueueCalls:
             rate_per_key: a `rate` for each key or owner. It implies `fair`.
             fair: let keys and owners take turns. Priorities then hold only within each.
             strict: refuse a new step, wait or child while there are stored ones that this run has not asked
-                for. So renaming a step can't repeat its work. Each worker follows its own.
+                for. So renaming a step can't repeat its work. This is not stored, so give it to each worker.
 
         Returns:
             See `raftstate.models.AsyncQueue`.

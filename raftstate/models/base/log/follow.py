@@ -67,7 +67,7 @@ def follow_log(
     has_expired: Callable[[], Awaitable[bool]],
     owner: str | None = None,
 ) -> AsyncFollower:
-    """Return a follower of a log's entries.
+    """Return an iterator over the entries of a log.
 
     Args:
         store: the store that holds the log.

@@ -1,4 +1,4 @@
-"""Finds the jobs that are on hold, and says why they are, and how to let them go on."""
+"""Finds the jobs that are on hold. It explains why they are held, and how to release them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Finds the times that a clock which was ahead has pushed into the future.
+"""Finds due times that lie too far in the future, because the clock that set them was ahead.
+
+Such a job is *pushed*: it waits much longer than its author meant.
 
 A time that is far ahead proves nothing, because users ask for long delays. So each check looks for a stored
 fact that a right clock can't have written, such as a try that has ended in the future.
@@ -36,7 +38,7 @@ _ADVICE: dict[Cause, str] = {
 
 
 class Pushed(NamedTuple):
-    """A job that is due too late. `fact`: what shows that, for people."""
+    """A job that is due too late. `fact`: the evidence, as a sentence for people."""
 
     job: JobRecord
     cause: Cause
@@ -44,7 +46,7 @@ class Pushed(NamedTuple):
 
 
 def as_pushed(job: JobRecord) -> Pushed | None:
-    """Return what shows that a wrong clock has set a job's due time; None: nothing does."""
+    """Return the evidence that a wrong clock has set a job's due time; None: there is none."""
     horizon_ms = now_ms() + AHEAD_MS
     if not horizon_ms < job.due_ms < NEVER_MS:
         return None
@@ -75,7 +77,7 @@ def as_pushed(job: JobRecord) -> Pushed | None:
 
 
 async def pushed_jobs(rows: JobRows, section: Literal["cron", "later"], sample: int) -> list[Pushed]:
-    """Return the pushed ones in a sample of a queue's schedules, or of its delayed jobs."""
+    """Return the pushed jobs in a sample of a queue's schedules, or of its delayed jobs."""
     found = [
         as_pushed(job)
         for family in WAITING
@@ -89,8 +91,8 @@ async def sample_ahead(
 ) -> AsyncIterator[R]:
     """Yield some records of a list by time, from `AHEAD_MS` on.
 
-    Each page of `sample` rows begins twice as far ahead as the last one has ended. So a few pages reach any
-    time, and the many jobs that are due soon hide none that are due in a year.
+    After each page of `sample` rows, it skips to twice the distance from now. So a few pages reach any time,
+    and many jobs that are due soon can't hide one that is due in a year.
     """
     now, ahead_ms = now_ms(), AHEAD_MS
     while now + ahead_ms < NEVER_MS:
@@ -116,7 +118,7 @@ def explain_jobs(rows: JobRows, alike: Sequence[Pushed], subject: str) -> tuple[
 
 
 def explain_rate(rows: JobRows, limits: QueueLimits, starts: Sequence[Row]) -> tuple[str, str] | None:
-    """Return the finding and the advice if some of these rows of starts count for longer than their rate."""
+    """Return the finding and the advice if a recorded start counts for longer than the rate's period."""
     for row in starts:
         rate = rate_of(limits, rows.elements(row.key)[1])
         until_ms = max((until_ms for until_ms, _ in starts_in(row)), default=0)

@@ -1,7 +1,8 @@
-"""Returns the messages of `send_or_add` to the inbox when a retry drops the waits that have taken them.
+"""Chooses where the messages of `send_or_add` go in the inbox, when a retry drops the waits that took them.
 
-Their ids stay taken, so their senders can't bring them again. They come before the unread ones of their
-topic, in their old order.
+The ids of these messages stay taken, so their senders can't send them again. The retry must put them back. An
+inbox is ordered by message number, so they get numbers before the unread messages of their topic, in their
+old order.
 """
 
 from __future__ import annotations

@@ -85,9 +85,10 @@ async def finish(run: JobRun) -> None:
 async def after_interruption(
     run: JobRun, result: bytes | Failure | Ending
 ) -> bytes | Failure | Ending | None:
-    """Return what counts of a result if the timeout or a stop has interrupted `finish`; None: nothing does.
+    """Return the result if it still counts after the timeout or a stop has interrupted `finish`; else None.
 
-    After a tidy cancel, that may have cut another task's refund. So the job must run again, or say so.
+    After a tidy cancel, the interruption may have cut another task's refund short. So the job must run again,
+    or end with a warning.
     """
     if not isinstance(outcome_of(run, result), Tidied):
         return result
@@ -100,7 +101,9 @@ async def after_interruption(
 
 
 def _has_unrelated_error(run: JobRun) -> bool:
-    """Return whether the function has failed, but not of an error of its calls. A retry may then succeed."""
+    """Return whether the function has failed with an error that came from none of its calls. A retry may then
+    succeed.
+    """
     linked = linked_errors(run.error)
     return bool(linked) and not any(id(each.error) in linked for _, each in run.calls.errors.raised)
 

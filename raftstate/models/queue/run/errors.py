@@ -120,7 +120,8 @@ class StoredErrors:
     def _has_moved_from(self, scope: Element | None, top: Journal) -> bool:
         """Return whether the current call is the one that has stored an error in another scope.
 
-        Unchanged code may use a name again after its error. But then a replay has passed that scope.
+        The other explanation is unchanged code that uses the name a second time, after the error. But in that
+        case, the replay has already passed the scope of the first use.
         """
         claim = self._claim
         if scope is None or any(_part(each.name) == scope for each in open_steps.get()):
@@ -133,7 +134,7 @@ class StoredErrors:
     async def _passed_to_outer_step(self, name: str) -> bytes | None:
         """Return the error of a step that has failed within a step that this code no longer has.
 
-        Only the outer step has kept that error, and the timeline shows where it came from.
+        Only the removed outer step has stored that error, and the timeline shows where it came from.
         """
         claim = self._claim
         if self._history is None:

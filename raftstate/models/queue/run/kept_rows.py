@@ -9,7 +9,8 @@ two questions, and reads all rows as usual unless both answers are yes:
    it. No write makes a row old, so it is enough to count them. The newer rows are read again.
 
 The worker asks while it claims the job, to save a round trip. The claim fails if the job has moved meanwhile.
-What others write without moving it, such as a child's outcome, may just as well come after the claim.
+Some writes don't move the job, such as a child's outcome. Missing one of those does no harm, because it could
+just as well have come after the claim.
 
 Only bytes are kept. Each run decodes them anew, so no two runs share an object.
 """

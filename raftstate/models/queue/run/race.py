@@ -6,7 +6,8 @@
    had ended earlier. If an earlier release has sent it, it has no time, and counts as in time.
 
 Waits without a message have no order among themselves. A wait gives way only to one that can end, and only
-the first message is compared with deadlines and joins. So no waits give way in a circle, whatever the clocks.
+the first message is compared with deadlines and joins. So waits can never all give way to each other, even if
+the clocks are wrong.
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ class Replay:
 
 
 class CatchUp:
-    """The labels and the progress of a retry, while an earlier try has got further than this one.
+    """Holds back the labels and the progress of a retry, until it has got as far as the earlier try.
 
     Only their last values are written. `journal`: that of the job's function.
     """

@@ -50,7 +50,7 @@ class StreamEvent(Update, frozen=True):
 
 
 def events(rows: JobRows, id: str, after: str | None) -> AsyncFollower[StreamEvent]:
-    """Return a follower of a job's stream.
+    """Return an iterator over the events of a job's stream.
 
     A position has the time at which the stream's job was added, the number of the last event, a checksum of
     the job's end, once the reader has got that, and a checksum of the last event. Earlier releases gave out

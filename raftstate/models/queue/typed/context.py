@@ -79,13 +79,14 @@ class AsyncJobContext(BaseContext):
     there. The calls leave in the same way if the job goes to another worker during an outage.
 
     A wait of less than a second keeps its worker. Beside a step that runs, a sleep ends on time, and a
-    message or a child's end arrives within half a second. The job sees only its own calls, so a task that
-    awaits anything else outside a step may not go on until the wait ends. Only the handler of a failed call
-    gets time for that: up to a minute between two calls. When the function has ended and its steps are done,
-    the tasks that have made calls are cancelled.
+    message or a child's end arrives within half a second. The worker can see only the job's own calls. So if
+    a task awaits anything else outside a step, the job may be suspended meanwhile, and that task gets no
+    further until the wait ends. The exception is the handler of a failed call, which gets up to a minute
+    between two calls. When the function has ended and its steps are done, the tasks that have made calls are
+    cancelled.
 
-    A mistake in a call passes `except Exception`, so no handler takes it for a failed step. Examples are a
-    wrong type, a missing name or `await`, and a name that is used twice.
+    `except Exception` does not catch the error for a wrongly written call, so no handler mistakes it for a
+    failed step. Examples are a wrong type, a missing name or `await`, and a name that is used twice.
     """
 
     @property
@@ -115,7 +116,8 @@ class AsyncJobContext(BaseContext):
         """Call a function once for this job, and return its result. Later runs get the stored result.
 
         The step runs again if the worker dies before the result is stored; see `raftstate.idempotency_key`.
-        So it does after an error that has failed the try, unless a handler has gone on to another call.
+        It also runs again if its error has failed the try, unless a handler made another call after that
+        error.
 
         After a caught error and a wait, you can call the step again under the same name. Later runs get
         stored errors in the same order, and with:
@@ -242,8 +244,9 @@ class AsyncJobContext(BaseContext):
             name: the call's name. The children are `name[0]`, `name[1]`, and so on.
             child: their definition.
             data: the items. They must come in the same order in each run.
-            at_once: at most so many children are under way; each waits for the one that many places before
-                it. None: only workers and the definition's limits hold them back.
+            at_once: the maximum number of children that are under way. With `at_once=10`, the 11th child
+                waits for the 1st, the 12th for the 2nd, and so on. None: only workers and the definition's
+                limits hold them back.
             timeout: how long to wait for all, as for `sleep`; None: for ever.
             priority, key: see `AsyncQueue.add`.
 
@@ -374,8 +377,8 @@ class AsyncJobContext(BaseContext):
     async def emit(self, kind: str, data: object = None) -> None:
         """Add an event to the job's stream; see `AsyncJob.events`. Replays and retries don't add it again.
 
-        A retry knows an event by its kind and its data, so take a time or a random number from a step. An
-        `emit` within a step comes once for each attempt.
+        A retry recognizes an event by its kind and its data, so take a time or a random number from a step.
+        An `emit` within a step comes once for each attempt.
 
         Args:
             kind: yours to choose, except those that the stream has by itself.

@@ -119,13 +119,13 @@ def job(
         keep_rounds: how many earlier rounds of a loop keep their timelines, events and logs; see
             `JobContext.again`. None: no timeline stays, and all events and logs do. Only workers from 0.4.0
             on take such jobs.
-        keep_message_ids: for how long a job at least knows the id of a message. Older ids go when a round
-            begins. An ended job is kept at least this long, too. None: a day with `keep_rounds`, and else as
-            long as the job is kept.
-        cancel_scope: where `cancel(tidy=True)` lands. Choose "job" if the function undoes work. Then running
-            steps finish first, each task gets the cancel once, and the job ends when all handlers have. The
-            cancel passes over a step in an error's handler. With "call", the next new call and the open
-            waits get it, and other tasks go on.
+        keep_message_ids: the minimum time for which a job remembers the id of a message. Older ids go when a
+            round begins. An ended job is kept at least this long, too. None: a day with `keep_rounds`, and
+            else as long as the job is kept.
+        cancel_scope: which calls raise the error of `cancel(tidy=True)`. Choose "job" if the function undoes
+            work. Then running steps finish first, each task gets the cancel once, and the job ends when all
+            handlers have. A step within an `except` block still runs, and a later call raises the cancel.
+            With "call", the next new call and the open waits get it, and other tasks go on.
 
     Raises:
         InvalidArgumentError: a setting is wrong, or the function has other parameters.

@@ -1,4 +1,4 @@
-"""Keeps a message of the wrong type from killing a job of `send_or_add`, which would refuse all later ones.
+"""Keeps a message of the wrong type from killing a job of `send_or_add`. A dead job refuses all messages.
 
 Such a message fails each try, because a newer worker may know its type. The last try *sets it aside*: it
 moves it to another topic, where it stays unread, and opens its wait again. The job then runs again at once.
@@ -24,9 +24,9 @@ from raftstate.protocol.operations import Put
 
 
 async def set_aside_if_fatal(run: JobRun, name: str, failure: Failure) -> bool:
-    """Set the message of a wait aside, and suspend the function.
+    """In the last try, set a wait's message aside and suspend the function.
 
-    If this try is to fail instead, return whether the last one would set the message aside.
+    In an earlier try, return whether the last one would do so. The caller then fails the try.
     """
     claim = run.claim
     with run.calling():
@@ -53,7 +53,7 @@ async def _is_last_try(claim: JobClaim) -> bool:
 async def _has_gone_past(claim: JobClaim, name: str) -> bool:
     """Return whether a call began after a wait. Then other code may have used its message.
 
-    Runs that have refused the message don't count. Their later calls are those of other tasks.
+    Runs that have refused the message don't count, because their later calls came from other tasks.
     """
     history = await History.read(claim.rows, claim.record, 0, None)
     wait = history.get(name)

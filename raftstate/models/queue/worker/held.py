@@ -19,17 +19,18 @@ class HeldJobs:
     """The held jobs of one queue that this worker has yet to replay."""
 
     is_busy = False
-    """Whether some are listed, or are being claimed. The queue then only seems to be empty."""
+    """Whether held jobs are listed, or are being claimed. The queue then only seems to be empty."""
 
     def __init__(self, rows: JobRows) -> None:
         self._rows = rows
         self._listed: list[Row] = []
         self._behind: dict[bytes, list[Row]] = {}
-        """Those that wait for a slot of their key, by its hash."""
+        """The held jobs whose key has no free slot under `limit_per_key`, by the key's hash."""
         self._tried: set[tuple[str, int]] = set()
-        """The ids of the jobs that it has replayed, each with the beginning of its hold."""
+        """The holds that this worker has replayed, as (job id, start of the hold)."""
         self._offered: set[tuple[str, int]] = set()
-        """Those that it has wanted to claim, but has not, as under a rate."""
+        """The holds that `take` has returned, but that the worker has not claimed, as when a rate forbids it.
+        """
 
     async def look(self, have_workers_changed: bool) -> None:
         """List the held jobs if a worker has joined or left, as in a rollback, or if one is left over."""
@@ -40,7 +41,7 @@ class HeldJobs:
             self.is_busy = self.is_busy or bool(self._listed)
 
     async def take(self, count: int) -> list[JobRecord]:
-        """Return up to so many jobs to claim. The claims of the last ones must be over."""
+        """Return up to `count` jobs to claim. The claims of the previous ones must have ended."""
         found: list[JobRecord] = []
         if self._listed or self._behind:
             if self._rows.limits.limit_per_key:
@@ -48,7 +49,7 @@ class HeldJobs:
             count = int(min(count, await self._slots(WHOLE_QUEUE)))
         if count > 0:
             await self._list_unblocked_job()
-        while count > 0 and self._listed and not found:
+        while count > 0 and self._listed and not found:  # skip the jobs that were replayed, or have no slot
             listed = self._listed
             jobs = await self._rows.of(listed[-count:])
             found = [job for job in jobs if job.hold is not None and _hold_of(job) not in self._tried]

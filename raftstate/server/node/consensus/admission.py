@@ -2,7 +2,8 @@
 
 A follower's lag is about the time that it takes to apply what is committed, and a small write waits for all
 that is before it in the log. So the log gets only some milliseconds of work. The rest waits in the backlog,
-where clients take turns. Three measurements say how much the log may have:
+where clients take turns. *Work* is counted in operations, and converted to time by their cost. Three
+measurements say how much the log may have:
 
 - The **cost** of an operation: how long this node took to apply recent ones, by the clock. It sets the size
   of the clients' batches.
@@ -15,8 +16,9 @@ where clients take turns. Three measurements say how much the log may have:
   falls behind if it only gets an equal share of busy CPUs.
 
 The transit time must not include waiting behind other work, or a long queue would allow a longer one. So only
-entries with little work before them can raise it. If a full log has had none for a while, it is drained to
-get one, as in the congestion control BBR.
+entries with little work before them can raise it. A log that is always full has no such entries. It is
+*drained* now and then to get a sample: it takes no requests until it is nearly empty. The congestion control
+BBR does the same.
 
 Only the quorum counts, so one slow or dead follower slows nobody. Safety never depends on these figures.
 """
@@ -33,22 +35,27 @@ BATCH_NS = 6_000_000
 smaller batches lower the rate.
 """
 SLOW_BATCH_NS, OPERATIONS_WANTED = 9_000_000, 256
-"""On a slow machine, that fixed cost is higher. So a batch may take this long to reach so many operations."""
+"""On a slow machine, an entry's fixed cost is higher. So a batch may take up to `SLOW_BATCH_NS`, if it needs
+that to hold `OPERATIONS_WANTED` operations.
+"""
 SOLE_BATCH_NS, SOLE_AFTER_NS = 24_000_000, 1_000_000_000
-"""The batch of a sole client: nobody else has written, and nobody has read, for `SOLE_AFTER_NS`."""
+"""How long the batch of a *sole* client may take. A client is sole if no other has written, and none has
+read, for `SOLE_AFTER_NS`.
+"""
 LOG_BATCHES = 1.25
-"""The log takes another request while it has less work than this. So the disks write one batch while the
-nodes apply another.
+"""The log takes another request while it has less work than this many batches. So the disks write one batch
+while the nodes apply another.
 """
 TRANSIT_FACTOR = 2
 """The transit time counts twice, because an entry may find the disks busy with the previous one."""
 CONTENTION_OWN, CONTENTION_NS = 0.1, 200_000_000
-"""A node's own threads explain some contention. The rest, multiplied by this time, is taken off the limit. So
-nodes that are near and share their CPUs get one batch at a time, unless a sole client writes.
+"""A node's own threads explain a contention of up to `CONTENTION_OWN`. The excess, multiplied by
+`CONTENTION_NS`, is taken off the log's limit. So nodes that are near each other and share their CPUs get one
+batch at a time, unless a sole client writes.
 """
 CONTENTION_HIGH = 0.3
-"""Below this, a small request keeps the full limit, and needn't wait until the batch before it is applied.
-Above it, an entry of its own would slow everybody.
+"""Below this contention, a small request keeps the full limit, and needn't wait until the batch before it is
+applied. Above it, an entry of its own would slow everybody.
 """
 CPU_SHARE, CONTENTION_FULL = 0.42, 0.1
 """If CPUs are short, the leader pauses after a batch, so that applying takes about this share of a CPU. Its
@@ -65,7 +72,7 @@ COST_NS_FIRST, COST_NS_MIN = 30_000, 1_000
 AVERAGE_NS = 200_000_000
 """Cost and contention are averages over about this much applying. That includes flushes of the buffers."""
 TRANSIT_SAMPLES = 16
-"""The shortest of so many counts, so that a stall doesn't open the log wide."""
+"""The transit time is the minimum of this many samples, so that one stall doesn't raise the log's limit."""
 DRAIN_EVERY, DRAIN_NS_MIN = 30, 200_000_000
 """A full log is drained after this many transit times without a sample. That costs 3 % of the rate."""
 PAUSE_NS_MIN = 1_000_000
@@ -99,8 +106,8 @@ class Admission:
         self._pause_until_ns = 0
         """Only small requests enter before this time: see `CPU_SHARE`."""
         self._is_batch_waiting = False
-        """Whether the pause holds a request back. Then it isn't prolonged, or steady small writes and
-        renewals would shut that request out.
+        """Whether the pause holds a large request back. The pause is not extended then. Otherwise a steady
+        flow of small writes and renewals would starve that request.
         """
 
     @property
@@ -126,11 +133,14 @@ class Admission:
         ahead_ns = self.apply_ns(ahead)
         busy_ns = min(max(0, self._busy_until_ns - now_ns), ahead_ns)
         if self._is_little(ahead):
+            # The log is nearly empty, so this request gives a sample of the transit time.
             self._is_draining, self._drain_at_ns = False, None
         elif self._is_draining or ahead_ns >= self._limit_ns(work):
+            # The log is full. If a sample is overdue, it takes nothing until it is nearly empty.
             self._is_draining = self._drain_at_ns is not None and now_ns >= self._drain_at_ns
             return False
         elif busy_ns >= LOG_BATCHES * self._batch_ns:
+            # The log has room, but work must not enter faster than it can be applied.
             self._pause(busy_ns - LOG_BATCHES * self._batch_ns)
             return False
         if not self._is_little(work):
@@ -178,6 +188,7 @@ class Admission:
         """Note how long a transaction took. A small one shows only the fixed cost, and is left out."""
         if work < OPERATIONS_MIN // 2:
             return
+        # These are moving averages: the longer this transaction took, the less the older ones count.
         kept = AVERAGE_NS / (AVERAGE_NS + max(time.took_ns, BATCH_NS))
         self._spent_ns = self._spent_ns * kept + max(time.took_ns, work * COST_NS_MIN)
         self._waited_ns = self._waited_ns * kept + time.waited_ns

@@ -34,7 +34,10 @@ LATE_NS_MAX = 500_000_000
 
 
 class _WriteTimes:
-    """The times of the last writes to one file, beyond the time for their size. Up to a tick too short."""
+    """The durations of the last writes to one file, less the time that their size explains.
+
+    Writes are sampled at ticks, so a duration may be up to one tick too short.
+    """
 
     def __init__(self) -> None:
         self.waiting_ns = 0
@@ -47,7 +50,12 @@ class _WriteTimes:
         self.usual_ns = self.longest_ns = 0
 
     def look(self, now_ns: int, step_ns: int, since_ns: int | None, size_bytes: int, durable: int) -> None:
-        """Take a sample. `durable`: a number whose change shows a write between two ticks."""
+        """Sample the running write.
+
+        `since_ns`: when it began; None: no write is running. `step_ns`: the most that one tick may add to its
+        time. `durable`: a number that changes with each finished write, and so reveals a write that began and
+        ended between two ticks.
+        """
         has_ended = durable != self._durable_index if self._since_ns is None else since_ns != self._since_ns
         if has_ended:
             self._ended.append((now_ns, self.waiting_ns))

@@ -1,7 +1,7 @@
 """Measures each follower's lag: the time from a write's acknowledgement until the follower shows it.
 
-A follower without readers hears of commits late, and applies them late, to save work. A reader would end both
-waits, so they must not count. The lag is therefore the sum of two times, each taken on a single clock:
+A follower without readers hears of commits late, and applies them late, to save work. A read would end both
+delays, so they must not count. The lag is therefore the sum of two times, each taken on a single clock:
 
     delivery   by the leader: from the acknowledgement until the follower has the entry in its log. It is at
                least the time that a heartbeat takes to get there, because the commit index must arrive, too.
@@ -105,8 +105,12 @@ class LagMeter(DriverPart):
             self._peak_ns = max(self._peak_ns, self._applying_ns)
 
     def ticked(self) -> None:
-        """Report the highest lag since the last tick: that of this node, or of the followers that keep up
-        with the log, less their distance. A late tick counts, too, because a lone node has no other lag."""
+        """Report the highest lag since the last tick.
+
+        On a follower, that is its own time for applying. On a leader, it is the lag of the followers that
+        keep up with the log, less half a round trip. A late tick counts as lag, too, because a lone node has
+        no other measure.
+        """
         before_ns, self._ticked_ns = self._ticked_ns, self._now_ns()
         late_ns = self._ticked_ns - before_ns - self._driver.timing.heartbeat_ms * 1_000_000
         peak_ns, self._peak_ns = self._peak_ns, 0

@@ -33,7 +33,9 @@ STUCK_NS = 5_000_000_000
 that time, so that its clients don't come and go.
 """
 APPLY_STALL_NS = 2_500_000_000
-"""A node should not lead if another one has applied an entry this long ago that waits in its own log."""
+"""Applying is *stalled* if a committed entry still waits in this node's log, this long after another node has
+applied it. Such a node should not lead.
+"""
 APPLY_HUNG_NS = 15_000_000_000
 """A leader that applies nothing for this long makes way even for nodes with a slow log or an alarm."""
 FASTER_FACTOR = 3
@@ -50,8 +52,10 @@ class _Report(NamedTuple):
 
 
 class _Peak:
-    """The longest of a peer's recent times for applying. Each counts for as long again as it took, but at
-    most for `STUCK_NS`, so that an earlier long transaction doesn't keep a hung leader.
+    """The longest of a peer's recent times for applying.
+
+    A sample is kept for as long as it took, but at most for `STUCK_NS`. Otherwise one long transaction in the
+    past would keep the peer from replacing a hung leader.
     """
 
     def __init__(self) -> None:
@@ -63,7 +67,7 @@ class _Peak:
 
 
 class _Delay:
-    """How long ago a target first passed the applied index. Exact up to `limit_ns`."""
+    """Measures how long the applied index has been behind a growing target index. Exact up to `limit_ns`."""
 
     def __init__(self, limit_ns: int) -> None:
         self.limit_ns = limit_ns
@@ -140,10 +144,10 @@ class Pace:
         return report is None or report.may_lead
 
     def is_faster(self, peer: int, log_stalled_ns: int) -> bool:
-        """On a leader: return whether an answering peer has long done what this node is stalled on.
+        """On a stalled leader: return whether a peer has finished the stalled work, and is clearly faster.
 
-        A peer that would decline counts only if this node gets nothing done. Otherwise one slow leader after
-        another would step down for it before its first commit.
+        A peer that would decline leadership counts only if this node's disk or applying hangs. Otherwise one
+        slow leader after another would step down for that peer before its first commit.
         """
         report = self._reports[peer]
         disk_hangs = self._is_far_behind and self._driver.disk.verdict == "hung"
@@ -164,12 +168,16 @@ class Pace:
         """Compare this node with the others: at each tick, and after a snapshot."""
         driver, raft_log = self._driver, self._raft.raft_log
         now_ns, applied = driver.ticked_ns, driver.applied_index
+
+        # Is applying stalled? Only entries count that another node has applied, and that this one could.
         applicable = min(self._applied_elsewhere, raft_log.committed, raft_log.unstable.offset - 1)
         unapplied_ns = self._unapplied.measure_ns(now_ns, applicable, applied)
         self.is_apply_stalled = unapplied_ns > self._unapplied.limit_ns
         if applied != self._progress[0] or applicable <= applied:
             self._progress = applied, now_ns
         self._apply_wait_ns = max(unapplied_ns, now_ns - self._progress[1])
+
+        # Is this node far behind, for whatever reason?
         target = self._applied_elsewhere if self._can_be_stuck() else 0
         limit_ns = self._behind.limit_ns // 2 if self.why_stuck else self._behind.limit_ns
         self._is_far_behind = self._behind.measure_ns(now_ns, target, applied) > limit_ns

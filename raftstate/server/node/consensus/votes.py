@@ -1,9 +1,11 @@
 """Keeps a node from spoiling an election while its vote waits for the disk.
 
-A vote leaves only when it is durable, which may take many election timeouts. The candidate still counts it
-then (`raft.candidate`), unless a later term has begun. So a voter helps to begin none meanwhile: its election
-timer stands still, and it ignores requests for pre-votes. It could answer them only after the write anyway,
-just when its candidate wins.
+A node sends its vote only when that is durable, which may take many election timeouts. The candidate still
+counts the late vote (`raft.candidate`), unless a later term has begun.
+
+So a voter must not help to begin a later term while it waits for its disk. Its election timer stands still,
+and it ignores requests for pre-votes. It could answer those only after the write anyway, at the very moment
+when its candidate wins.
 
 No timeout grows, so elections on fast disks take no longer, and a majority without this node is not delayed.
 """

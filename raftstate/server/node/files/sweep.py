@@ -4,9 +4,9 @@ Each slice is a transaction on the event loop, and nobody waits for it. So slice
 between them.
 
 The sweep must also keep up, or the file would grow for as long as the writes go on. It is behind if a
-compaction comes before the last one is swept. From then on, each new change adds to what it owes, and more so
-with each further compaction. While it owes more than a slice, it doesn't pause. If that isn't enough, its
-slices get longer, and the writes slow down.
+compaction comes before the last one is swept. From then on it keeps a debt of steps, which it *owes*. Each
+new change adds to that debt, and each further compaction raises the amount per change. While it owes more
+than a slice, it doesn't pause. If that isn't enough, its slices get longer, and the writes slow down.
 
 A sweep that meets cold pages stays on the thread until it is done, because each aborted slice makes it walk
 its window of changes again.

@@ -14,7 +14,8 @@ request has never happened. The outcome of one without an answer is unknown, so 
 
 A change of the voters stays held until enough members have stored a new, empty entry, the *probe*. That shows
 a hung disk, also in an idle cluster. A leader that is to be removed then hands over, and forwards the
-request. The removal of a voter takes this way twice: it is held again when the voter has become a learner.
+request. The removal of a voter goes through these stages twice: it is held again when the voter has become a
+learner.
 
 The leader also promotes learners that have caught up. A node that was removed or replaced halts.
 """
@@ -87,11 +88,11 @@ class _Pending:
     """The index of its probe, while this node leads."""
     probe_until_ns: int = 0
     obstacle: Fault | None = None
-    """Why this leader holds it. That is the refusal when its time is up."""
+    """Why this leader holds the request. If its time runs out, it is refused with this reason."""
     successors: dict[int, int] = field(default_factory=dict)
     """If it removes this leader: the voters that were offered leadership, and the last index at that time."""
     skips_handover: bool = False
-    """Whether a healthy one was too slow to catch up. This leader then proposes its own demotion."""
+    """Whether a healthy successor was too slow to catch up. This leader then proposes its own demotion."""
     has_demoted: bool = False
     """Whether it is a removal whose first step is done."""
 

@@ -41,8 +41,10 @@ pages of the free list.
 
 _CHANGES = Table.CHANGES
 _FIRST_LOOKS, _SKIPPED_ROWS = 3, 15
-"""Reading the clock at each row would cost several percent. So a transaction skips some rows between two
-looks, once its first rows, or those after a page fault, were quick."""
+"""Reading the clock at each row would cost several percent. So a transaction *looks* at the clock and its
+budget only after `_SKIPPED_ROWS` rows. At its start, and after a page fault, it looks at each of the next
+`_FIRST_LOOKS` rows.
+"""
 _PUT_ROWS = 64
 """Rows that are inserted between two looks at the budget. Most of their pages were read just before."""
 _TABLE_SLOTS = max(Table) + 1

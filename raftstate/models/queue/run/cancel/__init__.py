@@ -3,6 +3,10 @@
 A hard cancel takes the claim away. A *tidy* cancel raises `JobCancelledError` in the function, which may then
 run steps that undo its work. The cancel *lands* when the first call raises it.
 
+A *call* is a step, a wait or a child. A *handler* is an `except` or `finally` block of the job's function.
+The cancel *passes over* a call if that call runs as usual, and a later one raises the cancel. Such a call is
+*spared*. A task is *owed* the cancel until one of its calls has raised it.
+
 With `cancel_scope="job"`:
 
 1. Nothing new begins. Running steps get a minute, and children that have begun may end.
@@ -14,9 +18,10 @@ With `cancel_scope="job"`:
 With `cancel_scope="call"`, the first new call raises it, and so does each wait that was open then. Other
 tasks go on, and the job ends with its function.
 
-In both forms, a step that a lost worker may have begun finishes first. Its task then has work to undo, so
-that cancel reaches all open calls and later waits, as with "job". Later steps still go on until the function
-or their group ends. If work may not have been undone, a warning says so.
+With both scopes, a step that a lost worker may have begun finishes first. Its task then has work to undo, and
+must get the cancel. So the scope is *widened*: the cancel reaches all open calls and later waits, as with
+"job". Later steps still go on until the function or their `TaskGroup` ends. If some work may not have been
+undone, a warning says so.
 
 - `check` finds out whether a cancel was requested.
 - `landing` decides which call raises it, and when.

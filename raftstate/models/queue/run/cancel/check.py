@@ -20,7 +20,7 @@ from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.protocol.compare import Compare
 
 FRESH_S = 0.005
-"""For how long after such a commit the next call may assume that the job was not cancelled."""
+"""For how long after a commit the next call may assume that the job was not cancelled."""
 DOUBTS_MAX = 3
 
 
@@ -30,32 +30,34 @@ class CancelCheck:
     is_requested = False
     """Whether `cancel(tidy=True)` was called."""
     is_told = False
-    """Whether this run or an earlier one has got `JobCancelledError`."""
+    """Whether a call has raised `JobCancelledError`, in this run or an earlier one."""
     seen_s = math.inf
     """When a new call of this run first saw the request, by `time.monotonic`."""
     warning = ""
     """The steps that the cancel may not have undone; see `warning`."""
     first_call: str | None = None
-    """The name of the call that raised that error first, in an earlier run. None once it is replayed."""
+    """The call that raised the cancel first, in an earlier run. None once this run has replayed that call."""
 
     def __init__(self, claim: JobClaim) -> None:
         self._claim = claim
         self.key = claim.keys.of_run(StepRow.CANCELLED)
-        """The key of the row that stores the name of that call."""
+        """The key of the row that stores which call raised the cancel first."""
         self.scope = claim.rules.cancel_scope
-        """How the cancel lands: as defined, or as with "job" once it has waited for an interrupted step."""
+        """The definition's `cancel_scope`, or "job" once the scope was widened; see the package."""
         self._no_request = Change((unmoved(claim.keys.tidy, None),))
         self.raised_in: set[str] = set()
         """The names of the calls that have raised `JobCancelledError` in this run."""
         self.entered: set[str] = set()
         """The steps that have begun after the request, only so that the calls within them get the cancel."""
         self.doubts: list[str] = []
-        """What has happened in this run that may have kept a handler from its work."""
+        """Reasons why a handler may not have undone its work in this run; see `warning`."""
         self._above: list[bytes] = []
         """The rows that a cancel of an ancestor writes."""
         self._fresh_until_s = 0.0
         self._prompt: object = None
-        """The task or thread that has just got an outcome, and has awaited nothing since."""
+        """The task or thread that has just got an outcome, and has awaited nothing since. Only its next call
+        may skip the read of the store.
+        """
 
     @property
     def no_request(self) -> Change:
@@ -99,9 +101,10 @@ class CancelCheck:
         return self.is_requested
 
     async def is_first_or_was_open(self, call: Made, wait: Row | None) -> bool:
-        """Return whether a call is the first after the request, or a wait that was open when that one raised.
+        """Return whether a call gets the cancel with the scope "call".
 
-        Such a wait might never end. `wait`: its row.
+        The first call after the request does. So does each wait that was already open when that call raised
+        the cancel, because it might otherwise never end. `wait`: the call's row, if it is a stored wait.
         """
         if not self.is_told:
             return True

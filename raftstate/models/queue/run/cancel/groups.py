@@ -1,11 +1,13 @@
 """Keeps a `TaskGroup` from cutting the handlers of a tidy cancel short, for `cancel_scope="job"`.
 
 When one task of a group ends with the cancel, the group cancels the others, perhaps in the middle of a
-refund. asyncio has no way to shield a task from its group. So the job's tasks get a `cancel` method of their
-own, which looks at its callers. It puts off what a group asks for, and passes all else on, such as a timeout.
+refund. asyncio has no way to shield a task from its group. So this module replaces the `cancel` method of the
+job's tasks. The replacement inspects the call stack. If a `TaskGroup` is the caller, it postpones the cancel
+until the task has finished undoing its work. Any other cancel, such as that of a timeout, takes effect at
+once.
 
-If a later Python calls it in another way, the group cuts the handlers as it would without this, and the job
-says so; see `warning`.
+A later Python may cancel a group's tasks in another way. The group then interrupts the handlers, as it would
+without this module, and the job reports that; see `warning`.
 """
 
 from __future__ import annotations
@@ -33,7 +35,9 @@ class GroupShield:
         self._may_go_on = may_go_on
         self._shielded: set[Task] = set()
         self._put_off: set[tuple[Task, asyncio.TaskGroup | None]] = set()
-        """The tasks to cancel, each with its own group if that has asked for it."""
+        """The postponed cancels, as (task, group). The group is set only if the task *owns* it, which means
+        that the task runs its `async with` block.
+        """
 
     def shield_tasks(self) -> None:
         """Shield the tasks that the handlers know by now."""
@@ -78,7 +82,7 @@ def _has_body_ended(group: asyncio.TaskGroup | None) -> bool:
 
 
 def _refuse_task(coro: Coroutine[Any, Any, Any], **_options: Any) -> NoReturn:
-    """Stand in for `create_task` of a group that is ending. Its caller has only come so far by the shield."""
+    """Replace `create_task` of a group that is ending. Without the shield, its caller would be cancelled."""
     coro.close()
     if sys.exception() is not None:  # it may be a refund, which must not be lost in silence
         raise RuntimeError("the TaskGroup is shutting down")
@@ -88,8 +92,9 @@ def _refuse_task(coro: Coroutine[Any, Any, Any], **_options: Any) -> NoReturn:
 def _cancelling_group(frame: FrameType | None) -> tuple[asyncio.TaskGroup | None, bool]:
     """Return the group that cancels a task, and whether the task owns it.
 
-    None: no group does, or not because of the tidy cancel. A group within a step may cancel its owner, too.
-    But the shielded tasks are members of no such group.
+    The group is None if the caller is no `TaskGroup`, or if the group cancels its owner for another reason
+    than the tidy cancel, as a group within a step may. A cancel of a member needs no such check, because no
+    shielded task is a member of a group within a step.
     """
     while frame is not None:
         module = frame.f_globals.get("__name__", "")

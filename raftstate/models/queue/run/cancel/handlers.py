@@ -1,4 +1,12 @@
-"""Knows which of a job's tasks have got its tidy cancel, and which are still undoing their work."""
+"""Knows which of a job's tasks have got its tidy cancel, and which are still undoing their work.
+
+A task can get the cancel in three ways. One of its own calls raises it. Or it awaits a task that ends with
+it, as in `gather`. Or it was started after the cancel had landed, by a task that has got it; it then counts
+as a part of that task's handler.
+
+A call's *lineage* is the chain of tasks that leads to it, with the calling task last. A call from a thread
+has none. The package's docstring explains the other terms.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +41,15 @@ class Handlers:
         self.tasks: set[Task] = set()
         """The job's tasks that were there when it landed, or have got it since."""
         self._present: WeakSet[Caller] = WeakSet()
-        """All tasks and threads at that moment. A younger one acts for the one that has started it."""
+        """All tasks and threads that existed when the cancel landed. A younger task acts for the task that
+        has started it.
+        """
         self._open: set[Made] = set()
-        """The function's calls that were open at that moment."""
+        """The function's calls that were open when the cancel landed."""
         self._sources: dict[Task, set[Task]] = defaultdict(set)
-        """For each task, those that it was awaiting when the cancel reached one below it."""
+        """For each task, the tasks that it was awaiting when one of its descendants got the cancel. If one of
+        them ends with the cancel, the task gets it from there.
+        """
         self._seen_done_s: dict[Task, float] = {}
 
     def note_cancel(self, call: Made) -> None:
@@ -63,8 +75,10 @@ class Handlers:
         if is_cancel(call.handling):  # as from `gather`
             self.told.add(call.caller)
         if not self.has_landed or not call.lineage:
+            # A thread that began after the function's thread got the cancel is a part of its handler.
             is_for_handler = self._thread in self.told and call.caller not in self._present
             return call.caller not in self.told and not is_for_handler
+        # Go up from the calling task to the first one that existed when the cancel landed.
         for task in reversed(call.lineage):
             if self._has_got_it(task):
                 return False
@@ -76,7 +90,12 @@ class Handlers:
         return task in self.told or any(map(_has_ended_with_cancel, self._sources.get(task, ())))
 
     def undoing(self, tasks: Iterable[Task], owners: Container[Task] = ()) -> Iterator[Task]:
-        """Yield the tasks that may still undo work. One that has gone on to an ordinary wait does not.
+        """Yield the tasks that may still be undoing work.
+
+        A task in a call counts, unless it has got the cancel and gone on to a sleep or a `receive` outside
+        any handler. A task that awaits other tasks counts while one of those does. What a task awaits
+        otherwise is unknown, so it counts while a step or a child is under way, and for a limited time after
+        the last call.
 
         `owners`: tasks in the body of a group. They get more time for their next call.
         """

@@ -51,6 +51,7 @@ async def is_due(run: JobRun, call: Call, wait: Row | None = None) -> bool:
     await _meet_deploy(run, call)
     if call.is_spared or not await _is_owed(run, call, wait):
         return False
+    # An interrupted step must finish, so that its handler can undo it. The cancel lands after it.
     if call.kind == "step" and wait is None and await _may_have_begun(run, [call]):
         await _widen_scope(run)
         await hold.check_new_call(run, call)  # that has counted on the cancel to stop this call
@@ -74,10 +75,10 @@ async def _is_owed(run: JobRun, call: Call, wait: Row | None) -> bool:
 
 
 def _would_go_on(run: JobRun, call: Call) -> bool:
-    """Return whether a call would go on, had the cancel not been widened from the scope "call".
+    """Return whether a call gets the cancel only because the scope was widened from "call" to "job".
 
-    The job expects that, so the call may belong to a refund. Work does go on. A wait might never end, so it
-    gets the cancel, and a warning says so.
+    The job's author expects such a call to go on, so it may belong to a refund. Steps and children therefore
+    do go on. A wait might never end, so it gets the cancel, and a warning says so.
     """
     calls = run.calls
     if run.claim.rules.cancel_scope == "job" or not calls.handlers.is_later(call):
@@ -86,7 +87,12 @@ def _would_go_on(run: JobRun, call: Call) -> bool:
 
 
 async def _meet_deploy(run: JobRun, call: Call) -> None:
-    """Handle a new call that comes before recorded ones, whose handlers the cancel would not reach."""
+    """Handle a new call that a deploy has put before recorded calls.
+
+    If the new call raised the cancel, the function would never reach the handlers of the recorded calls, and
+    their work would not be undone. With the scope "job", the job is held, and a person decides. With "call",
+    the cancel lands all the same, and a warning names the new call.
+    """
     calls = run.calls
     is_whole = run.claim.rules.cancel_scope == "job"
     # A replay may have given another task its stored cancel, while this one has yet to come to its own.
@@ -109,7 +115,11 @@ async def _meet_deploy(run: JobRun, call: Call) -> None:
 
 
 async def _let_older_waits_go_first(run: JobRun, call: Call) -> None:
-    """With the scope "call", the first call gets the cancel. The journal may have held that one back."""
+    """Wait for the waits that were made before this call.
+
+    With the scope "call", the first call gets the cancel. That may be an older wait which the journal has
+    held back.
+    """
     cancels, made = run.calls.cancels, call.journal.open_calls
     older = [each for each in made if each.made_at < call.made_at and each.kind in ("sleep", "message")]
     while cancels.scope == "call" and not cancels.is_told and not all(each.is_over for each in older):
@@ -138,7 +148,7 @@ async def _passes_over(run: JobRun, call: Call) -> bool:
 
 
 async def _may_have_begun(run: JobRun, steps: list[Call]) -> bool:
-    """Return whether an earlier run may have been interrupted in one of these, which then has to finish."""
+    """Return whether an earlier run may have been interrupted in one of these steps. It must then finish."""
     job, names = run.claim.record, {each.name for each in steps}
     is_lost = job.tries > 1 and bool(job.attempts) and job.attempts[-1].outcome == "lost"
     if is_lost and not all(each.follows_new_outcome for each in steps):
@@ -196,7 +206,7 @@ async def _until_all_tasks_stop(run: JobRun, call: Call) -> None:
     call.has_stopped, seen = True, None
     journal.stop_deferring()
     while calls.tasks.is_shared and not cancels.is_told and time.monotonic() < cancels.seen_s + FINISH_S:
-        if seen == calls.tasks.changes:
+        if seen == calls.tasks.changes:  # no task has begun or ended a call during the last pause
             going = [each for each in journal.open_calls if not each.has_stopped]
             parked = {it.parked.waits[0].name: it.parked for it in going if it.parked and it.knows_of_cancel}
             if not going:

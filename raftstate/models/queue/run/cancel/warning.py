@@ -1,7 +1,8 @@
 """Tells a person which steps a tidy cancel may not have undone.
 
-A run collects *doubts*: what has happened that may have kept a handler from its work. They are stored, since
-a replay need not see them again. The warning goes to the log and the timeline, and with the job's end.
+A run collects *doubts*: events that may have kept a handler from undoing its work. They are stored, because a
+replay may not meet them again. The warning goes to the log and the timeline, and into the job's record when
+it ends.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _NAMES_MAX = 60
 
 
 async def warn_of_doubts(run: JobRun, is_last_run: bool) -> str:
-    """Give the warning after a run that has met the cancel, if it is new. Return it; empty: all is well."""
+    """Return the warning for a run that has met the cancel; empty: none. Log and store it if it is new."""
     claim, cancels = run.claim, run.calls.cancels
     if is_last_run:
         await _note_last_doubts(run)

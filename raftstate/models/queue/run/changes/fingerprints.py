@@ -1,14 +1,16 @@
 """Notices a new call that would repeat the work of a finished one.
 
-Names such as f"pay {number}" depend on an order. If a replay sees another one, "pay 0" returns its stored
-result for another invoice, and the invoice that it has paid comes again as "pay 1".
+Names such as f"pay {number}" depend on the order of concurrent tasks. Say that the first run has paid invoice
+A as "pay 0". If a replay reaches invoice B first, "pay 0" returns A's stored result for B. Then A comes again
+as "pay 1", and is paid twice.
 
 So a job whose tasks make calls concurrently stores a *fingerprint* with each step and child: a hash of its
 function and arguments. Changed arguments alone are fine. But a new call must not have the fingerprint of a
 finished one whose name this run has used for other arguments.
 
 A hash can't tell two clients of one class apart, or two closures. Such objects are *opaque*. The new call
-counts as a repeat only if this run has given the very same ones to that name. In doubt, it is none.
+counts as a repeat only if this run has passed the very same opaque objects to both calls. In doubt, it is no
+repeat.
 """
 
 from __future__ import annotations

@@ -3,11 +3,12 @@
 A hold is a question on the topic `HELD`. So it needs no status of its own, costs no try, and shows wherever
 questions do. Nothing new begins, and the job parks on that question alone, so no timer or child wakes it.
 
-Two things free it. Each worker replays a held job once with its own code, as after a rollback; see
-`worker.held`. Or a person answers, and the answer stays stored for that reason.
+A hold ends in one of two ways. Each worker replays a held job once with its own code, which may succeed after
+a rollback; see `worker.held`. Or a person answers the question. The answer is stored, so the job is not held
+again for the same reason.
 
-Changed code is no reason, and neither are changed arguments. The reasons are those of `check_new_call`,
-`check_lost_class` and `ask_before_cancel`.
+Changed code or changed arguments alone never hold a job. `check_new_call`, `check_lost_class` and
+`ask_before_cancel` have the three reasons.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _NAME_MAX = 200
 
 
 async def check_new_call(run: JobRun, call: Call) -> None:
-    """Hold the job in place of a new call that would repeat work, or that follows a misread error."""
+    """Hold the job if a new call would repeat work, or follows a stored error whose class is unknown."""
     if (
         call.journal.scope is not None
         and run.calls.hold is not None
@@ -62,7 +63,10 @@ async def _gets_cancel(run: JobRun, call: Call) -> bool:
 
 
 async def check_lost_class(run: JobRun, journal: Journal, name: str) -> None:
-    """Hold the job if it leaves its record after an error whose class is unknown. `name`: where it is."""
+    """Hold the job if a stored error's class is unknown, and the replay then departs from the recorded calls.
+
+    An `except` of the first run may no longer match that error. `name`: the new call, or `END`.
+    """
     lost = journal.errors.lost_class
     if lost is not None and not journal.record.is_passed:
         other_way = "ends without the recorded calls" if name == END else f"makes the new call {name!r:.80}"
@@ -101,6 +105,8 @@ async def _ask(run: JobRun, reason: str, call: str, question: str) -> bool:
     key, messages = claim.keys.named(StepRow.WAIT, name), below(claim.keys.message(HELD))
     async with calls.storing:
         while calls.hold is None:
+            # Each pass reads the hold's wait, and returns its answer if it has one. Otherwise it commits the
+            # wait: ended if the inbox has an answer, and else open, which puts the job on hold.
             row = await claim.rows.store.get(key)
             wait = WaitRecord("message", name, now_ms(), topic=HELD, schema=_YES_OR_NO)
             wait = wait if row is None else codec.decode_row(row.value, WaitRecord, "a hold")

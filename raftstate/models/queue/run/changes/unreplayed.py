@@ -1,4 +1,8 @@
-"""Finds the finished calls that a run has not come to, although a deploy may not have removed them."""
+"""Finds the *unreplayed* calls: those that an earlier run has finished, and this run has not made yet.
+
+A tidy cancel needs them, because the function can't undo a step whose code it has not reached. Calls that a
+deploy is known to have removed don't count.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ def finished_calls(history: History) -> list[Call]:
 
 
 async def unreplayed_calls(run: JobRun) -> list[str]:
-    """Return their names. Long ones may be cut."""
+    """Return the names of the unreplayed calls. Long names may be shortened."""
     calls = run.calls
     record = calls.journal.record
     asked = {short_name(name) for name in calls.order.began}
@@ -53,7 +57,8 @@ def _names_after_last_replayed(steps: Iterable[Call], asked: Container[str]) -> 
 def _outside_replayed_steps(history: History, asked: Container[str]) -> Iterator[Call]:
     """Yield the finished calls of the function itself.
 
-    A call that began during a step may be within it, although it has no `outer`, as from a pool of threads.
+    This leaves out the calls within steps. A call from a pool of threads has no `outer`, so a call also
+    counts as inner if it began while a replayed step was running.
     """
     finished = {each.name for each in finished_calls(history)}
     until = None  # the latest end of a replayed step so far

@@ -3,21 +3,22 @@
 Concurrent tasks may make other calls if their results come in another order, as in a race of two waits. So a
 replay must see the outcomes in the order of the first run. To *deliver* one is to let its caller go on.
 
-An *outcome* is a result, an error or a tidy cancel. It is stored under the name of its call. The `order` adds
-an *entry* for it, which also lists the calls that were made since the last entry.
+A *call* is a step, a wait or a child. An *outcome* is a call's result, an error or a tidy cancel. It is
+stored under the name of its call. The `order` adds an *entry* for it, which also lists the calls that were
+made since the last entry.
 
 1. One writer commits outcomes together with their entries, and then delivers them in that order.
 2. An entry is delivered when its calls have been made, and the event loop has had some turns since the last
    delivery. Straight-line code needs no turns.
 3. New calls begin when all entries are delivered. A commit ends at most one wait, so no message goes to a
    call that the winner of a race cancels.
-4. An outcome without an entry is *loose*. It is delivered after the entries, and gets one then. Earlier
-   releases store such outcomes, and so do their senders when they wake a parked job.
+4. An outcome without an entry is *loose*. It is delivered after the entries, and gets one then. Workers of
+   earlier releases store such outcomes. So do senders of those releases, when they wake a parked job.
 5. If a listed call doesn't come, the code has changed. The remaining entries are kept as the `former` order.
    New calls go first, and recorded ones keep their order.
-6. An entry whose outcome was forgotten or dropped is a *gap*. Later calls may depend on that outcome, so the
-   replay gives up on them sooner, and does not blame the code. So it does within a step, whose attempts may
-   make different calls.
+6. An entry whose outcome was forgotten or dropped is a *gap*. Later calls may have depended on that outcome,
+   and may never come. So the replay waits less long for them, and reports no change of the code. The same
+   holds within a step, whose attempts may make different calls.
 
 Steps that run one after the other have only one order. So that is stored only from the first wait, error or
 second task on. Calls from other threads, and calls after the function's end, are not ordered.
@@ -27,4 +28,4 @@ second task on. Calls from other threads, and calls after the function's end, ar
 """
 
 CALL_TIMEOUT_S, GAP_TIMEOUT_S = 10.0, 1.0
-"""How long a replay waits for a listed call: as a rule, and after a gap."""
+"""How long a replay waits for a call that an entry lists: normally, and after a gap."""

@@ -61,12 +61,17 @@ Early = Literal["stay", "stay and park", "overtake", "remove"]
 def judge_early(
     others: Collection[OpenCall], is_race: bool, misses_own_call: bool, is_overdue: bool
 ) -> Early:
-    """Decide what becomes of the first early call, which waits for missing calls of the former order.
+    """Decide what becomes of the first early call, which waits for missing calls of the `former` order.
+
+    "stay": it keeps waiting. "stay and park": it keeps waiting, and the job may park meanwhile. "overtake":
+    it goes on, although the missing calls may still come. "remove": it goes on, and the missing calls count
+    as removed by the deploy.
 
     Args:
         others: the open calls that are not early. The missing calls may come after them.
         is_race: the function awaits the first of several tasks.
-        misses_own_call: its own task has made one of the missing calls. So it had got the winner by then.
+        misses_own_call: in the recorded run, the function's own task made one of the missing calls. So the
+            race had been decided by then.
         is_overdue: new steps have held the early call up for long.
     """
     if not others:

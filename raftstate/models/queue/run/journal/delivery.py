@@ -1,4 +1,12 @@
-"""`Journal` delivers outcomes, and lets new calls begin. The package's docstring has its rules."""
+"""`Journal` delivers outcomes, and lets new calls begin. The package's docstring has its rules.
+
+Each call goes through the same stages. `add` registers it, and queues it as *new* (it has no stored outcome),
+*loose* (it has one, and waits for its entry) or *early* (it waits for its place in the `former` order). The
+caller then waits for its *turn*. A new call does its work, passes the outcome to `store`, and waits for
+another turn. `leave` ends the call.
+
+`_advance` hands out the turns. The `Pacer` calls it whenever the function's tasks have come to rest.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +52,9 @@ class Journal:
     """These two exist once it `is_loaded`."""
     is_loaded = is_closed = has_failed = _has_changed = False
     has_new_outcome = False
-    """Whether it has delivered an outcome that this run has produced, or began after one."""
+    """Whether it has delivered an outcome that this run has produced. The journal of a step also counts those
+    from before that step.
+    """
     deferred = 0
     """How many early calls wait until a new wait has ended. They don't keep the job from parking."""
     _may_defer, _early_since_s = True, math.inf
@@ -71,13 +81,13 @@ class Journal:
         self._open: dict[str, Call] = {}
         """The ordered calls that were made and are not over, by their keys."""
         self._new: dict[str, Call] = {}
-        """Those that have no stored outcome, and have not begun."""
+        """The open calls that have no stored outcome, and have not begun."""
         self._loose: list[tuple[int, int, Call]] = []
-        """A heap of those with stored outcomes, as (rank, time of the call, call)."""
+        """A heap of the open calls with stored outcomes, as (rank, time of the call, call)."""
         self._early: list[tuple[int, int, Call]] = []
-        """A heap of those that wait for their place in the former order, as (place, time, call)."""
+        """A heap of the open calls that wait for their place in the former order, as (place, time, call)."""
         self._delivering: Call | None = None
-        """The one that was given its outcome, and has not left yet."""
+        """The call that was given its outcome, and has not left yet."""
         self._others: set[Caller] = set()
         """The running tasks, other than the main one, that have made a call."""
 
@@ -249,14 +259,16 @@ class Journal:
             self.writer.write_outcomes()
 
     def _advance(self) -> bool:
-        """Do the first of these that is due: deliver the next entry, give a loose outcome an entry, let an
-        early call go on, begin the new calls, or commit new outcomes. Return False if the journal must wait.
-        """
+        """Take the first of the steps below that applies. Return False if the journal must wait."""
         if self.is_closed or self._delivering or self.writer.task or not (self._open or self.writer.ended):
             return False
+
+        # 1. Recorded entries come first.
         if (entry := self.record.next) is not None:
             return self._deliver_entry(entry)
-        for heap in (self._loose, self._early):
+
+        # 2. An early call goes on once the former order has reached its place.
+        for heap in (self._loose, self._early):  # drop the calls that no longer wait
             while heap and (heap[0][2].is_over or heap[0][2].has_turn):
                 heapq.heappop(heap)
         is_former_due = bool(self._loose) and self._loose[0][0] < 0  # see `FormerOrder.rank_of`
@@ -264,12 +276,18 @@ class Journal:
             self._early_since_s = math.inf
             self._enqueue(heapq.heappop(self._early)[2])
             return True
+
+        # 3. If no call can get a turn, commit the new outcomes.
         if not (self._loose or self._new):
             self.writer.write_outcomes()
             return bool(self._early) and self.writer.task is None and self._wait_for_former_calls()
+
+        # 4. A stored error with a lower rank must go first, so give its task time to make that call.
         rank, unasked = self._loose[0][0] if self._loose else sys.maxsize, self.errors.unasked_ranks
         if unasked and not self._is_alone() and min(unasked) < rank and self.record.is_passed:
             return self.pacer.wait(journal.GAP_TIMEOUT_S, unasked.clear)
+
+        # 5. A loose outcome gets an entry, which the next pass delivers.
         if self._loose:
             call = self._loose[0][2]
             self.record.append(call.key, call.is_error)
@@ -277,6 +295,8 @@ class Journal:
             if not self._is_alone() and not may_be_refused:
                 self.writer.write_order()
             return True
+
+        # 6. All stored outcomes are delivered, so new calls may begin.
         return self._begin_new()
 
     def _deliver_entry(self, entry: Entry) -> bool:

@@ -3,9 +3,9 @@
 They are stored apart, and the order goes on from that point with what the new code does. So a replay never
 destroys the record, however often it fails or waits before it has passed the former entries.
 
-A recorded call is *early* while entries before its own still miss calls. Those may come after a new call,
-or the deploy may have removed them. A missing call whose outcome came later has lost, and holds nothing up.
-The `journal` decides when to stop waiting for them.
+A recorded call is *early* while entries before its own still miss calls. The missing calls may come after a
+new call, or the deploy may have removed them. A missing call whose outcome was recorded later, such as the
+loser of a race, holds up no earlier entry. The `journal` decides when to stop waiting for them.
 
 An example: the first run made "a" and "b". A deploy removes "a", and adds "x" before "b".
 
@@ -72,7 +72,7 @@ class FormerOrder:
         return any(self._missing(self.order.entries))
 
     def unreplayed(self) -> list[str]:
-        """Return those of them that have outcomes."""
+        """Return the recorded calls with outcomes that this run has not made, except removed ones."""
         return [key for key, _ in self._missing(self.order.entries) if self.rank_of(key) is not None]
 
     def makers_of_missing(self, place: int) -> set[int]:
@@ -105,13 +105,16 @@ class FormerOrder:
         self.reached, self._overtaken_at = min(self.reached, self._overtaken_at), len(self.order.entries)
 
     def prepend(self, entries: list[Entry], order: list[Entry]) -> None:
-        """Put entries first, after another deploy. Of the older ones, keep what is not in the whole `order`.
+        """Put new former entries before the existing ones, after yet another deploy.
 
-        A removed call keeps its place after the outcome that came before it, because a rollback makes it.
+        The existing entries lose the calls and outcomes that the whole `order` has, too. A removed call keeps
+        its place after the outcome that came before it, because the code makes it again after a rollback.
         """
         old, listed = self.order.entries, {key for each in order for key in each.calls}
         removed = {key for each in old for key, how in each.calls.items() if how == CUT} - listed
         delivered, places = {each.key for each in order}, {each.key: at for at, each in enumerate(entries, 1)}
+        # One group for each new entry, one before them, and one at the end for the old entries.
+        # `place` is the group of the latest outcome so far, which a removed call joins.
         groups, place = [[], *([each] for each in entries), []], 0
         for key, calls, is_error in old:
             calls = {each: how for each, how in calls.items() if how != CUT and each not in listed}

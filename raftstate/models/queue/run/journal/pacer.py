@@ -1,4 +1,8 @@
-"""`Pacer` decides when the `journal` may go on: after the tasks have reacted to the last outcome."""
+"""`Pacer` decides when the `journal` may go on: after the tasks have reacted to the last outcome.
+
+asyncio doesn't tell when that is. So the pacer waits for a fixed number of turns of the event loop, for the
+requests that tasks have sent to the store, and for the journal's own timer.
+"""
 
 from __future__ import annotations
 
@@ -65,8 +69,10 @@ class Pacer:
 
     @block
     def busy(self, *, is_report: bool) -> Generator[None]:
-        """Hold up deliveries during a request to the store. A replay may skip it, and must see the same
-        order.
+        """Hold up deliveries during a request to the store.
+
+        A replay may skip the request. Without this, other tasks would overtake the caller in one run and not
+        in the next.
 
         `is_report`: the request writes a log line or an event. Only `_REPORTS_MAX` of these count.
         """

@@ -52,7 +52,7 @@ class Record:
 
     @property
     def is_straight(self) -> bool:
-        """Whether these entries list only calls of the function's own task."""
+        """Whether the undelivered entries list only calls of the function's own task."""
         return self._at >= self._straight_from
 
     def missing(self, entry: Entry) -> list[str]:
@@ -101,8 +101,10 @@ class Record:
         self.unlisted[key] = CUT
 
     def pass_own(self, key: str) -> bool:
-        """Pass the next entry if it has only this call of the own task and its result, and the rest
-        `is_straight`. Return whether it did.
+        """Take the fast path for straight-line code, and return whether it applies.
+
+        It passes the next entry if that holds only this call and its result, and no later entry lists a call
+        of another task.
         """
         entries, at = self.order.entries, self._at
         if not self._straight_from <= at < len(entries) or entries[at] != (key, {key: OWN}, False):
@@ -163,6 +165,6 @@ class Record:
         return [*self.former.order.puts(), *self.order.puts()]
 
     def note_saved(self) -> None:
-        """Take note that these pages are stored."""
+        """Take note that the pages from `puts` are stored."""
         self.order.unsaved.clear()
         self.former.order.unsaved.clear()
