@@ -1,8 +1,11 @@
 """Compares this machine's clock with that of the store's nodes, for clients that use models.
 
-A client's first request for a model waits for that. Later comparisons run in the background: once a minute,
-after a jump of this machine's clock, and after a change of leader. A write waits again only before it is
-refused, because the last comparison may be outdated, as after a pause of a virtual machine.
+A client's first request for a model waits for a comparison. Later comparisons run in the background: once a
+minute, after a jump of this machine's clock, and after a change of leader. Before a write is refused for a
+wrong clock, it waits for a new comparison, because the last one may be outdated, as after a pause of a
+virtual machine.
+
+A *round* is one comparison: it asks all nodes at once. `protocol.clocks` keeps the results.
 """
 
 from __future__ import annotations
@@ -45,7 +48,9 @@ may be out of reach from here for ever.
 """
 
 is_of_model = re.compile(rb"\x07(?!keys\x00|together\x00)[a-z -]+\x00").match
-"""Matches the keys of models and frameworks. Plain keys need the two kinds of rows that it leaves out."""
+"""Matches the keys of models and frameworks. It leaves out the rows of encryption keys and of `together`,
+because programs that use only plain keys need those, too.
+"""
 
 Spawn = Callable[[Coroutine[Any, Any, Any], str], asyncio.Task[Any]]
 
@@ -67,8 +72,8 @@ def model_changes(operation: object) -> list[Put | Delete]:
 def may_hold_time(operation: object) -> bool:
     """Return whether a write is refused while the clocks are over the limit.
 
-    Deletes store no time, and a logout must work in any case. The models only delete a thing for its age if
-    both clocks say so.
+    Deletes store no time, and a logout must work in any case. The models delete an expired thing only if it
+    has expired by both clocks.
     """
     return not sets_no_deadline.get() and Put in map(type, model_changes(operation))
 
@@ -76,7 +81,8 @@ def may_hold_time(operation: object) -> bool:
 def conclude(clocks: Clocks) -> None:
     """End a comparison, and log its result if that is news."""
     clocks.note_compared()
-    was_apart, clocks.has_warned = clocks.has_warned, bool(clocks.apart_ms)
+    was_apart = clocks.has_warned
+    clocks.has_warned = bool(clocks.apart_ms)
     if clocks.has_warned and not was_apart:
         advice = f". With {OFFSET_VARIABLE}=300, its models' writes would be refused"
         log.warning(
@@ -87,6 +93,12 @@ def conclude(clocks: Clocks) -> None:
         )
     elif was_apart and not clocks.has_warned:
         log.info("this machine's clock agrees with the store's again")
+
+
+def _majority_agrees(is_far: dict[int, bool], members: int) -> bool:
+    """Return whether more than half of the members have given the same verdict."""
+    most_votes = max(Counter(is_far.values()).values(), default=0)
+    return 2 * most_votes > members
 
 
 class ClockCheck:
@@ -137,22 +149,28 @@ class ClockCheck:
     async def _ask_all(self) -> bool:
         """Ask the nodes for their times, until most agree. Return False if none can be reached.
 
-        Later answers still count. After a final error, the waiting call goes on, and reports that itself.
+        Answers that arrive after this has returned still count. If a node gives an error that no retry can
+        fix, this returns True: the waiting call then goes on, meets the same error, and reports it.
         """
-        loop, is_far, has_failed = asyncio.get_running_loop(), dict[int, bool](), False
-        members, agreed_at_s = len(self._tracker.endpoints), math.inf
+        loop = asyncio.get_running_loop()
+        is_far: dict[int, bool] = {}  # by node id: whether its clock is far from this machine's
+        has_failed = False
+        members = len(self._tracker.endpoints)  # a guess, until a node's status lists them
+        first_answer_s = math.inf
         pending = {self._spawn(self._ask(each), "raftstate-clocks") for each in self._tracker.all_addresses}
-        while pending and 2 * max(Counter(is_far.values()).values(), default=0) <= members:
-            is_quiet = is_far and not any(is_far.values())
-            wait_s = agreed_at_s + _OTHERS_S - loop.time() if is_quiet else None
+        while pending and not _majority_agrees(is_far, members):
+            all_are_near = bool(is_far) and not any(is_far.values())
+            wait_s = first_answer_s + _OTHERS_S - loop.time() if all_are_near else None
             done, pending = await asyncio.wait(pending, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
             if not done:
                 break
             for answer in (task.result() for task in done):
                 if isinstance(answer, _Answer):
                     is_far[answer.node_id] = answer.is_far
-                    members, agreed_at_s = answer.members or members, min(agreed_at_s, loop.time())
-                has_failed |= answer == "failed"
+                    members = answer.members or members
+                    first_answer_s = min(first_answer_s, loop.time())
+                elif answer == "failed":
+                    has_failed = True
         if is_far:
             self._term = self._tracker.term
             conclude(self._clocks)
@@ -173,7 +191,8 @@ class ClockCheck:
         if reply.header.cluster_id != self._tracker.cluster_id:
             return "failed"
         offset_s, node_id = 0.0, reply.header.node_id
-        if (sample := Sample.of(reply.wall_clock_ms, asked_s)) is not None:
+        sample = Sample.of(reply.wall_clock_ms, asked_s)
+        if sample is not None:
             clocks.note(node_id, sample, [member.id for member in reply.members])
             offset_s = sample.offset_s(booted_at_s())
             if self._round is not None and self._round.done():  # a late answer may change the result

@@ -9,7 +9,8 @@ two questions, and reads all rows as usual unless both answers are yes:
    it. No write makes a row old, so it is enough to count them. The newer rows are read again.
 
 The worker asks while it claims the job, to save a round trip. The claim fails if the job has moved meanwhile.
-What others write without moving it, such as a child's outcome, may just as well come after the claim.
+Some writes don't move the job, such as a child's outcome. Missing one of those does no harm, because it could
+just as well have come after the claim.
 
 Only bytes are kept. Each run decodes them anew, so no two runs share an object.
 """
@@ -96,7 +97,10 @@ class KeptRows:
         """Keep the rows of a job that was just parked, if that is worth it."""
         job, rows = kept.parked, kept.rows.values()
         self.take(queue, job)
-        if len(rows) < ROWS_MIN or (size_bytes := _size_bytes(rows)) > BYTES_MAX:
+        if len(rows) < ROWS_MIN:
+            return
+        size_bytes = _size_bytes(rows)
+        if size_bytes > BYTES_MAX:
             return
         if any(row.owner not in (None, job.owner) for row in rows):  # `refresh` would miss its `forget`
             return
@@ -108,11 +112,13 @@ class KeptRows:
 
     def prefetch(self, queue: JobRows, job: JobRecord) -> Shortcut | None:
         """Begin to read the changes for a job that is about to be claimed. Return what awaits its rows."""
-        if (kept := self.take(str(queue.name), job)) is None:
+        kept = self.take(str(queue.name), job)
+        if kept is None:
             return None
         if len(job.resumes_after or ()) != 1:  # `inbox.take_back` may change a row after the claim
             return partial(kept.refresh, queue)
-        self._reads.add(task := asyncio.create_task(kept.refresh(queue), name="raftstate-worker"))
+        task = asyncio.create_task(kept.refresh(queue), name="raftstate-worker")
+        self._reads.add(task)
         task.add_done_callback(self._reads.discard)
         return partial(asyncio.shield, task)
 

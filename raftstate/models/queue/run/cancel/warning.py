@@ -1,7 +1,8 @@
 """Tells a person which steps a tidy cancel may not have undone.
 
-A run collects *doubts*: what has happened that may have kept a handler from its work. They are stored, since
-a replay need not see them again. The warning goes to the log and the timeline, and with the job's end.
+A run collects *doubts*: events that may have kept a handler from undoing its work. They are stored, because a
+replay may not meet them again. The warning goes to the log and the timeline, and into the job's record when
+it ends.
 """
 
 from __future__ import annotations
@@ -22,14 +23,15 @@ _NAMES_MAX = 60
 
 
 async def warn_of_doubts(run: JobRun, is_last_run: bool) -> str:
-    """Give the warning after a run that has met the cancel, if it is new. Return it; empty: all is well."""
+    """Return the warning for a run that has met the cancel; empty: none. Log and store it if it is new."""
     claim, cancels = run.claim, run.calls.cancels
     if is_last_run:
         await _note_last_doubts(run)
     key = claim.keys.of_run(StepRow.CANCEL_WARNING)
     row = await claim.stored(key)
     old = CancelWarning([], "") if row is None else codec.decode_row(row.value, CancelWarning, "a warning")
-    if not (doubts := list(dict.fromkeys([*old.doubts, *cancels.doubts]))[:DOUBTS_MAX]):
+    doubts = list(dict.fromkeys([*old.doubts, *cancels.doubts]))[:DOUBTS_MAX]
+    if not doubts:
         return ""
     history = await History.read(claim.rows, claim.record, 0, None)
     undoing = {call.name for call in run.calls.journal.errors.calls if call.handling is not None}
@@ -48,7 +50,8 @@ async def warn_of_doubts(run: JobRun, is_last_run: bool) -> str:
 
 async def _note_last_doubts(run: JobRun) -> None:
     calls = run.calls
-    if unreplayed := await unreplayed_calls(run):
+    unreplayed = await unreplayed_calls(run)
+    if unreplayed:
         calls.cancels.doubt(f"the function has not come to the finished {format_names(unreplayed)}")
     history = await History.read(run.claim.rows, run.claim.record, 0, None)
     for call in finished_calls(history):

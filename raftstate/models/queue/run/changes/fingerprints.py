@@ -1,14 +1,16 @@
 """Notices a new call that would repeat the work of a finished one.
 
-Names such as f"pay {number}" depend on an order. If a replay sees another one, "pay 0" returns its stored
-result for another invoice, and the invoice that it has paid comes again as "pay 1".
+Names such as f"pay {number}" depend on the order of concurrent tasks. Say that the first run has paid invoice
+A as "pay 0". If a replay reaches invoice B first, "pay 0" returns A's stored result for B. Then A comes again
+as "pay 1", and is paid twice.
 
 So a job whose tasks make calls concurrently stores a *fingerprint* with each step and child: a hash of its
 function and arguments. Changed arguments alone are fine. But a new call must not have the fingerprint of a
 finished one whose name this run has used for other arguments.
 
 A hash can't tell two clients of one class apart, or two closures. Such objects are *opaque*. The new call
-counts as a repeat only if this run has given the very same ones to that name. In doubt, it is none.
+counts as a repeat only if this run has passed the very same opaque objects to both calls. In doubt, it is no
+repeat.
 """
 
 from __future__ import annotations
@@ -71,20 +73,26 @@ class Fingerprints:
         if name not in self._own:
             return False
         while self._uncompared:
-            other = self._uncompared.pop()
-            if (row := await self._claim.stored(self._key(other))) is not None:
-                stored = codec.decode_row(row.value, bytes, "a fingerprint")
-                if stored != self._own[other]:
-                    self._displaced[stored] += 1
-                    self._displaced[self._own[other]] -= 1
-                    self._names[stored].append(other)
+            await self._compare_with_stored(self._uncompared.pop())
         own = self._own[name]
         return self._displaced[own] > 0 and any(self._shares_opaque(name, each) for each in self._names[own])
 
+    async def _compare_with_stored(self, name: str) -> None:
+        """Take note if an earlier run has used this name for another function, or other arguments."""
+        row = await self._claim.stored(self._key(name))
+        if row is None:
+            return
+        stored = codec.decode_row(row.value, bytes, "a fingerprint")
+        if stored != self._own[name]:
+            self._displaced[stored] += 1
+            self._displaced[self._own[name]] -= 1
+            self._names[stored].append(name)
+
     def _shares_opaque(self, name: str, other: str) -> bool:
         """Return whether each opaque object of a call is also one of another call."""
-        known = [it for each in self._opaque[other] if (it := each()) is not None]
-        return all(any(each() is it for it in known) for each in self._opaque[name])
+        objects = [reference() for reference in self._opaque[other]]
+        alive = [each for each in objects if each is not None]
+        return all(any(reference() is each for each in alive) for reference in self._opaque[name])
 
 
 def _parts_of(values: tuple[object, ...]) -> Iterator[bytes | _Reference]:
@@ -96,10 +104,13 @@ def _parts_of(values: tuple[object, ...]) -> Iterator[bytes | _Reference]:
         else:
             yield f"{type(value).__qualname__}\n".encode()
             is_long = isinstance(value, list) and len(value) > _ITEMS_MAX
-            if not is_long and (encoded := _encoded(value)):
+            encoded = b"" if is_long else _encoded(value)
+            if encoded:
                 yield encoded
-            else:  # a collection may be large, and is mostly made for one call
-                yield (lambda: None) if isinstance(value, list | tuple | dict | set) else _reference(value)
+            elif isinstance(value, list | tuple | dict | set):
+                yield lambda: None  # counts as gone: it may be large, and is mostly made for one call
+            else:
+                yield _reference(value)
 
 
 def _parts_of_function(function: object) -> Iterator[bytes | _Reference]:
@@ -109,8 +120,10 @@ def _parts_of_function(function: object) -> Iterator[bytes | _Reference]:
         code = function.__code__
         constants = [each for each in code.co_consts if isinstance(each, str | int | float)]
         yield ascii((code.co_names, code.co_freevars, constants)).encode()
-    if (owner := getattr(function, "__self__", None)) is not None:
-        yield from () if isinstance(owner, ModuleType) else [_reference(owner)]
+    owner = getattr(function, "__self__", None)
+    if owner is not None:
+        if not isinstance(owner, ModuleType):  # a built-in function has its module as `__self__`
+            yield _reference(owner)
     elif "<" in name or not hasattr(function, "__qualname__"):  # a local function, a lambda or an instance
         yield _reference(function)
 
