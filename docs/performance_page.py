@@ -55,7 +55,8 @@ LAG_NOTES = {
 }
 SILENCE = """
 The leader's process is stopped, and its connections stay open (`failover`). These are the milliseconds until
-a write is acknowledged again.
+a write is acknowledged again. Each system has its default election timeout, and that makes most of the
+difference: 400 ms in raftstate, and 1,000 ms in etcd. Both can be changed.
 """
 STALLS = """
 The same part times the longest single write while the nodes do maintenance. It leaves out writes that waited

@@ -1,9 +1,9 @@
-"""Follow all changes to a prefix, each exactly once, even if the follower is killed and restarted.
+"""Follow all changes to a prefix, each exactly once, even if the reader is killed and restarted.
 
     python examples/resumable_watch.py [URL]
 
-The follower counts jobs by state. One transaction stores both the counts and the revision that they include,
-so a new follower continues without a gap and counts nothing twice. If a node fails or the leader changes, the
+The reader counts jobs by state. One transaction stores both the counts and the revision that they include,
+so a new reader continues without a gap and counts nothing twice. If a node fails or the leader changes, the
 watch goes on by itself.
 
 Without a URL (raftstate://host:port,... or embedded:DIR) it runs on an embedded store in a temporary folder.
@@ -22,7 +22,7 @@ CURSOR = "counter/cursor"
 
 
 def follow(store: raftstate.Client, events_at_most: int) -> int:
-    """Count changes from where the last follower stopped; return how many there were."""
+    """Count changes from where the last reader stopped; return how many there were."""
     cursor = store.get(CURSOR)
     state = {"revision": 0, "counts": {}} if cursor is None else json.loads(cursor.value)
     version = 0 if cursor is None else cursor.version
@@ -42,7 +42,7 @@ def follow(store: raftstate.Client, events_at_most: int) -> int:
                 .commit()
             )
             if not done.succeeded:
-                raise RuntimeError("another follower is at work")
+                raise RuntimeError("another reader is at work")
             version += 1
             seen += 1
     return seen
@@ -52,7 +52,7 @@ def main(url: str) -> None:
     with raftstate.connect(url) as store:
         for number in range(3):
             store.put(f"jobs/{number}", b"queued")
-        print("a first follower saw", follow(store, events_at_most=2), "changes, and was stopped")
+        print("a first reader saw", follow(store, events_at_most=2), "changes, and was stopped")
         store.put("jobs/0", b"done")
         store.delete("jobs/1")
         print("the next one saw", follow(store, events_at_most=3), "more")

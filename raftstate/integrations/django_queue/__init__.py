@@ -48,7 +48,7 @@ _RESULT = PrivateNames(
 
 
 class RaftBackend(BaseTaskBackend):
-    """Keeps tasks in queues of the store. Its OPTIONS are the arguments of `Client.queue`, in capitals.
+    """Keeps tasks in queues of the store. Its OPTIONS are some arguments of `Client.queue`, in capitals.
 
     Database connections follow `CONN_MAX_AGE` around each task, as around a request, and close when their
     thread ends. `task_finished` is sent after the end is recorded, with the status that `get_result` returns.

@@ -185,7 +185,7 @@ class _SharedWatch:
         """Log why readers wait: once for all of them, and at most once a minute."""
         if time.monotonic() >= self._warned_at + _WARNINGS_EVERY_S:
             self._warned_at = time.monotonic()
-            log.warning("a follower waits for the store: %s", error)
+            log.warning("a reader waits for the store: %s", error)
 
     async def _next(self) -> None:
         try:

@@ -130,7 +130,7 @@ async def test_a_reader_waits_for_the_cluster_and_raises_other_errors(store, mon
         await follower.next(WAIT_S)
     assert (await follower.next(WAIT_S)).data.type == "one"
     assert [each.getMessage() for each in caplog.records if each.name == follow.log.name] == [
-        "a follower waits for the store: late"
+        "a reader waits for the store: late"
     ]
 
 

@@ -24,7 +24,7 @@ MUTANTS = (
     Mutant(
         129,
         "a failed try forgets an error that a handler's step has followed",
-        Edit(_RAISED, "not in linked or any(self.followers(each, later))", "not in linked"),
+        Edit(_RAISED, "not in linked or any(self.calls_on_way_out(each, later))", "not in linked"),
         caught_by="test_an_inner_refund_is_never_followed_by_the_shipment",
     ),
     Mutant(
@@ -32,8 +32,8 @@ MUTANTS = (
         "a failed try forgets an error that the function has caught",
         Edit(
             _RAISED,
-            "not in linked or any(self.followers(each, later))",
-            "in linked and any(self.followers(each, later))",
+            "not in linked or any(self.calls_on_way_out(each, later))",
+            "in linked and any(self.calls_on_way_out(each, later))",
         ),
         caught_by="test_a_refund_is_never_followed_by_the_shipment",
     ),

@@ -25,7 +25,7 @@ PRINTED = {
     "chat.py": ["answered", "was too late", "1 user hi", "2 assistant 1 messages read"],
     "durable_pipeline.py": ["killed the worker", "result: {'lines': 3600}", "8 files were loaded, "],
     "resumable_watch.py": [
-        "a first follower saw 2 changes, and was stopped",
+        "a first reader saw 2 changes, and was stopped",
         "the next one saw 3 more",
         "counts: {'queued': 3, 'done': 1}",
     ],
