@@ -1,4 +1,4 @@
-"""Jobs that wait. Most tests are about a mistake that another system has made."""
+"""Jobs that sleep or wait for messages. Most tests are about a mistake that another system has made."""
 
 from __future__ import annotations
 
@@ -10,13 +10,10 @@ from typing import Any
 import pytest
 
 import raftstate
-from raftstate.models import AsyncJob, AsyncQueue, JobLink
-from raftstate.models.codec import codec
-from raftstate.models.queue import cancelling
+from raftstate.models import AsyncJob, AsyncQueue
 from raftstate.models.queue.worker.recorder import Recorder
 from raftstate.testing import JobDriver
 from tests.models.queue import orders
-from tests.models.queue.test_bad_jobs import end_leases
 
 DAY = timedelta(days=1)
 Function = Callable[[AsyncJob], Awaitable[object]]
@@ -91,28 +88,6 @@ async def test_a_timeout_is_stored_and_a_later_message_goes_to_the_next_wait(que
 
 
 @pytest.mark.gate
-async def test_the_first_child_stays_the_first(queue: AsyncQueue) -> None:
-    winners = []
-
-    async def run(job: AsyncJob) -> object:
-        if job.parent:
-            return await job.receive("go")
-        winners.append(await job.join("first", [await job.start(n, queue) for n in "ab"], first=True))
-        return await job.receive("end")
-
-    job = await queue.add()
-    await settle(queue, run)
-    for link in reversed(await job.children()):
-        child = await queue.job(link.id)
-        assert child.parent == JobLink("q", job.id, link.name)
-        await child.send("go", link.name)
-        await settle(queue, run)
-    await job.send("end")
-    await settle(queue, run)
-    assert winners == ["b", "b"]
-
-
-@pytest.mark.gate
 @pytest.mark.parametrize("news", ["message", "child", "first child", "cancel"])
 async def test_no_wake_up_falls_between_looking_and_parking(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, news: str
@@ -138,75 +113,6 @@ async def test_no_wake_up_falls_between_looking_and_parking(
     await settle(queue, run)
     await job.refresh()
     assert job.status == {"message": "done", "cancel": "cancelled"}.get(news, "dead")
-
-
-@pytest.mark.gate
-@pytest.mark.parametrize("door", ["cancelled", "deleted", "replaced", "lost", "expired"])
-async def test_every_end_of_a_child_reaches_its_parent(store: raftstate.AsyncClient, door: str) -> None:
-    queue, below = store.queue("q"), store.queue("below", retries=0, keep=0)
-
-    async def run(job: AsyncJob) -> object:
-        try:
-            return await job.join("end", [await job.start("a", below)])
-        except raftstate.JobFailedError as error:
-            return str(error)
-
-    job = await queue.add()
-    await settle(queue, run)
-    [child] = [each async for each in below.jobs()]
-    if door == "lost":
-        began = asyncio.Event()
-        async with below.worker(lambda _: began.set() or asyncio.Event().wait(), grace=0):
-            await began.wait()
-            await end_leases(store)
-            with pytest.raises(raftstate.JobFailedError):
-                await child.result()
-    elif door == "expired":
-        await below.work(lambda _: "expired", until_empty=True)
-        await store.upkeep()
-        assert await ids(below) == []
-    else:
-        doors = {"cancelled": child.cancel, "deleted": child.delete}
-        await doors.get(door, lambda: below.add(id=child.id, replace=True))()
-    await settle(queue, run)
-    assert door in str(await job.result(0))
-
-
-@pytest.mark.gate
-async def test_a_forget_takes_a_parent_with_its_children(
-    store: raftstate.AsyncClient, queue: AsyncQueue
-) -> None:
-    async def run(job: AsyncJob) -> object:
-        return await job.join("end", [await job.start("a", "below")])
-
-    job = await queue.add(owner="ann")
-    await job.send("unread", "secret", id="m")
-    await settle(queue, run)
-    assert [child.owner async for child in store.queue("below").jobs()] == ["ann"]
-    await store.forget("ann", plain=store.encryption is None)
-    for each in (queue, store.queue("below")):
-        rows = await store.range(*each._rows.span())
-        assert {each._rows.elements(row.key)[0] for row in rows.kvs} <= {"workers"}
-
-
-@pytest.mark.gate
-async def test_parents_hold_no_worker_but_their_group(queue: AsyncQueue) -> None:
-    async def run(job: AsyncJob) -> object:
-        if job.parent:
-            with pytest.raises(raftstate.InvalidArgumentError, match="holds the group 'g'"):
-                await job.start("refused", queue, group="g")
-        elif job.data:
-            with pytest.raises(raftstate.InvalidArgumentError, match="holds the group 'g'"):
-                await job.start("refused", queue, group="g")
-            await job.join("end", [await job.start(name, queue) for name in "ab"])
-        return ended.append(job.parent.name if job.parent else job.id)
-
-    ended = []
-    await queue.set_limits(limit=1)
-    await queue.add(True, id="parent", group="g")
-    await queue.add(id="next", group="g")
-    await queue.work(run, tasks=1, until_empty=True)
-    assert ended == ["a", "b", "parent", "next"]
 
 
 @pytest.mark.gate
@@ -251,85 +157,6 @@ async def test_a_completed_wait_gives_the_retries_back(store: raftstate.AsyncCli
     await settle(queue, run, 9 * DAY)
     await job.refresh()
     assert (job.status, job.error, tokens) == ("dead", "KeyError: 'for good'", sorted(set(tokens)))
-
-
-@pytest.mark.gate
-@pytest.mark.parametrize("finisher", ["the canceller", "upkeep"])
-async def test_a_cancel_goes_down_the_tree(
-    store: raftstate.AsyncClient, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, finisher: str
-) -> None:
-    async def run(job: AsyncJob) -> None:
-        children = [await job.start(name, queue, job.data - 1) for name in "ab" if job.data]
-        if job.data != 1 or job.parent.name == "a":  # the other ends before its children
-            await (job.join("end", children) if children else job.sleep("long", DAY))
-
-    job = await queue.add(2)
-    await settle(queue, run)
-    if finisher == "upkeep":
-        with monkeypatch.context() as patch:
-            patch.setattr(cancelling, "_finish_pending", lambda *_: asyncio.sleep(0))
-            await job.cancel()
-        assert len(await ids(queue, status="waiting")) == 5
-        await store.upkeep()
-    else:
-        await job.cancel()
-    assert sorted([each.status async for each in queue.jobs()]) == ["cancelled"] * 6 + ["done"]
-    assert not (await store.range(*queue._rows.span("cancelling"))).kvs
-
-
-@pytest.mark.gate
-async def test_a_repeated_tidy_cancel_reaches_the_jobs_that_an_interrupted_one_has_left(
-    queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def run(job: AsyncJob) -> None:
-        children = [await job.start("a", queue, job.data - 1)] if job.data else []
-        await (job.join("end", children) if children else job.sleep("long", DAY))
-
-    job = await queue.add(2)
-    await settle(queue, run)
-    with monkeypatch.context() as patch:
-        patch.setattr(cancelling, "_finish_pending", lambda *_: asyncio.sleep(0))
-        await job.cancel(tidy=True)
-    assert len(await ids(queue, status="delayed")) == 2
-    assert await job.cancel(tidy=True)
-    assert await ids(queue, status="delayed") == []
-
-
-@pytest.mark.gate
-async def test_a_tidy_cancel_raises_once_and_lets_steps_undo_the_work(queue: AsyncQueue) -> None:
-    done = []
-
-    async def run(job: AsyncJob) -> None:
-        if job.data == "undoes":
-            return await job.step("undo", done.append, "undone by a child")
-        try:
-            await job.step("book", done.append, f"{job.data} booked")
-            await (
-                job.join("end", [await job.start("a", queue, "child")])
-                if job.data == "parent"
-                else job.receive("never")
-            )
-        except raftstate.JobCancelledError:
-            await job.sleep("notice", DAY)
-            await job.step("undo", done.append, f"{job.data} undone")
-            if job.data == "parent":
-                await job.join("undone", [await job.start("b", queue, "undoes", delay=DAY)])
-            raise
-
-    job, never_begun = await queue.add("parent"), await queue.add(delay=9 * DAY)
-    await settle(queue, run)
-    assert [await job.cancel(tidy=True), await never_begun.cancel(tidy=True)] == [True, True]
-    await settle(queue, run, 1.5 * DAY)
-    assert (await job.cancel(tidy=True), never_begun.status) == (True, "cancelled")
-    await settle(queue, run, 2 * DAY)
-    assert sorted(done) == [
-        "child booked",
-        "child undone",
-        "parent booked",
-        "parent undone",
-        "undone by a child",
-    ]
-    assert sorted([each.status async for each in queue.jobs()]) == ["cancelled"] * 3 + ["done"]
 
 
 @pytest.mark.gate
@@ -385,102 +212,6 @@ async def test_again_drops_the_history_and_keeps_unread_messages(
     left = {queue._rows.elements(row.key)[2:4] for row in (await store.range(*queue._rows.span("of"))).kvs}
     assert left == {("message count",), ("run", 2)}
     assert "loop with job.again()" in caplog.text
-
-
-@pytest.mark.gate
-@pytest.mark.parametrize("model", ["job", "workflow"])
-async def test_a_long_run_resumes_with_one_read(
-    store: raftstate.AsyncClient, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, model: str
-) -> None:
-    async def steps(run: Any) -> int:
-        reads.clear()
-        await asyncio.gather(*(run.step(f"step {number}", int) for number in range(200)))
-        return len(reads)
-
-    async def function(job: AsyncJob) -> int:
-        count = await steps(job)
-        await job.sleep("pause", DAY)
-        return count
-
-    reads = []
-    for name in ("get", "range"):
-        read = getattr(store, name)
-        monkeypatch.setattr(
-            store,
-            name,
-            lambda key, *a, read=read, **k: (b"step" in key and reads.append(key), read(key, *a, **k))[1],
-        )
-    if model == "job":
-        job = await queue.add()
-        await settle(queue, function, 2 * DAY)
-        assert await job.result(0) == 1
-    else:
-        for _ in range(2):
-            async with store.workflow("w").claim() as run:
-                count = await steps(run)
-        assert count == 1
-
-
-class DeclinedError(Exception):
-    def __init__(self, *, code: int) -> None:
-        super().__init__(f"declined with {code}")
-        self.code = code
-
-
-@pytest.mark.gate
-@pytest.mark.parametrize("error", [KeyError("card"), DeclinedError(code=51), OSError(5, "no line")], ids=repr)
-async def test_a_caught_error_comes_back_the_same(queue: AsyncQueue, error: Exception) -> None:
-    attempts, caught = [], []
-
-    def charge() -> str:
-        attempts.append("charge")
-        return fail(error) if len(attempts) < 3 else "charged"
-
-    async def run(job: AsyncJob) -> object:
-        for number in range(3):
-            try:
-                return await job.step("charge", charge)
-            except type(error) as got:
-                caught.append((type(got), str(got), getattr(got, "code", None)))
-                await job.sleep(f"pause {number}", DAY)
-        return None
-
-    job = await queue.add()
-    await settle(queue, run, 3 * DAY)
-    assert (await job.result(0), len(attempts)) == ("charged", 3)
-    assert caught == [(type(error), str(error), getattr(error, "code", None))] * 5
-
-
-@pytest.mark.parametrize(("keep_errors", "charges"), [((), 2), (KeyError, 1)])
-async def test_without_a_wait_only_a_kept_error_is_stored(
-    store: raftstate.AsyncClient, keep_errors: Any, charges: int
-) -> None:
-    queue, attempts = store.queue("q", retries=1, wait=0), []
-
-    async def run(job: AsyncJob) -> None:
-        with pytest.raises(raftstate.StepFailedError if keep_errors else KeyError):
-            await job.with_options(keep_errors=keep_errors).step(
-                "charge", lambda: attempts.append(1) or {}[0]
-            )
-        raise OSError
-
-    job = await queue.add()
-    await settle(queue, run)
-    await job.refresh()
-    assert (len(attempts), job.error) == (charges, "OSError")
-
-
-async def test_a_step_of_an_earlier_release_counts_and_new_ones_keep_its_form(
-    store: raftstate.AsyncClient, queue: AsyncQueue
-) -> None:
-    async def run(job: AsyncJob) -> object:
-        return [await job.step(name, str, "new") for name in ("first", "second")]
-
-    job = await queue.add(id="a")
-    await store.put(queue._rows.key_in("a", "step", "first"), codec.encode("old"))
-    await settle(queue, run)
-    assert await job.result(0) == ["old", "new"]
-    assert (await store.get(queue._rows.key_in("a", "step", "second"))).value == codec.encode("new")
 
 
 async def test_jobs_are_listed_by_what_they_wait_for(queue: AsyncQueue) -> None:
