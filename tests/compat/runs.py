@@ -22,6 +22,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 from urllib.request import urlopen
 
@@ -29,6 +30,7 @@ import raftstate
 from raftstate.cli import main
 
 COMMAND = [sys.executable, "-m", "raftstate.cli"]
+_DEMO_FILES = 600
 
 
 class Runs:
@@ -87,7 +89,11 @@ def shape(outputs: list[Any]) -> dict[str, list[str]]:
 
 def demo() -> dict[str, list[str]]:
     """Run `raftstate demo`; return the fields of its JSON."""
-    ran = subprocess.run([*COMMAND, "demo", "--json", "-"], stdout=subprocess.PIPE, check=True)
+    with TemporaryDirectory() as folder:
+        for number in range(_DEMO_FILES):
+            Path(folder, str(number)).write_text(str(number))
+        Path(folder, "link").symlink_to("0")  # `skipped` has a field only for each reason that occurs
+        ran = subprocess.run([*COMMAND, "demo", folder, "--json", "-"], stdout=subprocess.PIPE, check=True)
     return shape([json.loads(ran.stdout)])
 
 
