@@ -50,12 +50,31 @@ def next_ms(cron: str, zone: str, after_ms: int) -> int:
         times_ms = (int(each.timestamp()) * 1_000 for each in CronSim(fields, after))
         return next(each for each in times_ms if each > after_ms)
     except (CronSimError, StopIteration, ValueError) as error:
+        if isinstance(error, StopIteration) or _is_valid_in_other_months(cron, after):
+            raise InvalidArgumentError(
+                f"cron {cron!r:.80} names a date that never comes; check its day and month. For the last day"
+                " of a month, write L as the day",
+                field="cron",
+            ) from None
         raise InvalidArgumentError(
             "cron must have minute, hour, day, month and weekday (0-7; 1 is Monday), such as '0 7 * * 1',"
-            f" or be one of {', '.join(_NICKNAMES)}; got {cron!r:.80}:"
-            f" {str(error).lower() or 'that time never comes'}",
+            f" or be one of {', '.join(_NICKNAMES)}; got {cron!r:.80}: {str(error).lower()}",
             field="cron",
         ) from None
+
+
+def _is_valid_in_other_months(cron: object, after: datetime) -> bool:
+    """Return whether an expression's only fault is a day that its month lacks, as with February 31."""
+    fields = cron.split() if isinstance(cron, str) else []
+    if len(fields) < 5:
+        return False
+    *times, day, month, weekday = fields
+    try:
+        CronSim(" ".join([*times, day, "*", weekday]), after)
+        CronSim(" ".join([*times, "*", month, weekday]), after)
+    except (CronSimError, ValueError):
+        return False
+    return True
 
 
 def doubt_about(cron: str, zone: str, after_ms: int) -> str | None:
