@@ -7,21 +7,27 @@ import re
 import shlex
 
 _COMMAND = re.compile(r"""\((raftstate (?:[^()'"]|'[^']*'|"[^"]*")+)\)""")
+_SPECIAL = "\\'\"%!"
+"""Quotes would end the word, printf reads `%`, and an interactive shell may expand `!`."""
 
 
 def quoted(word: str | os.PathLike[str]) -> str:
-    """Return a word as a shell needs it, in printable characters on one line.
+    """Return a word as a POSIX shell needs it, in printable characters on one line.
 
-    A word with other characters gets the form `$'...'`, which bash and zsh know.
+    A word that ends with a line break gets the form `$'...'`, which needs bash or zsh. The portable form
+    would lose that line break.
     """
     text = os.fspath(word)
     if text.isprintable():
         return shlex.quote(text)
-    return f"$'{''.join(map(_escaped, text))}'"
+    escaped = "".join(map(_escaped, text))
+    if text.endswith("\n"):
+        return f"$'{escaped}'"
+    return f"\"$(printf -- '{escaped}')\""
 
 
 def _escaped(character: str) -> str:
-    if character.isprintable() and character not in "\\'":
+    if character.isprintable() and character not in _SPECIAL:
         return character
     return "".join(f"\\{byte:03o}" for byte in character.encode(errors="surrogateescape"))
 

@@ -17,21 +17,24 @@ from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.cluster import doctor
 from tests.support.commands import Run
 
-ODD = ["-x", "a  b", "it's (so)", "C:\\new", '"$(echo x)" `y` !z *', "two\nlines\n", "\t\x1b\u202e7'\\ü", "~"]
+ODD = ["-x", "a  b", "it's (so)", "C:\\new", '"$(echo x)" `y` !z *', "two\nlines", "\t\x1b\u202e7'\\ü", "~"]
 
 
-def pasted(line: str, function: str) -> bytes:
-    """Run a line in bash, in which `raftstate` is a function with this body. Return the output."""
+def pasted(line: str, function: str, shell: str = "sh") -> bytes:
+    """Run a line in a shell, in which `raftstate` is a function with this body. Return the output."""
     script = f"raftstate() {{ {function}; }}\n{line}"
-    return subprocess.run(["bash", "-c", script], check=True, stdout=subprocess.PIPE).stdout
+    return subprocess.run([shell, "-c", script], check=True, stdout=subprocess.PIPE).stdout
 
 
-def test_a_shell_reads_each_word_as_it_was_meant_and_the_web_ui_finds_the_whole_command() -> None:
-    words = [*ODD, "", "\udcff"]
+@pytest.mark.parametrize(("shell", "more"), [("sh", []), ("bash", ["ends a line\n"])])
+def test_a_shell_reads_each_word_as_it_was_meant_and_the_web_ui_finds_the_whole_command(
+    shell: str, more: list[str]
+) -> None:
+    words = [*ODD, "", "\udcff", "-\t%s (100%)", "\t".join(ODD), *more]
     line = command("queue send", *words)
     assert line.isprintable()
     assert with_commands(f"do this ({line}) or not (at all)") == ["do this ", line, " or not (at all)"]
-    got = pasted(line, r'printf "%s\0" "$@"').split(b"\0")
+    got = pasted(line, r'printf "%s\0" "$@"', shell).split(b"\0")
     assert got == [b"queue", b"send", b"--", *map(os.fsencode, words), b""]
 
 
