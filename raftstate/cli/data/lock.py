@@ -51,16 +51,16 @@ def lock(
     Signals are passed on to the command, and the lock is held until it has ended. If the lock is lost, the
     command and all that it has started get SIGTERM, then SIGKILL after 5 s, and the exit code is 1.
 
-    A program can outlive the lock during those 5 s, if it runs as another user, or if this process is killed.
-    So can a daemon that has cleared its environment, and outside Linux any daemon. Guard against that with
-    RAFTSTATE_LOCK_TOKEN: the token grows from holder to holder, so the system that the command writes to can
-    refuse older tokens.
+    A program can still run without the lock in these cases: during those 5 s; if it runs as another user; if
+    this process is killed; or if it is a daemon that has cleared its environment (outside Linux: any daemon).
+    Guard against that with RAFTSTATE_LOCK_TOKEN: the token grows from holder to holder, so the system that
+    the command writes to can refuse older tokens.
 
-    When the command ends, the lock is released, and its children keep running. So a script should
+    When the command ends, the lock is released, even if the command's children still run. So a script should
     `wait` for them.
 
-    A server that the command starts, such as tmux, ends with a lost lock, too. So does all that others have
-    started in it. To spare a server that detaches itself, start it with `env -u RAFTSTATE_LOCK_MARKS`.
+    A lost lock also ends any server that the command has started, such as tmux, and everything that runs in
+    that server. To spare a server that detaches itself, start it with `env -u RAFTSTATE_LOCK_MARKS`.
 
     Without a command, print the token and hold the lock until SIGINT or SIGTERM.
 
@@ -74,11 +74,17 @@ def lock(
         raise InvalidArgumentError(
             "with a command, stdout belongs to the command; leave out --json", field="json"
         )
-    logging.getLogger("raftstate.client").addHandler(logging.NullHandler())  # this command reports a loss
+    if logging.lastResort is not None:  # the handler that prints the client's warnings
+        logging.lastResort.addFilter(_is_not_about_a_loss)
     with options.client() as client:
         held = client.lock(_readable(raw_argument(name)), ttl=ttl, timeout=wait)
         code = _run(held, command) if command else _hold(held, json=options.json)
     raise typer.Exit(code)
+
+
+def _is_not_about_a_loss(record: logging.LogRecord) -> bool:
+    """Filter out the client's warnings of a lost lock or lease, because this command reports the loss."""
+    return " is lost" not in record.getMessage()
 
 
 def _readable(name: bytes) -> str | bytes:
@@ -170,8 +176,9 @@ def _supervise(held: Lock, command: list[str], signals: list[int]) -> int:
     except LockLostError as error:
         with suppress(OSError):  # the terminal may be gone, and the command must end all the same
             typer.echo(f"raftstate: {error.message}; telling the command to end", err=True)
-        if left := started.end(_END_S):
-            pids = ", ".join(map(str, left))
+        survivors = started.end(_END_S)
+        if survivors:
+            pids = ", ".join(map(str, survivors))
             typer.echo(f"raftstate: these processes still run without the lock; end them: {pids}", err=True)
         raise typer.Exit(1) from error
     except BaseException:

@@ -118,7 +118,7 @@ class Turn:
         """Gets the error when the turn is lost, or None when it is given back."""
         self._guard: asyncio.Task[None] | None = None
         self._release_task: asyncio.Task[None] | None = None
-        self._ahead: KeyValue | None = None
+        self._holder: KeyValue | None = None
 
     @classmethod
     async def join_queue(
@@ -230,20 +230,20 @@ class Turn:
             place = places.index(self.key)
             if place == 0:
                 return
-            self._ahead = pairs[place - 1]
+            self._holder = pairs[0]
             if at_once:
                 raise WaitTimeoutError(self._timeout_message(deadline))
             watches = self._client._connected().waiter_watches
-            await until_deleted(self._client, self._ahead, revision, watches)
+            await until_deleted(self._client, pairs[place - 1], revision, watches)
 
     def _timeout_message(self, deadline: Deadline) -> str:
         """Return the message for a timeout while waiting for the turn."""
-        ahead, timeout_s = self._ahead, deadline.timeout_s
-        blocker = (
-            "" if ahead is None else f": {ahead.key!r}, created at revision {ahead.create_revision}, is ahead"
-        )
-        when = f" within {timeout_s:g} s" if timeout_s else ""
-        return f"{self._queue.what} was not free{when}{blocker}"
+        when = f" within {deadline.timeout_s:g} s" if deadline.timeout_s else ""
+        message, holder = f"{self._queue.what} was not free{when}", self._holder
+        if holder is None:
+            return message
+        key = holder.key.decode(errors="replace")
+        return f"{message}: lease {holder.lease} holds it (key {key!r}, token {holder.create_revision})"
 
     # ---- holding the turn
 

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import select
 from pathlib import Path
 
 import pytest
 
+from raftstate import Client
 from raftstate.cli.data import lock as lock_command
+from raftstate.client.connection.token import Token
 from raftstate.errors import DeadlineError, LockLostError
 from tests.cli.fake_client import FakeClient
 from tests.support.commands import Run
@@ -93,3 +96,31 @@ def test_the_loss_of_a_lock_without_a_command_is_reported(run: Run, client: Fake
     code, out, err = run("lock", "l")
     assert (code, out) == (1, b"7\n")
     assert err.endswith("\nraftstate: lock 'l' is lost: its key was deleted\n")
+
+
+def test_warnings_of_the_client_are_shown_and_a_loss_only_once(
+    run: Run, client: FakeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logging.getLogger("raftstate"), "propagate", False)  # as without pytest's handlers
+    client.ending = LockLostError("lock 'l' is lost: its key was deleted")
+    token = Token("earlier", str(tmp_path / "absent"))
+
+    def warn_and_lose() -> bool:
+        token.read()
+        logging.getLogger("raftstate.client").warning(client.ending.message)
+        return True
+
+    client.is_over = warn_and_lose
+    said = run("lock", "l").err
+    assert (said.count("can't read the token in"), said.count("is lost")) == (1, 1), said
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("wait", ["0", "0.2"])
+def test_giving_up_names_the_holder(run: Run, url: str, store: Client, wait: str) -> None:
+    with store.lock("bücher") as holder:
+        lease = store.get(holder.key).lease
+        store.put(f"bücher/{1:016x}", b"")  # another contender waits behind the holder
+        code, _, said = run("lock", "bücher", "--wait", wait, "--url", url, "true")
+        assert code == 1
+        assert said.endswith(f": lease {lease} holds it (key 'bücher/{lease:016x}', token {holder.token})\n")

@@ -153,7 +153,8 @@ async def test_a_timeout_leaves_nothing_behind_and_names_the_holder(
             pass
 
     async with store.lock("l") as first:
-        message = f"lock 'l' was not free within 60 s: {first.key!r}, created at revision {first.token}, is"
+        holder = rf"lease \d+ holds it \(key '{first.key.decode()}', token {first.token}\)"
+        message = f"lock 'l' was not free within 60 s: {holder}"
         for wait in (store.lock("l", timeout=60).acquire, enter):
             waiting = asyncio.ensure_future(wait())
             await until_async(lambda: cluster.watched_keys(0) == [first.key] * 2)
@@ -168,7 +169,7 @@ async def test_a_timeout_of_zero_takes_a_lock_only_if_it_is_free(
     cluster: WatchedCluster, store: raftstate.AsyncClient
 ) -> None:
     async with store.lock("l", timeout=0):
-        with pytest.raises(DeadlineError, match=r"lock 'l' was not free: b'l/\w+', created .* is ahead"):
+        with pytest.raises(DeadlineError, match=r"lock 'l' was not free: lease \d+ holds it"):
             await store.lock("l").acquire(timeout=0)
         assert leases(cluster) == 1
     assert cluster.keys() == []
