@@ -68,8 +68,8 @@ def txn(
     Each option is one argument, which is split like in a shell: raftstate txn --when "jobs/1 value = queued"
     --then "put jobs/1 running" --else "get jobs/1". You can give each option several times.
 
-    Splitting drops quotes and backslashes, and warns if they are within a word. So put JSON or a Windows path
-    in single quotes of its own.
+    Splitting drops quotes and backslashes, and warns if they are within a word. So put a value such as JSON
+    or a Windows path in single quotes, inside the option's own quotes.
 
     Args:
         otherwise: An operation to run if a condition does not hold.
@@ -80,7 +80,14 @@ def txn(
     success = [_operation(each) for each in then or ()]
     failure = [_operation(each) for each in otherwise or ()]
     with options.client() as client:
-        result = client.txn().when(*compares).then(*success).otherwise(*failure).commit()
+        try:
+            result = client.txn().when(*compares).then(*success).otherwise(*failure).commit()
+        except InvalidArgumentError as error:
+            has_range_delete = any(isinstance(each, Delete) and each.range_end for each in success + failure)
+            if has_range_delete and client.encryption is not None:
+                raise  # the client may have split that delete, so the store's positions are not ours
+            message = _with_typed_operations(error.message, then or [], otherwise or [])
+            raise InvalidArgumentError(message, field=error.field) from error
     if options.json:
         responses = [_response_fields(each) for each in result.responses]
         fields = {"succeeded": result.succeeded, "revision": result.revision, "responses": responses}
@@ -125,7 +132,7 @@ def scan(
     Args:
         start: The first key.
         end: End of the range, not included.
-        prefix: Print all keys with this prefix, instead of a range. Without a value: with START.
+        prefix: Print all keys with this prefix, instead of a range. If it has no value, START is the prefix.
         keys_only: Don't fetch the values.
     """
     interval_start, interval_end, stem = interval_arguments(start, end, prefix)
@@ -215,6 +222,14 @@ def _number(word: str, text: str) -> int:
 
 
 # ---- results
+
+
+def _with_typed_operations(message: str, then: list[str], otherwise: list[str]) -> str:
+    """Replace each position in a store's refusal, such as `success[1]`, by the option that was typed."""
+    for branch, option, texts in (("success", "--then", then), ("failure", "--else", otherwise)):
+        for position, text in enumerate(texts):
+            message = message.replace(f"{branch}[{position}]", f"{option} {text!r:.200}")
+    return message
 
 
 def _response_fields(response: Response) -> dict[str, object] | None:

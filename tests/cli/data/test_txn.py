@@ -191,3 +191,16 @@ def test_dropping_quotes_or_backslashes_within_a_value_warns(
     code, _, said = run("txn", "--then", f"put k {typed}", "--url", url)
     assert (code, store.get("k").value) == (0, value.encode())
     assert said.partition(", as a shell")[0] == f"raftstate: {typed} is read as {value}" * warns
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("option", ["--then", "--else"])
+@pytest.mark.parametrize(
+    ("first", "says"), [("put k 1", "puts the key that {} puts"), ("delete k", "puts a key that {} deletes")]
+)
+def test_two_writes_of_one_key_are_named_as_they_were_typed(
+    run: Run, url: str, option: str, first: str, says: str
+) -> None:
+    code, _, said = run("txn", option, "put other 0", option, first, option, "put k 2", "--url", url)
+    assert code == 2
+    assert f"raftstate: {option} 'put k 2' {says.format(f'{option} {first!r}')}: a transaction may" in said
