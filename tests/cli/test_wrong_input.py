@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import json
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
+import raftstate
 from raftstate._util.textfile import FILE_BYTES_MAX
 from tests.support.commands import Run
 
 DEEP = "[" * 100_000
 TOO_DEEP, TOO_LARGE = "is nested too deeply", "is larger than the limit of 64 MiB"
-DIGITS = "9" * 5_000
+DIGITS, HUGE = "9" * 5_000, "9" * 30
+WORK = ["queue", "work", "os.path:basename", "--queue", "q" * 1_000]
+"""Its queue's name is too long, so it starts nothing even if the check under test is broken."""
 CASES = {
     "long version": (["txn", "--when", f"a version = {DIGITS}", "--then", "get a"], {}, "whole number"),
     "long condition": (["txn", "--when", DEEP, "--then", "get a"], {}, "is not a condition"),
@@ -20,6 +24,8 @@ CASES = {
     "open quote": (["txn", "--then", f"'{DEEP}"], {}, "No closing quotation"),
     "long minute": (["queue", "add", "q", "--id", "s", "--cron", f"{DIGITS} * * * *"], {}, "cron must"),
     "long step": (["queue", "add", "q", "--id", "s", "--cron", f"*/{DIGITS} * * * *"], {}, "cron must"),
+    "threads": ([*WORK, "--concurrency", HUGE], {}, "at most 100,000 threads"),
+    "processes": ([*WORK, "--processes", HUGE], {}, "at most 100,000 processes"),
     "deep value": (["queue", "add", "q", "[" * 900 + "]" * 900], {}, "within 300 levels"),
     "job": (["queue", "add", "q", DEEP], {}, TOO_DEEP),
     "message": (["queue", "send", "q", "j", "t", DEEP], {}, TOO_DEEP),
@@ -77,3 +83,26 @@ def test_a_command_of_a_group_treats_dashes_as_the_others_do(run: Run) -> None:
     assert json.loads(run("queue", "show", "q", "j", "--json").out)["data"] == -1
     code, _, said = run("queue", "show", "q", "-x")
     assert (code, "put -- before" in said) == (2, True), said
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    "words",
+    ["queue show q --limit", "agent list --limit", "workflow prune w --older-than-days"],
+)
+def test_a_huge_limit_or_age_works_like_any_large_one(run: Run, words: str) -> None:
+    with raftstate.connect() as store:
+        store.queue("q").add()
+        for number in range(2):
+            store.workflow("w").checkpoint(number)
+    large = run(*words.split(), "1000")
+    assert (large.code, run(*words.split(), HUGE)) == (0, large)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("delay", [HUGE, "inf"])
+def test_a_huge_delay_counts_as_100_years(run: Run, delay: str) -> None:
+    assert run("queue", "add", "q", "--id", "j", "--delay", delay).code == 0
+    with raftstate.connect() as store:
+        job = store.queue("q").job("j")
+    assert round((job.due_at - job.created_at) / timedelta(days=365)) == 100

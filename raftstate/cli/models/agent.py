@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json as jsonlib
+import sys
 from datetime import UTC, datetime
 from itertools import islice
 from json import JSONDecodeError
@@ -46,7 +47,7 @@ ByOption = Annotated[str | None, typer.Option(help="Who does this, for the histo
 WhyOption = Annotated[str | None, typer.Option(help="The reason, for the history.", show_default=False)]
 DataOption = Annotated[
     str | None,
-    typer.Option(metavar="JSON", help="Its keys replace those of the agent's data.", show_default=False),
+    typer.Option(metavar="JSON", help="An object to merge into the agent's data.", show_default=False),
 ]
 
 
@@ -58,7 +59,7 @@ def list_agents(
     owner: OwnerOption = None,
     limit: Annotated[int | None, typer.Option(min=1, show_default="all")] = None,
 ) -> None:
-    """List agents, those first that have been idle longest. With --json, one object per line.
+    """List agents, the longest idle first. With --json, one object per line.
 
     Args:
         state: Only those in this state.
@@ -72,7 +73,8 @@ def list_agents(
         )
     headings = "agent", "state", "idle", "owner", "conversation", "data"
     with options.listing(*headings, right=["idle"]) as add_row, options.reader() as client:
-        for agent in islice(client.agents(state=state, idle=seconds, owner=owner), limit):
+        matching = client.agents(state=state, idle=seconds, owner=owner)
+        for agent in islice(matching, min(limit or sys.maxsize, sys.maxsize)):
             status = agent.listed
             assert status is not None
             age = _duration((datetime.now(UTC) - status.changed_at).total_seconds())

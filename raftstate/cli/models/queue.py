@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from itertools import islice
 from typing import Annotated, Any, Literal
@@ -88,10 +89,10 @@ def show(
         status: List only jobs with this status.
         owner: List only this owner's jobs.
         label: List only jobs with this label. Repeat it for jobs that have several.
-        waiting_for: List only jobs that wait in this way.
+        waiting_for: List only jobs that wait for this: sleep, message, children or question.
         topic: List only jobs that wait for a message of this topic.
         limit: Maximum number of jobs.
-        after: List the next page. The last one has named its cursor.
+        after: List the next page. Give the cursor that the previous page has printed.
     """
     if name is None and after is not None:
         raise typer.BadParameter("--after goes on in one queue; give its name")
@@ -102,7 +103,8 @@ def show(
             _show_job(options, _require_job(client.queue(name), id))
             return
         queues = map(client.queue, client.queues() if name is None else [name])
-        jobs = list(islice((job for queue in queues for job in queue.jobs(**filters)), limit + 1))
+        matching = (job for queue in queues for job in queue.jobs(**filters))
+        jobs = list(islice(matching, min(limit + 1, sys.maxsize)))
         if name is not None and not jobs:
             _require_in_use(client.queue(name))
     _list_jobs(options, jobs[:limit], shows_queue=name is None)
@@ -250,11 +252,12 @@ def send(
     An answer that does not fit the question's type is refused. That check needs the extra `schema`.
 
     Args:
-        topic: What the job's `receive` names.
+        topic: The topic that the job passes to `receive`.
         data: The message as JSON, such as true or '"yes"'.
-        message_id: The job takes one message with this id, so you can repeat the command.
-        or_add: If there is no such job, or it is done, add it with these data as JSON. They must fit it.
-        owner: With --or-add, whose job it is.
+        message_id: The job accepts only one message with this id, so you can repeat the command.
+        or_add: If there is no such job, or it is done, add it with these data as JSON. They must have the
+            type that the job expects.
+        owner: With --or-add, the job's owner.
         label: With --or-add, a label of the job. Repeat it for more.
     """
     if or_add is None and (owner or label):
@@ -307,9 +310,10 @@ def retry(
         dead: Retry all dead jobs.
         owner: With --dead, only this owner's.
         label: With --dead, only jobs with this label. Repeat it for jobs that have several.
-        error: Retry the dead jobs whose error has this class, or has this in its text.
-        failed_step: Retry the jobs that have died of this step.
-        from_step: Run them again from this step, wait or child. This shows first what it drops.
+        error: Retry the dead jobs whose error has this class name, or contains this text.
+        failed_step: Retry the dead jobs that failed in this step.
+        from_step: Run them again from this step, wait or child. The command first shows which results it will
+            drop.
         dry_run: Only show what would run again.
         yes: With --from-step, don't ask on a terminal.
     """
@@ -355,7 +359,7 @@ def cancel(
     label: LabelOption = None,
     tidy: bool = False,
 ) -> None:
-    """End jobs that wait or run, with their children, or schedules.
+    """Cancel schedules, or jobs that wait or run. A job's children are cancelled, too.
 
     Args:
         ids: The ids of the jobs.
@@ -385,9 +389,9 @@ def wake(
     name: QueueArgument,
     ids: Annotated[list[str], typer.Argument(show_default=False)],
 ) -> None:
-    """End the delay of jobs, their sleep, the timeout of their wait, or their wait for a retry.
+    """Let jobs go on now: end their delay, sleep or pause before a retry, or let their wait time out.
 
-    If a clock that was ahead has made a schedule due too late, this sets it to its next time.
+    It also repairs a schedule whose next time is too late because a clock was ahead.
 
     Args:
         ids: The ids of the jobs.
@@ -410,7 +414,7 @@ def run_now(options: ClusterOptions, name: QueueArgument, id: _IdArgument) -> No
 
 @app.command()
 def pause(options: ClusterOptions, name: QueueArgument) -> None:
-    """Let no job of a queue begin until `resume`. Jobs that run go on."""
+    """Stop starting the jobs of a queue until `resume`. Running jobs go on."""
     with options.client() as client:
         _require_in_use(client.queue(name))
         client.queue(name).pause()
@@ -443,11 +447,12 @@ def limits(
     Args:
         limit: How many jobs may run at once.
         rate: How many jobs may begin in a period, such as 100/60.
-        limit_per_key: A limit for each key or owner.
-        rate_per_key: A rate for each key or owner.
+        limit_per_key: Like --limit, but for each key or owner.
+        rate_per_key: Like --rate, but for each key or owner.
         fair: Let keys and owners take turns.
         clear: Remove the limits that are not given.
-        repair_rate: Let the jobs that have begun count for one more period at most, after a clock was ahead.
+        repair_rate: Use this if a clock was ahead and the rate now holds jobs back. Earlier starts then count
+            against the rate for at most one more period.
     """
     changes = limit or rate or limit_per_key or rate_per_key or fair or clear
     with options.client() if changes or repair_rate else options.reader() as client:

@@ -60,11 +60,11 @@ def add(
         name: The queue's name.
         data: The job's data as JSON, such as '{"to": "ann"}'. Only the worker checks their type.
         id: The job's id. While a job with this id is kept, nothing is added, so you can repeat the command.
-        owner: Whose job it is.
-        delay: Seconds before it may begin.
+        owner: The job's owner.
+        delay: Seconds before it may begin. More than 100 years count as 100 years.
         priority: Jobs with a higher one begin first.
         group: The jobs of a group run one at a time, in order.
-        key: What the limits for each key count it under.
+        key: The key under which the queue's --limit-per-key and --rate-per-key count this job.
         cron: Make it a schedule with these times, such as "0 7 * * 1". It needs --id.
         zone: The time zone of --cron, such as Europe/Berlin.
         overlap: What a schedule does while its last job has not ended: add the next one, skip that time, or

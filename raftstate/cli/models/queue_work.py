@@ -19,6 +19,8 @@ from raftstate.models.codec.signatures import signature_of
 from raftstate.models.queue.queue import GRACE_S, TTL_S
 
 _TASKS = 8
+_POOL_SIZE_MAX = 100_000
+"""A worker starts all its threads or processes at once, so a mistyped number would exhaust the machine."""
 
 
 def work(
@@ -42,7 +44,8 @@ def work(
 ) -> None:
     """Run the jobs of a module's definitions, or a function for each job of a queue, until Ctrl-C or SIGTERM.
 
-    A definition has its own queue and settings, from --retries to --keep-dead.
+    A definition is a function with @raftstate.job. It has its own queue and settings, so --queue and the
+    options from --retries to --keep-dead are only for plain functions.
 
     If a plain function uses the store, it opens its own client. That client doesn't see --url, so set
     RAFTSTATE_URL.
@@ -52,19 +55,21 @@ def work(
             module may be in this folder.
         queue: The queue's name.
         concurrency: How many jobs run at once: on threads, or as tasks of asyncio.
-        processes: Run jobs in so many child processes instead. A timeout kills, and a crash costs one job.
+        processes: Run jobs in this many child processes instead. Then a timeout kills the job's process, and
+            a crash affects only one job.
         renew_after: Replace a child process after so many jobs.
         retries: How often a job runs again after it has failed.
         wait: Seconds before the first retry. The wait doubles each time.
         job_timeout: Seconds after which a try counts as failed.
-        keep: Seconds for which a job that is done stays.
-        keep_dead: Seconds for which a dead job stays.
+        keep: Seconds to keep a job that is done.
+        keep_dead: Seconds to keep a dead job.
         ttl: If this process dies, its jobs begin again elsewhere after so many seconds.
         grace: Seconds that jobs may still run after Ctrl-C or SIGTERM.
         until_empty: End when no job waits or runs. Waits without a timeout don't count.
     """
     if processes and concurrency > 1:
         raise typer.BadParameter("give --concurrency or --processes, not both")
+    _check_pool_size(processes, "--processes", "processes")
     definitions = _definitions_in(function)
     given = {"retries": retries, "wait": wait, "timeout": job_timeout, "keep": keep, "keep_dead": keep_dead}
     queue_options: dict[str, Any] = {each: value for each, value in given.items() if value is not None}
@@ -81,6 +86,9 @@ def work(
         _run_definitions(options, definitions, None if is_default else concurrency, run_options)
         return
     job_function, name = _import_job_function(function), queue or function.rpartition(":")[2]
+    uses_tasks = inspect.iscoroutinefunction(job_function) and not processes
+    if not uses_tasks:
+        _check_pool_size(concurrency, "--concurrency", "threads")
     origin = "" if queue else " (the function's name; --queue names another)"
     typer.echo(f"raftstate: working on queue {name!r}{origin}; interrupt to stop", err=True)
 
@@ -88,11 +96,18 @@ def work(
         async with connect_async(options.url, timeout=options.timeout) as store:
             await store.queue(name, **queue_options).work(job_function, tasks=concurrency, **run_options)
 
-    if inspect.iscoroutinefunction(job_function) and not processes:
+    if uses_tasks:
         run_for(options.url, as_tasks())
         return
     with options.client() as client:
         client.queue(name, **queue_options).work(job_function, threads=concurrency, **run_options)
+
+
+def _check_pool_size(size: int | None, option: str, what: str) -> None:
+    if size is not None and size > _POOL_SIZE_MAX:
+        raise InvalidArgumentError(
+            f"a worker can have at most {_POOL_SIZE_MAX:,} {what}; give a lower {option}"
+        )
 
 
 def _definitions_in(path: str) -> list[Definition]:
@@ -101,7 +116,8 @@ def _definitions_in(path: str) -> list[Definition]:
         found = imported(path, "shop:send_mail")
         return [found] if isinstance(found, Definition) else []
     named = vars(imported_module(path, path, "shop or shop:send_mail")).values()
-    if definitions := list(dict.fromkeys(each for each in named if isinstance(each, Definition))):
+    definitions = list(dict.fromkeys(each for each in named if isinstance(each, Definition)))
+    if definitions:
         return definitions
     raise InvalidArgumentError(
         f"module {path!r} has no definition of @raftstate.job; for a plain function give MODULE:FUNCTION,"
@@ -116,6 +132,8 @@ def _run_definitions(
     run_options: dict[str, Any],
 ) -> None:
     coroutines = [each for each in definitions if each._is_async]
+    if not coroutines:
+        _check_pool_size(concurrency, "--concurrency", "threads")
     names = ", ".join(repr(each.name) for each in definitions)
     typer.echo(
         f"raftstate: working on queue{'s' * (len(definitions) > 1)} {names}; interrupt to stop", err=True

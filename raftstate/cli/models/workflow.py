@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json as jsonlib
-from datetime import timedelta
 from typing import Annotated, Any
 
 import msgspec
@@ -50,7 +49,9 @@ MetadataOption = Annotated[
 OutcomeOption = Annotated[
     str | None,
     typer.Option(
-        metavar="done|failed|abandoned", help="Only those whose last run has ended so.", show_default=False
+        metavar="done|failed|abandoned",
+        help="Only those whose last run had this outcome.",
+        show_default=False,
     ),
 ]
 OwnerOption = Annotated[str | None, typer.Option(help="Only this owner's.", show_default=False)]
@@ -70,8 +71,8 @@ def list_workflows(
 ) -> None:
     """Print the names of workflows.
 
-    --metadata looks at the newest checkpoint; --since and --until at the last checkpoint, step, event or
-    failed run.
+    --metadata looks at the newest checkpoint. --since and --until look at the time of the last checkpoint,
+    step, event or failed run.
 
     Args:
         status: Only those that a worker has claimed, or only the others.
@@ -284,7 +285,11 @@ def restore(
             raise NotFoundError(f"workflow {name!r} has no checkpoint")
         if save:
             worker = workflow.owner()
-            workflow.roll_back(restored.checkpoint.id)
+            saved = workflow.roll_back(restored.checkpoint.id)
+            typer.echo(
+                f"raftstate: saved checkpoint {restored.checkpoint.id} again, as the newest: {saved.id}",
+                err=True,
+            )
             if worker is not None:
                 typer.echo(
                     f"raftstate: {printable(worker.encode())} runs this workflow, and may write over the"
@@ -346,7 +351,7 @@ def prune(
         workflow = _open(client, name)
         if keep is None and older_than_days is None:
             raise InvalidArgumentError("say what to keep: --keep 10, or --older-than-days 30")
-        older_than = None if older_than_days is None else timedelta(days=older_than_days)
+        older_than = None if older_than_days is None else older_than_days * 86_400
         deleted = workflow.prune(keep, older_than=older_than, keep_tagged=not with_tagged)
     options.report({"deleted": deleted}, f"{deleted} checkpoints deleted")
 

@@ -167,7 +167,10 @@ def test_workflow_timeline_diff_restore_fork_and_verify(run: Run, url: str) -> N
         "old": None,
         "new": "y",
     }
-    shown = run("workflow", "restore", "a", "--tag", "loaded", "--save").out
+    _, shown, said = run("workflow", "restore", "a", "--tag", "loaded", "--save")
+    newest = json.loads(run("workflow", "show", "a", "--json").out)["checkpoints"][0]["id"]
+    assert said.startswith(f"raftstate: saved checkpoint {first.id} again, as the newest: {newest}\n")
+    assert run("workflow", "restore", "a").err == ""
     assert json.loads(shown) == json.loads(run("workflow", "restore", "a", "--json").out)
     assert json.loads(shown) == {"files": ["x"], "at": "AA=="}
     assert run("workflow", "fork", "a", "b", "--id", first.id).code == 0
