@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from raftstate.client import NodeStatus
 
 LAG_MS_MAX = 50
-"""A higher lag needs a look. A distant follower gets the time of its way on top."""
+"""A higher lag gets a warning. Half of a follower's round trip is allowed on top."""
 
 
 def follower_lags_ms(nodes: Sequence[NodeStatus]) -> dict[int, float | None]:
@@ -29,7 +29,7 @@ def follower_lags_ms(nodes: Sequence[NodeStatus]) -> dict[int, float | None]:
 
 
 def highest_lag_ms(nodes: Sequence[NodeStatus]) -> float | None:
-    """Return the highest lag that is known; None: none is. So a dead follower doesn't hide the others."""
+    """Return the highest known lag, or None. A dead follower's unknown lag doesn't hide the others."""
     return max((lag_ms for lag_ms in follower_lags_ms(nodes).values() if lag_ms is not None), default=None)
 
 

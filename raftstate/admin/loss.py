@@ -1,7 +1,7 @@
 """The check for loss that each copy of a store runs first: a backup, a move and an export.
 
 Most damage fails the read that meets it, and a client refuses a store that can't be opened whole. But damage
-in a SQLite file can hide keys from all reads, so a copy would lack them in silence.
+in a SQLite file can hide keys from all reads, so a copy would silently lack them.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ _BUSY_S = 30.0
 async def check_for_loss(client: AsyncClient, *, for_watch: bool = False) -> None:
     """Raise `DataLossError` if a store has lost keys that reads would pass over. This writes nothing.
 
-    `for_watch`: also if a key's last change is damaged or gone. A read of that key raises, but a watch may
-    pass over it.
+    `for_watch`: also raise if a key's last change is damaged or gone. A read of that key would notice, but a
+    watch might skip it.
     """
     if engine_of(client.endpoints) is SQLITE:
         await to_thread(_verify_file, client.endpoints[0].removeprefix(SQLITE.scheme), for_watch)

@@ -229,7 +229,7 @@ def tool_arguments(arguments: object) -> list[tuple[str, str]]:
 
 
 def revealed(html: str) -> str:
-    """Return HTML in which marks of direction are visible escapes. Values that a form sends back stay."""
+    """Escape the characters that reorder text, except in the fields whose values a form sends back."""
     if not re.search(_DIRECTION_MARK, html):
         return html
     return _FIELD_OR_MARK.sub(lambda found: f"\\u{ord(found[1]):04x}" if found[1] else found[0], html)
@@ -277,9 +277,14 @@ class Chart(NamedTuple):
 
 def chart(samples: Sequence[Sample], field: str, limit: float = 0) -> Chart:
     """Draw one field of at least one sample, with gaps where it is unknown. The box has room for `limit`."""
-    ages = [((samples[-1].at - each.at).total_seconds(), getattr(each, field)) for each in samples]
-    seconds = min(KEPT_S, max(1, ages[0][0]))
-    points = [(round(100 - age / seconds * 100, 2), value) for age, value in ages if age <= seconds]
+    ages = [(samples[-1].at - each.at).total_seconds() for each in samples]
+    values = [getattr(each, field) for each in samples]
+    seconds = min(KEPT_S, max(1, ages[0]))
+    points = [
+        (round(100 - age / seconds * 100, 2), value)
+        for age, value in zip(ages, values, strict=True)
+        if age <= seconds
+    ]
     highest = max((value for _, value in points if value is not None), default=None)
 
     def y_of(value: float) -> float:

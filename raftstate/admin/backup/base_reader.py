@@ -106,6 +106,6 @@ class BaseReader:
             await self._hand_over(error)
 
     async def _hand_over(self, part: list[BackupRecord] | Exception) -> None:
-        """Wait until `next_part` has taken a part. So a slow place doesn't fill the memory."""
+        """Wait until `next_part` has taken a part, so that parts don't pile up behind a slow upload."""
         self._parts.put_nowait(part)
         await self._parts.join()

@@ -77,7 +77,7 @@ def _newest_files(paths: Iterable[str], kind: str) -> list[str]:
 
 
 def _is_leftover(path: str) -> bool:
-    """Return whether a backup wrote a file. It is of no use once all lists have expired."""
+    """Return whether a backup wrote this file. In a place without lists, such a file is a leftover."""
     return path.startswith(PLACE_FILE) or is_part(path) or is_key_file(path)
 
 
@@ -96,8 +96,8 @@ def _map(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
 class Catalog:
     """The chains in a place.
 
-    A chain whose `chain` file is damaged or archived is skipped, and its files stay. So is the newest chain
-    if that file is missing, but the next backup removes its files.
+    If a chain's `chain` file is damaged or archived, the chain is skipped, and its files stay. If the newest
+    chain has lost that file, it is skipped, too, and the next backup removes its files.
 
     Args:
         files: the files of the place.
@@ -105,7 +105,7 @@ class Catalog:
 
     Attributes:
         skipped: why the last call of `chains` skipped a chain, by the chain's folder.
-        doubts: that call's warnings of folders that may be unfinished copies, or may have lost their lists.
+        doubts: that call's warnings about folders without a list. Each is an unfinished copy, or has lost it.
     """
 
     def __init__(self, files: Files, warn: Callable[[str], None] | None = None) -> None:
@@ -176,8 +176,11 @@ class Catalog:
                 " place"
             )
         new = PlaceNote(id=secrets.token_hex(8), cluster_id=cluster_id)
-        # A slow write outlasts its claim, and may then replace the file of another backup.
-        if self.files.create(PLACE_FILE, seal(new)) and (earlier := self.recovered_place()):
+        if not self.files.create(PLACE_FILE, seal(new)):
+            return
+        # A slow write may outlast its claim, and replace the file of another backup. If so, put that back.
+        earlier = self.recovered_place()
+        if earlier is not None:
             self.files.write(PLACE_FILE, seal(earlier))
 
     def _is_empty(self) -> bool:
@@ -221,7 +224,7 @@ class Catalog:
         try:
             file = self.files.read(PLACE_FILE)
             found = place if file is None else unseal(f"{self.files.name}/{PLACE_FILE}", file, PlaceNote)
-        except DataLossError:  # `renew` mends that
+        except DataLossError:  # `renew` writes the file again
             return
         self._require_cluster(found, place.cluster_id)
         if found.id != place.id:
@@ -301,7 +304,9 @@ class Catalog:
                 continue
             found = f"{self.files.name}/{folder} has no list of its files (chain-*.json)"
             # A copy gets a list before it gets changes, and a removal begins with the base.
-            if not begun and all(any(name in path for path in paths) for name in ("/base-00000", "/changes")):
+            has_base_start = any("/base-00000" in path for path in paths)
+            has_changes = any("/changes" in path for path in paths)
+            if not begun and has_base_start and has_changes:
                 lost[folder] = (
                     f"{found}, so the newest backup can't be restored. Move {folder} away to go on with the"
                     " other backups in this place. The next backup removes that folder"

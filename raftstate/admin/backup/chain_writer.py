@@ -1,4 +1,4 @@
-"""Writes a chain for the holder of a place's lock: its base, its changes and its list. See `writer`."""
+"""Writes a chain's base, changes and list. The caller must hold the place's lock; see `writer`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ repeated after a lost connection.
 
 
 class Progress(NamedTuple):
-    """The progress of a full copy: the number of pairs so far, their size, and the number of all."""
+    """The progress of a full copy: the number and size of the pairs so far, and the total number."""
 
     keys: int
     bytes: int
@@ -154,6 +154,10 @@ class ChainWriter:
                 pair_count = sum(part.records for part in chain.base)
                 size = sum(part.content_bytes for part in chain.base)
                 self._progress(Progress(pair_count, size, chain.base_keys))
+        return await self._finish_base(chain)
+
+    async def _finish_base(self, chain: Chain) -> Chain:
+        """Save a chain whose base is complete. If its number of keys is wrong, remove it and raise."""
         copied = sum(part.records for part in chain.base)
         # Count again, because an erase removes a key from the past, too.
         if copied != chain.base_keys and copied != await count_keys(self._client, chain.base_revision):

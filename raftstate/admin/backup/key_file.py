@@ -71,7 +71,7 @@ def last_writer(files: Files) -> int:
 def newest_key_file(files: Files, cluster_id: int) -> KeyFile | None:
     """Return the newest undamaged copy, however old it is; None: there is none.
 
-    Raises `ArchivedError` if there is none but an archived one, which may well be undamaged.
+    Raises `ArchivedError` if no readable copy is undamaged, but there is an archived one, which may be.
     """
     copies, _ = _read_copies(files, cluster_id)
     if not copies:

@@ -192,8 +192,9 @@ def _read_checked(catalog: Catalog, selection: Selection) -> Iterator[tuple[Part
 def _read_changes(catalog: Catalog, chain: Chain, done: int, last: int) -> Iterator[tuple[PartNote, Part]]:
     """Yield the parts with the changes after revision `done`, until one has revision `last`.
 
-    A reader that can't write to the place can't keep a running backup from merging parts. Then the chain's
-    new list names a part with the same changes, and with earlier ones, which are left out.
+    A running backup may merge parts meanwhile, because a reader without the right to write can't stop it.
+    Then this goes on with the merged part from the chain's new list, and skips the changes that it has
+    already yielded.
     """
     notes, is_merged = deque(note for note in chain.changes if note.last > done), False
     while done < last:

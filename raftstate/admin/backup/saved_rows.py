@@ -44,7 +44,7 @@ class SavedRows:
         self._db.close()
 
     def apply(self, record: BackupRecord) -> None:
-        """Take a pair, or a change to it. Keys with a lease are only counted."""
+        """Store a pair, or apply a change to it. Keys with a lease are only counted."""
         key = record.key
         if record.lease and key.startswith(self._prefix):
             self._db.execute("REPLACE INTO leased VALUES (?)", (key,))

@@ -262,7 +262,8 @@ def _judge_leader(nodes_up: Sequence[NodeStatus]) -> Finding:
             return warning("leader", f"{found}; {_names(not_following)} {verb} not follow it", advice)
         return ok("leader", found)
     advice = "a majority of voters must run and reach each other"
-    if cause := progress.known_cause(node for node in nodes_up if progress.disk_text(node)):
+    cause = progress.known_cause(node for node in nodes_up if progress.disk_text(node))
+    if cause:
         advice = f"a majority of voters must run and write their votes: {cause}"
     return failed("leader", f"no node leads term {newest_term}", advice)
 

@@ -9,11 +9,11 @@ from raftstate.admin.follower_lag import LAG_MS_MAX, follower_lags_ms, highest_l
 from raftstate.client import NodeStatus
 
 BEHIND_MS_MAX, BEHIND_ENTRIES_MAX = 5_000, 5_000
-"""Limits for a node whose lag is unknown: for its log, and for its state."""
+"""If a node's lag is unknown, its log may be this many ms behind, and its state this many entries."""
 
 
 def disk_text(node: NodeStatus) -> str:
-    """Return what is wrong with the speed of a node's disk; empty: nothing that it knows of."""
+    """Return a sentence if a node reports a slow or hung disk, or else an empty string."""
     if node.disk == "hung":
         return f"{node.name}'s disk hangs: a write has taken {node.disk_wait_ms / 1_000:,.0f} s so far"
     if node.disk == "slow":
@@ -22,7 +22,7 @@ def disk_text(node: NodeStatus) -> str:
 
 
 def known_cause(nodes: Iterable[NodeStatus]) -> str:
-    """Return advice for those of the nodes that know what is wrong with them; empty: none does."""
+    """Return advice for each node that reports a disk problem or an alarm; empty if none does."""
     return "; ".join(
         f"check {node.name}'s disk" if disk_text(node) else f"see {node.name}'s alarms"
         for node in nodes
@@ -71,7 +71,8 @@ def judge_lag(nodes_up: Sequence[NodeStatus]) -> Finding:
 
 
 def _advise(node: NodeStatus) -> str:
-    if cause := known_cause([node]):
+    cause = known_cause([node])
+    if cause:
         return cause
     if node.rebuild:
         return f"wait until {node.name} has rewritten its files ({node.rebuild})"

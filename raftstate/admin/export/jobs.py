@@ -232,7 +232,8 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
         if is_restricted or rows.limits != NO_LIMITS:
             job = await adding.restrict(rows, job, None)
         found = {("data",): self.data.raw, ("result",): job.result, **dict(job_rows.rows_of(parts))}
-        if (added := found.pop((job_rows.ADDED,), None)) and job.cron is None:
+        added = found.pop((job_rows.ADDED,), None)
+        if added and job.cron is None:
             job = job.with_times(job.created_ms, codec.decode(added))
         details = found.pop((job_rows.ERROR,), b"")
         if job.failure is not None:

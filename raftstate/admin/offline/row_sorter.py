@@ -1,8 +1,8 @@
 """Sorts more rows than fit into memory, in scratch files.
 
-Rows that are too many are split into files by ranges of their keys, again and again, until those of one file
-fit. A file shrinks while it is read, so the rows take their room on the disk only once. The files have no
-names, so they go with the process, however it ends.
+If the rows don't fit, they are split by key range into several files, recursively, until each file fits. A
+file shrinks while it is read, so the rows take up disk space only once. The files have no names, so they
+vanish however the process ends.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ Row = tuple[bytes, bytes]
 """A key and a value."""
 
 BATCH_BYTES = 16 << 20
-"""How much memory the rows take that are sorted at once. The last block of a batch may exceed it."""
+"""The memory for one batch of rows, which is sorted at once. The last block of a batch may exceed it."""
 _ROW_BYTES = 150
 """The memory that a row takes besides its value."""
 _RANGES = 32
-"""The number of files that one is split into. All are open at once."""
+"""A file that is too large is split into this many. All are open at once."""
 _TRAILER = Struct("<QQ")
 """Follows each block of rows: its size, and its checksum, seeded with its offset."""
 
@@ -47,7 +47,7 @@ class RowSorter:
         self._file = TemporaryFile(dir=folder)  # noqa: SIM115 - `close` does it
         self._end = 0
         self._memory_bytes = 0
-        """What all rows that were added would take."""
+        """The memory that all added rows would take."""
         self._lowest = self._highest = b""
 
     def close(self) -> None:

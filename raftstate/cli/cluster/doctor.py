@@ -113,7 +113,8 @@ def _show(findings: Iterable[Finding]) -> None:
     output.print(table)
     with output.capture() as drawn:
         output.print(table)
-    if folded := [each for each in dict.fromkeys(commands) if each not in drawn.get()]:
+    folded = [each for each in dict.fromkeys(commands) if each not in drawn.get()]
+    if folded:
         print_text("\nThe commands that the table has wrapped, for pasting:")
         for each in folded:
             print_text(f"  {each}")

@@ -68,7 +68,7 @@ def _with_leader(leader: NodeStatus, nodes_up: list[NodeStatus]) -> str:
     following = {
         node.node_id for node in nodes_up if (node.term, node.leader_id) == (leader.term, leader.node_id)
     }
-    # A leader knows the lag only of those that it hears. `recently_active` is reset at each quorum check.
+    # A known lag shows that the leader hears that peer. `recently_active` won't do: quorum checks reset it.
     heard = {peer.id for peer in leader.progress if peer.visibility_lag_ms is not None} - answered
     connected = voters.keys() & {leader.node_id, *following, *heard}
     stalled = {peer.id for peer in leader.progress if peer.lag_ms >= _STALLED_MS}
@@ -81,9 +81,8 @@ def _with_leader(leader: NodeStatus, nodes_up: list[NodeStatus]) -> str:
         verdict = f"does not serve writes: only {count} can store them in time"
     else:
         state = "has a leader" if leader.restricted else "serves"  # its alarms are withheld
-        verdict = f"{state}: {leader.name} leads, " + (
-            f"with {count}" if len(voters) > 1 else "as the only voter"
-        )
+        support = f"with {count}" if len(voters) > 1 else "as the only voter"
+        verdict = f"{state}: {leader.name} leads, {support}"
     silent = [member.name for member in leader.members if member.id not in answered]
     silence = [f"no answer from {', '.join(silent)}"] if silent else []
     return "; ".join([verdict, *silence, *_problems(nodes_up)])
@@ -98,7 +97,7 @@ def _has_halted(node: NodeStatus) -> bool:
 
 
 def _problems(nodes_up: list[NodeStatus]) -> list[str]:
-    """Name each node that has an ill disk or an alarm."""
+    """Name each node that has an alarm, or a slow or hung disk."""
     problems = []
     for node in nodes_up:
         if node.disk == "hung":

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 MARKS_VARIABLE = "RAFTSTATE_LOCK_MARKS"
-"""It has one mark for each `raftstate lock` above a process."""
+"""Each `raftstate lock` adds a random mark to this variable, and its descendants inherit it."""
 _POLL_S = 0.05
 _START = 16
 """Where /proc/PID/stat has the start time, counted from the field after the group."""
@@ -48,9 +48,9 @@ class Descendants:
         )
         self._own_group = self.process.pid if has_own_group else None
         self._known: set[tuple[int, str]] = set()
-        """The ids and starts from the last search. A process stays ours after its parent has ended."""
+        """Pids and start times from the last search. A process stays ours after its parent has ended."""
         self._forwarded: set[int] = set()
-        """The signals that only the command has got."""
+        """The signals that were sent to the command alone, and not to its descendants."""
 
     def forward(self, signum: int) -> None:
         """Send a signal to the command's own process group. If it has none, send it to the command."""
@@ -68,7 +68,8 @@ class Descendants:
 
         A command that handles the signal decides about its programs itself.
         """
-        if (signum := -self.process.returncode) in self._forwarded:
+        signum = -self.process.returncode
+        if signum in self._forwarded:
             _send([each for each in self._find() if each.group == os.getpgrp()], signum)
 
     def end(self, grace_s: float) -> list[int]:
@@ -81,15 +82,22 @@ class Descendants:
             # Only once: a handler of SIGTERM may start programs that clean up.
             _send(self._find(), signal.SIGTERM)
             kill_at = time.monotonic() + grace_s
-            while (left := self._find()) and time.monotonic() < kill_at + grace_s:
+            give_up_at = kill_at + grace_s
+            left = self._find()
+            while left and time.monotonic() < give_up_at:
                 if time.monotonic() >= kill_at:
                     _send(left, signal.SIGKILL)
                 time.sleep(_POLL_S)
+                left = self._find()
             self.process.poll()  # so that it leaves no zombie
         return [each.pid for each in left]
 
     def _find(self) -> list[_Process]:
-        """Return those that run. The command comes first, so a script can't go on after its program's end."""
+        """Return the command and its descendants that still run.
+
+        The command comes first, so it is signalled first. Otherwise a script could see its program end, and
+        start the next one.
+        """
         command = self.process.pid if self.process.poll() is None else None
         running, mark = list(_processes()), self._mark.encode()
         found = [
@@ -100,10 +108,11 @@ class Descendants:
             or each.group == self._own_group
             or mark in each.environment
         ]
-        pids = {each.pid for each in found}
-        while new := [each for each in running if each.parent in pids and each.pid not in pids]:
-            found += new
-            pids |= {each.pid for each in new}
+        children = found
+        while children:
+            pids = {each.pid for each in found}
+            children = [each for each in running if each.parent in pids and each.pid not in pids]
+            found += children
         self._known = {(each.pid, each.start) for each in found}
         return sorted(found, key=lambda each: (each.pid != self.process.pid, each.pid))
 

@@ -82,8 +82,14 @@ async def attention(visitor: Visitor, known: list[Queue]) -> Attention:
         _hints(visitor, known),
     )
     questions = await asyncio.gather(*(_question(visitor, each) for each in asking_jobs.items))
-    overflow: dict[str, object] = {"questions": asking_jobs.next, "dead": with_dead[_SHOWN_MAX:]}
-    overflow |= {"failed": failed.next, "hints": hints[_SHOWN_MAX:], "held": held.next, "warned": warned.next}
+    overflow = {
+        "questions": asking_jobs.next,
+        "dead": with_dead[_SHOWN_MAX:],
+        "failed": failed.next,
+        "hints": hints[_SHOWN_MAX:],
+        "held": held.next,
+        "warned": warned.next,
+    }
     more = [name for name, left_out in overflow.items() if left_out]
     return Attention(
         [*filter(None, questions)], dead, failed.items, more, hints[:_SHOWN_MAX], held.items, warned.items

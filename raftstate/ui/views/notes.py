@@ -7,8 +7,8 @@
 A note holds none of a thing's contents, but its reason may speak of a person. So on an encrypted store it has
 the owner of its thing, and `forget` takes it along.
 
-One right covers the keys of all notes. So the list itself leaves out those about things that the visitor may
-not read.
+One right covers the keys of all notes, so the store can't filter them. This module leaves out the notes about
+things that the visitor may not read.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ async def noted(
 
 
 async def notes(visitor: Visitor, *, after: After = "", limit: Limit = LIMIT) -> Page[Note]:
-    """List who has stepped in during the last 90 days, the newest first: at things that you may read."""
+    """List the operators' actions of the last 90 days, the newest first, on things that you may read."""
     return await _page(visitor, _Rows(visitor).span("all"), after, limit)
 
 
