@@ -17,6 +17,16 @@ ABOUT = """
 `raftstate COMMAND --help` shows the same text. Options come after the command's name. The exit codes are
 under [errors](errors.md#on-the-command-line).
 """
+NOTES = (
+    """
+With `--json`, a stored float that is not finite is printed as `NaN`, `Infinity` or `-Infinity`. Python's
+`json` reads these words, but a strict parser, such as JavaScript's `JSON.parse`, refuses them.
+""",
+    """
+Some messages contain a command for you to paste. It works in every POSIX shell, with one exception: an id
+that ends with a line break is written as `$'...'`, which needs bash or zsh.
+""",
+)
 
 
 def cli_page() -> str:
@@ -32,7 +42,7 @@ def cli_page() -> str:
     parts = ["# Commands", GENERATED, prose(ABOUT)]
     for task, summaries in tasks.items():
         parts += [f"**{task}**", table(("command", "what it does"), summaries)]
-    parts += ["## Common options", table(("option", "meaning"), shared)]
+    parts += ["## Common options", table(("option", "meaning"), shared), *map(prose, NOTES)]
     for path, command in commands.items():
         parts += _section(path, command, shared)
     return "\n\n".join(parts) + "\n"

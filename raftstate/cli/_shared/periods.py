@@ -9,10 +9,11 @@ import typer
 from raftstate.models.base.filters import MOMENT_FORMS, Period, parse_moment
 
 SinceOption = Annotated[
-    str | None, typer.Option(metavar="TIME", help=f"Only from then on: {MOMENT_FORMS}.", show_default=False)
+    str | None,
+    typer.Option(metavar="TIME", help=f"Only at or after this time: {MOMENT_FORMS}.", show_default=False),
 ]
 UntilOption = Annotated[
-    str | None, typer.Option(metavar="TIME", help="Only from before then.", show_default=False)
+    str | None, typer.Option(metavar="TIME", help="Only before this time.", show_default=False)
 ]
 
 

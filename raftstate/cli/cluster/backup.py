@@ -84,18 +84,19 @@ def backup(
     new owners, --every writes far less. A backup refuses to run if the cluster has lost keys: after an empty
     restart with the same id, or on an old copy of its data.
 
-    Each backup counts its keys. If the store has another number, the backup copies everything again. If that
-    copy doesn't add up, it drops the copy and fails; older ones stay. On SQLite, it also reads all keys, and
-    fails if the file has lost some.
+    Each backup compares its number of keys with the store's. If they differ, it copies everything again. If
+    they still differ, it drops that copy and fails; older backups stay. On SQLite, it also reads all keys,
+    and fails if the file has lost some.
 
-    A store may go back to an old copy, as after PostgreSQL's own restore. If it is still behind the backup,
-    the backup refuses: restore the newer data, or give another location. If it has passed the backup, the
-    backup warns and copies everything again; older backups keep the lost past. --follow and --every exit with
-    an error if the store loses what they have stored; run them again. The first backup after one by 0.3.0 or
-    earlier is a full copy, too.
+    A store may be rolled back to an old copy, for example by PostgreSQL's own restore. If its revision is
+    still below the backup's, the backup refuses to run: restore the newer data, or give another location. If
+    its revision is already higher, the backup warns and copies everything again. Older backups keep the
+    changes that the store has lost. --follow and --every exit with an error if the store loses what they have
+    stored; run them again. If 0.3.0 or earlier made the last backup, the next one is a full copy, too.
 
     After damage or an early compaction, later changes can be restored only once the new full copy is
-    complete. If a new full copy that is due lacks space, the backup warns, and continues the old one.
+    complete. If a new full copy is due but there is no space for it, the backup warns, and keeps adding
+    changes to the old one.
 
     --keep removes nothing while a restore or `verify` runs, or for a day after one was killed. To end that
     wait, delete the folder `reading` in the location. After a backup was killed, the next one may wait some
@@ -109,8 +110,8 @@ def backup(
         follow: Keep running, and store each change within seconds of its commit.
         keep: Keep the newest N backups, and remove what they don't need.
         full: Copy everything again, not only what has changed.
-        full_every: Copy everything again at the first backup that finds the full copy this old, such as 7d.
-            For a bucket, give less than the age at which it archives or deletes files.
+        full_every: Copy everything again once the last full copy is this old, such as 7d. For a bucket, give
+            less than the age at which it archives or deletes files.
     """
     if place is None:
         if to in ("list", "verify"):

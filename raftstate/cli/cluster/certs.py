@@ -66,7 +66,7 @@ def issue(
         name: The name of the node, or of the user or program that connects.
         host: For a node: an address or host name where others reach it. Can be repeated. Without hosts, the
             certificate is for a client.
-        days: How long it is valid, within the time of its CA.
+        days: How long it is valid. It expires with its CA at the latest.
     """
     if not re.fullmatch(NAME_PATTERN, name):
         raise ConfigError(f"{name!r} is not a valid name; a name has {NAME_FORM}", field="name")

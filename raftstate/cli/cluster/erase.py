@@ -28,16 +28,17 @@ def erase(
 ) -> None:
     """Delete KEY and its history for good, from every file of every member.
 
-    It disappears for all readers at once, and so does the history of all other keys up to this point, unless
-    you keep it. Then each member rewrites its files. --wait waits for that. --progress INDEX shows it (exit
-    code 1 while a member is not done). Copies that clients and backups hold are not erased.
+    It disappears for all readers at once. So does the history of all other keys up to this point, unless you
+    give --keep-other-history. Then each member rewrites its files. --wait waits for that. --progress INDEX
+    shows it (exit code 1 while a member is not done). Copies that clients and backups hold are not erased.
 
     A member that is down erases the key when it returns; until then, --wait names it. Erases less than a
     second apart share one rewrite, for up to ten seconds. So do those that arrive during a rewrite.
 
     A SQLite file needs room for a copy beside it, and in SQLITE_TMPDIR or /var/tmp. During its rewrite, reads
-    go on and leases are renewed, except on Windows. A write that times out names the erase. A fork in the
-    rewriting process waits; on an event loop, that stops its renewals.
+    go on and leases are renewed, except on Windows. Writes wait, and one that times out names the erase as
+    the cause. If the rewriting process forks, the fork waits, too. A fork on an event loop then stops that
+    loop's lease renewals.
 
     Args:
         key: 1 to 480 bytes.

@@ -86,16 +86,17 @@ def new(
 def init(options: ClusterOptions, move: bool = False, wait: bool = False) -> None:
     """Give a store its keys. An empty store is then encrypted.
 
-    A store that has values goes on in clear, so that you can give the master key to its programs one by one.
-    Then --move encrypts all values while it serves, and erases its history. You can repeat both.
+    A store that already has values stays unencrypted for now, so that you can give the master key to its
+    programs one by one. Then --move encrypts all values while the store serves, and erases its history. You
+    can repeat both.
 
-    The move keeps leases, locks, fencing tokens and checkpoints' revisions. Followers get edits again, and a
-    LangGraph run with delta channels may raise ConflictError. A workflow, thread or conversation may live one
-    `keep` longer.
+    The move keeps leases, locks, fencing tokens and checkpoints' revisions. Programs that follow a
+    conversation get its edits again, and a LangGraph run with delta channels may raise ConflictError. The
+    `keep` time of a workflow, thread or conversation may start over.
 
     It waits for running jobs of live workers. It copies an owner's memories in one pass, and starts over if
-    they change; a read of them may be incomplete at the switch. While it runs, lists by owner are slower, the
-    web UI's lists may be incomplete, and `forget` is refused.
+    they change; a read of them may be incomplete at the moment when the copy takes over. While it runs, lists
+    by owner are slower, the web UI's lists may be incomplete, and `forget` is refused.
 
     In a fork, a summary gets the owner of the last message that it covers. An erased conversation's messages
     get the owner of its forks, or the store's key if their owners differ.
@@ -129,7 +130,11 @@ def init(options: ClusterOptions, move: bool = False, wait: bool = False) -> Non
 def add(options: ClusterOptions, owner: Annotated[str, typer.Argument(show_default=False)]) -> None:
     """Give OWNER a key now, and print the right that covers the owner's memories.
 
-    Programs make a key with an owner's first write. This is for those whose role may not.
+    Normally a program makes the key at the owner's first write. Use this command if the program's role
+    lacks the right to do so.
+
+    Args:
+        owner: The owner's name.
     """
     with _with_keys(options) as (client, inner):
         key = client._run(inner.encryption.owner(checked_owner(owner), None))
@@ -145,7 +150,7 @@ def rotate(
     options: ClusterOptions,
     to: Annotated[str, typer.Option(metavar="NAME", show_default=False)],
 ) -> None:
-    """Wrap all keys by another master key, and give each owner a new secret for new values.
+    """Encrypt all keys with another master key, and give each owner a new secret for new values.
 
     The store keeps serving. All its programs need both master keys before you begin. Afterwards, you can drop
     the old one, once the backup has run again. If this is interrupted, repeat it.
@@ -169,7 +174,7 @@ def rotate(
 def rewrite(options: ClusterOptions, wait: bool = False) -> None:
     """After a rotation, write all values again under the new secrets, and erase the store's history.
 
-    The old secrets then open nothing in the store. They are kept, because earlier backups need them. The
+    The old secrets then decrypt nothing in the store. They are kept, because earlier backups need them. The
     store keeps serving. If this is interrupted, repeat it.
 
     Args:
@@ -226,10 +231,12 @@ def forget(
     with its next run. Everybody else keeps their history. If this is interrupted, repeat it.
 
     Args:
+        owner: The owner's name.
         no_sweep: Leave the owner's rows to the next upkeep. Deleting them reads the whole store.
         wait: Wait until every member has removed the key from its files, also those that are down.
         plain: On a store without encryption, delete the owner's things. History and backups keep them.
-        copies_expire: Needed on PostgreSQL: you expire its WAL, backups and free pages, which keep the key.
+        copies_expire: Required on PostgreSQL, whose WAL, backups and free pages keep the key. It confirms
+            that you will let those copies expire.
     """
     if not plain:
         try:

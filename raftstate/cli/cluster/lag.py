@@ -36,10 +36,10 @@ def lag(
 ) -> None:
     """Measure how soon each node shows a write, under a load that you choose.
 
-    The table has the milliseconds until a node returned a write: from its planned start (sent), and from its
-    acknowledgement (lag; 0 if the node was first). The bound is the greatest age that the node promised for
-    its answers. With --json, these are `propagation_ms`, `after_acknowledgement_ms` and `bound_ms`, and
-    `acknowledged_ms` is the time of the write itself.
+    The table shows how many milliseconds passed until a node returned a write. "sent" counts from the write's
+    planned start. "lag" counts from its acknowledgement, and is 0 if the node had the write earlier. "bound"
+    is the greatest age that the node promised for its answers. With --json, these are `propagation_ms`,
+    `after_acknowledgement_ms` and `bound_ms`, and `acknowledged_ms` is the time of the write itself.
 
     The last line says whether the lag's p99 is within --max-lag-ms at every follower.
     With --json, `verdict` is "ok", "high" or "unknown".
@@ -56,10 +56,11 @@ def lag(
     other figures are still shown.
 
     Args:
-        rate: Writes a second, of 256 bytes each, besides the 50 that are timed.
+        rate: Background writes per second, of 256 bytes each. The 50 timed writes per second come on top.
         seconds: How long to write.
         prefix: Write only below this prefix. You need the rights to read and write there, and `status`.
-        max_lag_ms: The bound of the reads and of the verdict. Raise it for nodes that are far apart.
+        max_lag_ms: The greatest age that the reads accept, and the limit for the verdict. Raise it for nodes
+            that are far apart.
     """
     if (engine := engine_of(endpoints_of(options.url))) is not CLUSTER:
         raise FailedPreconditionError(f"{engine.name} has no followers to measure; name a raftstate cluster")

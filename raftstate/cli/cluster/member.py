@@ -34,9 +34,9 @@ _NODE_SPECIFIC = ("name", "join", "advertise", "advertise_peer")
 
 app = group(
     "member",
-    "Show and change the cluster's members. Only one change runs at a time, and each command returns"
-    " when its change is committed. Exit code 1: refused, and nothing was changed. 3: the outcome is"
-    " unknown; `member list` shows it.",
+    "Show and change the cluster's members.\n\n"
+    "Only one change runs at a time, and each command returns when its change is committed. Exit code 1 means"
+    " that the change was refused. Exit code 3 means that its outcome is unknown; `member list` shows it.",
 )
 
 NameArgument = Annotated[str, typer.Argument(help="The member's name.", show_default=False)]
@@ -135,7 +135,7 @@ def remove(
 ) -> None:
     """Remove members for good, several in one step if you like. Their nodes stop by themselves.
 
-    This is refused if the remaining members that answer are no majority. Then add or restart nodes first, or
+    This is refused unless a majority of the remaining members answers. Then add or restart nodes first, or
     remove the dead ones first.
 
     Args:

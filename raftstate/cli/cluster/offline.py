@@ -44,9 +44,9 @@ def check(folder: FolderArgument, json: JsonOption = False) -> None:
 
 
 def trust(folder: FolderArgument, json: JsonOption = False) -> None:
-    """Let a stopped node serve its data again that it took for damaged, if a check finds no damage.
+    """Check a stopped node that has marked its data as damaged, and clear the mark if they are intact.
 
-    Use it if all nodes answer no reads because of that: stop them, run this for each, and start them.
+    Use it if all nodes refuse reads because of that mark: stop them, run this for each, and start them.
     """
     require_node_platform("`trust`", ON_ITS_MACHINE)
     from raftstate.admin.offline.trust import trust as trust_node
@@ -87,21 +87,22 @@ def recover(
     backup: Annotated[str | None, typer.Option(metavar="PLACE")] = None,
     json: JsonOption = False,
 ) -> None:
-    """Save what is whole in a damaged folder or SQLite file, or go on with one node after a lost majority.
+    """Salvage a damaged folder or SQLite file, or continue with one node after losing the majority.
 
     The stopped node becomes a new cluster of one, and a file becomes a new store. Shows what may be missing.
     A job that has lost a part is dead until you retry it. Without --accept-loss, it changes nothing and the
     exit code is 1.
 
     A recovery holds the data in memory, several times over. A SQLite file also needs room for three copies;
-    if its recovery is interrupted, run it again. If its WAL is damaged, the commits behind the damage are
+    if its recovery is interrupted, run it again. If its WAL is damaged, the commits after the damage are
     lost, and all jobs that wait or run are dead until you retry them. Don't open such a file with an earlier
     release or another SQLite program first: they drop those commits, and leave no sign of the loss. If the
     backup has later commits than the file, the command says so first, and shows how to restore it instead.
 
-    If the store went back to an old copy, --backup gives no value of the lost past. It relies on the store's
-    note of its last backup. So leave --backup out if the store has since been backed up only elsewhere, or
-    went back during `backup --follow`.
+    If the store was once rolled back to an old copy, --backup takes no value from the changes that the
+    rollback dropped. To tell them apart, it relies on the store's record of its last backup. So leave
+    --backup out if the store has since been backed up only elsewhere, or was rolled back during `backup
+    --follow`.
 
     In an encrypted folder, the repair needs RAFTSTATE_KEYS. Without it, the next program that opens the
     folder with its keys finishes the repair, and others are refused until then.

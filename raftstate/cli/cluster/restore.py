@@ -87,18 +87,18 @@ def restore(
     prints the revision that it found, and its time. If that is much earlier, the backup lacks the changes in
     between.
 
-    --into leaves out what exists already, keys with a lease, forgotten owners, indexes that the store
+    --into leaves out data that exist already, keys with a lease, forgotten owners, indexes that the store
     rebuilds, and leftovers of deletes. It prints their counts. The data pass through a file in TMPDIR.
     Pydantic AI's conversations are copied key by key.
 
-    --into exits with 1, and names them, if it can't restore some things: one that is not whole in the backup,
-    a conversation that was forked at a later message, or a job whose group has another owner now. It restores
-    nothing if the store lacks the encryption keys.
+    If --into can't restore some things, it names them and exits with 1. Such a thing is incomplete in the
+    backup, or it is a conversation that was forked at a later message, or a job whose group has another owner
+    now. It restores nothing if the store lacks the encryption keys.
 
-    Without master keys, --only and --owner are refused for an encrypted store, and things that can't be
-    restored safely into a changed store are left out. Encryption keys are copied only with --prefix "", and
-    only if the store has no others. That makes it encrypted. If it ends up with plaintext values, run
-    `raftstate keys init --move`.
+    For an encrypted store, --only and --owner need the master keys. Without these keys, it also leaves out
+    things that it can't restore safely into a store that has changed. Encryption keys are copied only with
+    --prefix "", and only if the store has no others. That makes it encrypted. If it ends up with plaintext
+    values, run `raftstate keys init --move`.
 
     Args:
         source: Where the backup is. With --into, also the URL of a running store, with its scheme.

@@ -56,11 +56,12 @@ def status(
 
     Exit code 4: no node answers. If one does, the code is 0, even without a leader.
 
-    "lag": the time from a write's acknowledgement until the follower shows it; the highest of the last 5 s,
-    or "unknown".
+    A follower's lag is the time from a write's acknowledgement until the follower shows it. The table has the
+    highest lag of the last 5 s, or "unknown".
 
-    --all adds three tables. "compacted": the oldest revision for reads of the past and for watches.
-    "watches": the watches served by this node. The followers table compares their logs with the leader's.
+    --all adds three tables. In them, "compacted" is the oldest revision that you can still read or watch
+    from, and "watches" counts the watches that the node serves. The last table compares the followers' logs
+    with the leader's.
 
     With --json, the lag is `visibility_lag_ms`: null if it is unknown, and for the leader. `lag` counts the
     committed entries that a node has not applied yet.

@@ -52,7 +52,7 @@ def put(
     ttl: Annotated[float | None, typer.Option(show_default="none")] = None,
     owner: Annotated[str | None, typer.Option(show_default="none")] = None,
 ) -> None:
-    """Store VALUE under KEY. Without --lease or --ttl, KEY no longer expires.
+    """Store VALUE under KEY. Without --lease or --ttl, KEY does not expire, even if it did before.
 
     Args:
         key: 1 to 480 bytes.
@@ -109,8 +109,8 @@ def delete(
 ) -> None:
     """Delete KEY, the range [KEY, END), or all keys with the prefix KEY.
 
-    This is one step, for at most 100,000 keys, and all other clients wait for it. With --in-portions they
-    don't. If such a command is interrupted, some keys are left: run it again.
+    The delete is atomic, and covers at most 100,000 keys. All other clients wait for it. With --in-portions
+    it is not atomic, and they don't wait. If that is interrupted, some keys are left: run it again.
 
     Args:
         key: The key, or the first key of a range.
@@ -159,7 +159,7 @@ def range_(
     Args:
         start: The first key.
         end: End of the range, not included.
-        prefix: Print all keys with this prefix, instead of a range. Without a value: with START.
+        prefix: Print all keys with this prefix, instead of a range. If it has no value, START is the prefix.
         limit: Maximum number of pairs to print.
         sort: Sort order. "create" and "mod" are the revisions of the first and the last put.
         descending: Largest first.

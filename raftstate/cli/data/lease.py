@@ -38,7 +38,7 @@ def grant(
 
     Args:
         ttl: Time to live in seconds, 1 to 86,400.
-        id: Its id.
+        id: The lease's id.
     """
     with options.client() as client:
         lease = client.lease(ttl, id=id).grant()

@@ -35,7 +35,7 @@ def watch(
 
     Each line has the revision, put or delete, key and value, separated by tabs. The watch continues when the
     leader or its node changes; --timeout only limits its start. With --count, exit code 130 means that it was
-    interrupted before.
+    interrupted before it had that many changes.
 
     Args:
         prefix: Watch all keys with this prefix; "" matches every key.

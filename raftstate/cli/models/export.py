@@ -81,10 +81,10 @@ def export(
     overwrite: bool = False,
     skip_damaged: bool = False,
 ) -> None:
-    """Write the things of all models, or some of them, as JSON Lines that people can read and edit.
+    """Write jobs, workflows, conversations and other data as JSON Lines that people can read and edit.
 
-    The file shows the store at one moment. It is not encrypted, so only you may read it. Data that can't be
-    exported is named on stderr.
+    The file shows the store at one moment. It is not encrypted, so it is created readable only by you. Data
+    that can't be exported is named on stderr.
 
     The models are conversations, threads and items of LangGraph, memories, agents, workflows, files,
     sessions, jobs, and keys of your own without a lease. Threads, items and keys have owners only in an
@@ -110,8 +110,9 @@ def export(
         ended: Only jobs that are done, dead or cancelled. With --since, only those that ended from then on.
         overwrite: Replace the file if it exists.
         skip_damaged: Leave out damaged things, and name them on stderr, and with --json in `damaged`. This
-            first reads the whole store, so it needs the right to, and may name things that you have not asked
-            for. The exit code stays 0. Without it, the export stops at the first one.
+            first reads the whole store, so it needs the right to read all keys, and may name things that you
+            have not asked for. The exit code stays 0. Without this option, the export stops at the first
+            damaged thing.
     """
     wanted = Wanted(owner, name, job, ended, period_of(since, None).since)
     kinds = _kinds_of([*map(str, model or ())], wanted)
@@ -216,7 +217,7 @@ def import_(
     check: bool = False,
     log: bool = False,
 ) -> None:
-    """Store the things in a file that `export` has written, also after an edit.
+    """Load a file that `export` has written into the store. You may edit the file first.
 
     It first checks the whole file, and stores nothing if a line is bad. If it is interrupted, run it again.
 
@@ -228,8 +229,8 @@ def import_(
     Without --replace, an owner only gets the memories that they lack. --replace refuses a thing that belongs
     to another owner, and a workflow that is claimed.
 
-    A thing counts as expired until its last line is stored, so `upkeep` would delete half of one. A job that
-    is being replaced can be seen, and holds up its group until its import is complete.
+    A thing counts as expired until its last line is stored, so `upkeep` deletes one that is only half
+    imported. A job that is being replaced stays visible, and blocks its group until its import is complete.
 
     0.3.0 and earlier drop the attributes of a dead job's error, and refuse the field `native` of a chat.
     Their exports lack the order in which a job's children started and ended.
@@ -237,8 +238,8 @@ def import_(
     Args:
         file: The file; -: read stdin.
         replace: Replace the things that exist. Without this, they stay as they are.
-        renew: Let the `keep` of things that have expired since the export begin again. Without this, they are
-            left out.
+        renew: Also import the things that have expired since the export, and restart their `keep` time.
+            Without this, they are left out.
         check: Only check the file.
         log: Print one line of JSON for each thing, with its outcome: imported, replaced, present or expired.
     """

@@ -20,7 +20,7 @@ from raftstate.models.memory.writes import unknown
 
 app = group("memory", "Read, search and change what is remembered about an owner.")
 
-OwnerArgument = Annotated[str, typer.Argument(help="Whose memories.", show_default=False)]
+OwnerArgument = Annotated[str, typer.Argument(help="The owner of the memories.", show_default=False)]
 IdArgument = Annotated[str, typer.Argument(help="The memory's id, as lists show it.", show_default=False)]
 KindOption = Annotated[str | None, typer.Option(help="Only memories of this kind.", show_default=False)]
 LimitOption = Annotated[int, typer.Option(min=1, help="Maximum number of memories.")]
@@ -36,7 +36,8 @@ HybridOption = Annotated[
     bool, typer.Option("--hybrid", help="Search by words and by meaning together. This needs --embed.")
 ]
 NeighborsOption = Annotated[
-    bool, typer.Option("--neighbors", help="Let a match lift the memories added just before and after it.")
+    bool,
+    typer.Option("--neighbors", help="Also rank higher the memories added just before or after a match."),
 ]
 KeepOption = Annotated[
     float | None,

@@ -25,7 +25,7 @@ OwnerOption = Annotated[str | None, typer.Option(show_default=False)]
 
 @app.command("list")
 def list_sessions(options: ClusterOptions, owner: OwnerOption = None) -> None:
-    """List web sessions by their handles, which are of no use as cookies. With --json, one object per line.
+    """List web sessions by their handles. A handle can't log in. With --json, one object per line.
 
     Args:
         owner: Show only this owner's sessions.

@@ -27,7 +27,7 @@ app = group("thread", "Inspect the threads of LangGraph.")
 
 IdArgument = Annotated[str, typer.Argument(help="The thread_id.", show_default=False)]
 NamespaceOption = Annotated[
-    str, typer.Option(help="That of a subgraph, as `show` lists them.", show_default=False)
+    str, typer.Option(help="A subgraph's namespace, as `show` lists it.", show_default=False)
 ]
 _CHANGE_LENGTH_MAX = 120
 

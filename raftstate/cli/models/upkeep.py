@@ -7,7 +7,7 @@ from raftstate.cli._shared.remote import ClusterOptions
 
 
 def upkeep(options: ClusterOptions) -> None:
-    """Delete everything that has outlived its `keep`, and print how much that was. Run it from a timer."""
+    """Delete everything whose `keep` time has run out, and print the counts. Run it from a timer."""
     with options.client() as client:
         deleted = client.upkeep()
     table = new_table("kind", "deleted", right=["deleted"])

@@ -44,11 +44,11 @@ def mcp(
 
     The tools are remember, recall, recent, read, decide, outcome and forget. This needs the extra `fastmcp`.
 
-    Over HTTP, a cluster with users wants each caller's own token as a bearer token, and that user's rights
-    decide. A store without users is served on loopback only.
+    Over HTTP, a cluster with users requires each caller's own token as a bearer token. The call runs with
+    that user's rights. A store without users is served on loopback only.
 
     Args:
-        owner: Whose memories to serve.
+        owner: The owner whose memories are served.
         http: Serve over HTTP, and print the URL.
         host: The address to listen on, with --http.
         port: The port to listen on, with --http; 0: a free one.

@@ -42,10 +42,10 @@ def ui(
     Args:
         port: The port to listen on; 0: any free one.
         host: The address to listen on. Unless it is loopback, the cluster must have users.
-        login: Let everybody log in on loopback, too, and answer to any name. Use it behind a proxy.
+        login: Require a login on loopback, too, and accept any host name. Use it behind a proxy.
         https: A folder with tls.crt and tls.key, as `raftstate certs issue` makes it.
         insecure: Serve other machines without --https.
-        app: A folder with pages of your own. They are served below /app/, and may use the JSON.
+        app: A folder with pages of your own. They are served below /app/, and may use the JSON API.
     """
     if missing := [name for name in _PACKAGES if find_spec(name) is None]:
         raise FailedPreconditionError(

@@ -6,6 +6,7 @@ import pytest
 
 from raftstate._util.textfile import FILE_BYTES_MAX
 from raftstate.config.settings import VOTERS_MAX, NodeSettings
+from raftstate.protocol.limits import COMMAND_BYTES_MAX
 from raftstate.server.machine import limits
 from raftstate.server.node.members.change_rules import LEARNERS_MAX
 from raftstate.server.node.watch.pending import WatchLimits
@@ -21,7 +22,8 @@ LIMITS = {
     "value": f"{limits.VALUE_BYTES_MAX >> 20} MiB",
     "file with settings, master keys, a token or certificates": f"{FILE_BYTES_MAX >> 20} MiB",
     "gRPC message": f"{server.RECEIVE_BYTES_MAX >> 20} MiB",
-    "transaction": f"{limits.TXN_OPERATIONS_MAX:,} compares and operations",
+    "transaction": f"{limits.TXN_OPERATIONS_MAX:,} compares and operations, both branches together;"
+    f" {COMMAND_BYTES_MAX:,} bytes",
     "pairs that one transaction returns": f"{ANSWERS}; {limits.BATCH_PAIRS_MAX:,} for each batch",
     "previous pairs that one delete returns": ANSWERS,
     "reply to one `range`": f"{kv.RANGE_BYTES_MAX >> 20} MiB or {kv.RANGE_PAIRS_MAX:,} pairs",
