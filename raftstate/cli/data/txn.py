@@ -84,7 +84,7 @@ def txn(
             result = client.txn().when(*compares).then(*success).otherwise(*failure).commit()
         except InvalidArgumentError as error:
             has_range_delete = any(isinstance(each, Delete) and each.range_end for each in success + failure)
-            if has_range_delete and client.encryption is not None:
+            if has_range_delete and client._async.encryption is not None:
                 raise  # the client may have split that delete, so the store's positions are not ours
             message = _with_typed_operations(error.message, then or [], otherwise or [])
             raise InvalidArgumentError(message, field=error.field) from error

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+from pathlib import Path
 
 import pytest
 
@@ -196,7 +197,12 @@ def test_dropping_quotes_or_backslashes_within_a_value_warns(
 @pytest.mark.gate
 @pytest.mark.parametrize("option", ["--then", "--else"])
 @pytest.mark.parametrize(
-    ("first", "says"), [("put k 1", "puts the key that {} puts"), ("delete k", "puts a key that {} deletes")]
+    ("first", "says"),
+    [
+        ("put k 1", "puts the key that {} puts"),
+        ("delete k", "puts a key that {} deletes"),
+        pytest.param("delete-prefix k", "puts a key that {} deletes", marks=pytest.mark.in_clear),
+    ],
 )
 def test_two_writes_of_one_key_are_named_as_they_were_typed(
     run: Run, url: str, option: str, first: str, says: str
@@ -204,3 +210,16 @@ def test_two_writes_of_one_key_are_named_as_they_were_typed(
     code, _, said = run("txn", option, "put other 0", option, first, option, "put k 2", "--url", url)
     assert code == 2
     assert f"raftstate: {option} 'put k 2' {says.format(f'{option} {first!r}')}: a transaction may" in said
+
+
+@pytest.mark.gate
+def test_a_split_range_delete_gets_no_wrong_operation_blamed(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTSTATE_URL", f"sqlite:///{tmp_path}/state.db")
+    monkeypatch.setenv("RAFTSTATE_KEYS", run("keys", "new").out.decode().strip())
+    assert run("keys", "init").code == 0
+    # An encrypted store's client sends this delete in parts, around the rows of its keys.
+    operations = ["delete b \udcff\udcff\udcff", "put a 1", "put a 2", "put a2 3"]
+    code, _, said = run("txn", *(part for each in operations for part in ("--then", each)))
+    assert (code, "puts the key that success[" in said) == (2, True), said
