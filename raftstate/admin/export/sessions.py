@@ -39,9 +39,9 @@ class SessionLine(Thing, frozen=True, kw_only=True, tag="session"):
     expires_at: Moment
     secret_hash: bytes
 
-    def renewed(self) -> Self:
-        """A session that has ended stays ended."""
-        return self
+    def with_deadline(self, store: Store, *, renews: bool) -> Self:
+        """See `Line.with_deadline`. A session that has ended stays ended, or its cookie would work again."""
+        return super().with_deadline(store, renews=False)
 
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:

@@ -239,7 +239,7 @@ def import_(
         file: The file; -: read stdin.
         replace: Replace the things that exist. Without this, they stay as they are.
         renew: Also import the things that have expired since the export, and restart their `keep` time.
-            Without this, they are left out.
+            Without this, they are left out. Expired sessions are always left out.
         check: Only check the file.
         log: Print one line of JSON for each thing, with its outcome: imported, replaced, present or expired.
     """
