@@ -21,7 +21,7 @@ from pydantic import BaseModel
 
 from raftstate.integrations.openai_agents import run_agent
 from tests.integrations.dialogues.comparison import PROMPTS, Features, compare, outcome_of
-from tests.integrations.dialogues.provider import call
+from tests.integrations.dialogues.provider import Ending, Refusal, call
 
 agents.set_tracing_disabled(True)
 FEATURES = Features()
@@ -85,6 +85,44 @@ def stop_on_first_tool(model, effects):
     return desk(model, payer(effects), tool_use_behavior="stop_on_first_tool")
 
 
+@feature(PAY)
+def function_that_ends_the_run(model, effects):
+    def end(ctx, results):
+        return agents.ToolsToFinalOutputResult(is_final_output=True, final_output=results[0].output.upper())
+
+    return desk(model, payer(effects), tool_use_behavior=end)
+
+
+@feature(PAY, ["Take both", Ending("length")])
+def answer_that_reaches_the_token_limit(model, effects):
+    return desk(model, payer(effects))
+
+
+@feature(PAY, [Ending("content_filter")])
+def content_filter(model, effects):
+    return desk(model, payer(effects))
+
+
+@feature([Refusal("I can't.")])
+def refusal(model, effects):
+    return desk(model), {"error_handlers": {"model_refusal": lambda data: f"Sorry: {data.error}"}}
+
+
+@feature(["nonsense"], ["nonsense"])
+def handler_of_an_invalid_output(model, effects):
+    handlers = {"invalid_final_output": lambda data: Invoice(cents=0, day=date(2030, 1, 2))}
+    return desk(model, output_type=Invoice), {"error_handlers": handlers}
+
+
+@feature(PAY)
+def model_from_a_provider(model, effects):
+    class Models(agents.ModelProvider):
+        def get_model(self, name):
+            return model
+
+    return desk("ours", payer(effects)), {"run_config": RunConfig(model_provider=Models())}
+
+
 # ---- tools
 
 
@@ -130,6 +168,54 @@ def unknown_tool(model, effects):
 @feature([*PAY, *PAY], PAY, ["Paid."], PAY)
 def approvals(model, effects):
     return desk(model, payer(effects, needs_approval=True))
+
+
+@feature(PAY, approves=False)
+def denied_call(model, effects):
+    config = RunConfig(tool_error_formatter=lambda given: f"{given.kind}: {given.tool_name}")
+    return desk(model, payer(effects, needs_approval=True)), {"run_config": config}
+
+
+@feature([call("made_up"), *PAY, call("pay", cents=2)])
+def options_for_tools(model, effects):
+    config = RunConfig(
+        tool_not_found_behavior="return_error_to_model",
+        tool_execution=agents.ToolExecutionConfig(max_function_tool_concurrency=1),
+    )
+    return desk(model, payer(effects, needs_approval=True)), {"run_config": config}
+
+
+@feature([call("function")], [call("method")], [call("partial")], [call("object")])
+def tools_with_a_json_schema(model, effects):
+    async def pay(ctx, arguments):
+        effects.append(ctx.tool_name)
+        return "paid"
+
+    class Till:
+        async def __call__(self, ctx, arguments):
+            return await pay(ctx, arguments)
+
+    invokers = {"function": pay, "method": Till().__call__, "partial": partial(pay), "object": Till()}
+    schema = {"type": "object", "properties": {}}
+    return desk(model, *(agents.FunctionTool(name, "Pays.", schema, it) for name, it in invokers.items()))
+
+
+@feature([call("clerk", cents=5, day="2030-01-02")], PAY, ["Inner."])
+def agent_as_tool_with_parameters_and_an_extractor(model, effects):
+    async def extract(result):
+        return f"{result.agent_tool_invocation.tool_name}: {result.final_output}"
+
+    clerk = Agent("clerk", model=model, tools=[payer(effects)])
+    return desk(model, clerk.as_tool("clerk", "Pays.", parameters=Invoice, custom_output_extractor=extract))
+
+
+@feature([call("clerk", input="Pay.")], ["Inner."], differs="effects", listed="on_stream")
+def agent_as_tool_that_streams(model, effects):
+    def note(event):
+        effects.append(event["event"].type)
+
+    clerk = Agent("clerk", model=model, model_settings=ModelSettings(include_usage=True))
+    return desk(model, clerk.as_tool("clerk", "Pays.", on_stream=note))
 
 
 @feature([call("clerk", input="Pay.")], PAY, ["Inner."], differs="requests outcomes", listed="as_tool")
@@ -208,7 +294,36 @@ def nested_history(model, effects):
     return agent, {"run_config": RunConfig(nest_handoff_history=True)}
 
 
+@feature([call("transfer_to_clerk", cents=5, day="2030-01-02")], PAY)
+def handoff_with_an_input(model, effects):
+    clerk = Agent("clerk", model=model, tools=[payer(effects)])
+    typed = handoff(clerk, input_type=Invoice, on_handoff=lambda ctx, invoice: effects.append(invoice))
+    return desk(model, handoffs=[typed, handoff(Agent("boss"), is_enabled=False)])
+
+
 # ---- guardrails and hooks
+
+
+@feature(differs="requests", listed='history="framework"')
+def input_guardrail_that_blocks_the_first_turn(model, effects):
+    def check(ctx, agent, given):
+        return GuardrailFunctionOutput(None, "Second" not in str(given))
+
+    return desk(model, input_guardrails=[agents.input_guardrail(check, run_in_parallel=False)])
+
+
+@feature(PAY)
+def parallel_input_guardrail(model, effects):
+    check = agents.input_guardrail(lambda *given: GuardrailFunctionOutput(None, False))
+    return desk(model, payer(effects, needs_approval=True), input_guardrails=[check])
+
+
+@feature(PAY)
+def guardrail_of_a_tool_s_output(model, effects):
+    check = agents.tool_output_guardrail(
+        lambda data: agents.ToolGuardrailFunctionOutput.reject_content("No.")
+    )
+    return desk(model, payer(effects, tool_output_guardrails=[check]))
 
 
 @feature(["Fine."])
@@ -274,6 +389,12 @@ def passing_error(model, effects):
     return desk(model)
 
 
+@feature(403, PAY)
+def retry_policy(model, effects):
+    retry = agents.ModelRetrySettings(max_retries=1, policy=lambda _: agents.RetryDecision(True, delay=0))
+    return desk(model, payer(effects), model_settings=ModelSettings(retry=retry))
+
+
 @feature(PAY)
 def shortened_history(model, effects):
     config = RunConfig(session_input_callback=lambda history, new: history[-1:] + new)
@@ -332,6 +453,9 @@ SEARCH = {
     "action": {"type": "search", "query": "a"},
 }
 REMOTE = {"server_label": "bank", "name": "pay", "arguments": "{}"}
+THOUGHT = {"type": "reasoning", "id": "rs_1", "summary": [], "encrypted_content": "hm"}
+CALL = {"type": "function_call", "id": "fc", "call_id": "call", "name": "pay", "arguments": '{"cents": 1}'}
+PROGRAM, CALLER = {"id": "prog", "call_id": "program"}, {"type": "program", "caller_id": "program"}
 
 
 @OF_RESPONSES.add([SEARCH, *PAY])
@@ -354,6 +478,34 @@ def compaction_by_the_server(model, effects):
     return desk(model, payer(effects), model_settings=settings)
 
 
+@OF_RESPONSES.add(PAY)
+def prompt_template(model, effects):
+    return desk(model, payer(effects), prompt=lambda data: {"id": "pmpt", "variables": {"to": "Ann"}})
+
+
+@OF_RESPONSES.add([THOUGHT, *PAY], [THOUGHT | {"id": "rs_2"}, "Paid."])
+def reasoning_without_ids(model, effects):
+    config = RunConfig(reasoning_item_id_policy="omit")
+    return desk(model, payer(effects, needs_approval=True)), {"run_config": config}
+
+
+@OF_RESPONSES.add([CALL | {"namespace": "bank"}])
+def tool_search(model, effects):
+    tools = [payer(effects, defer_loading=True, needs_approval=True)]
+    return desk(
+        model, agents.ToolSearchTool(), *agents.tool_namespace(name="bank", description="Pays.", tools=tools)
+    )
+
+
+@OF_RESPONSES.add(
+    [PROGRAM | {"type": "program", "code": "pay()", "fingerprint": "f"}, CALL | {"caller": CALLER}],
+    [PROGRAM | {"type": "program_output", "id": "out", "result": "paid", "status": "completed"}, "Paid."],
+)
+def programmatic_tool_calling(model, effects):
+    tool = payer(effects, allowed_callers=["programmatic"], needs_approval=True)
+    return desk(model, agents.ProgrammaticToolCallingTool(), tool)
+
+
 # ---- the two sides
 
 
@@ -363,7 +515,7 @@ def told(result):
     return result.final_output, result.last_agent.name, usage.requests, tokens
 
 
-async def alone(agent, options):
+async def alone(agent, options, approves):
     session = agents.SQLiteSession("chat")
 
     async def turn(prompt):
@@ -371,7 +523,7 @@ async def alone(agent, options):
         while result.interruptions:
             state = result.to_state()
             for each in result.interruptions:
-                state.approve(each)
+                (state.approve if approves else state.reject)(each)
             result = await Runner.run(agent, state, session=session, **options | {"context": None})
         return told(result)
 

@@ -1,7 +1,7 @@
 """Compares `run_agent` with a framework alone, one feature at a time, over HTTP.
 
-Both sides play two turns of one chat, and approve each call. The job is replayed after each step. A feature
-behaves alike, or the manual's list of differences names it.
+Both sides play two turns of one chat, and answer each approval. The job is replayed after each step. A
+feature behaves alike, or the manual's list of differences names it.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ class Feature(NamedTuple):
         members: those of the run's context that it tries.
         differs: which of "requests", "effects" and "outcomes" differ. The last has output, usage and errors.
         listed: the name under which the manual lists that difference.
+        approves: the answer to each approval.
     """
 
     build: Callable
@@ -35,13 +36,14 @@ class Feature(NamedTuple):
     members: tuple[str, ...]
     differs: set[str]
     listed: str
+    approves: bool
 
 
 class Features(dict):
-    def add(self, *answers, members="", differs="", listed=""):
+    def add(self, *answers, members="", differs="", listed="", approves=True):
         def add(build):
             self[build.__name__] = Feature(
-                build, answers, tuple(members.split()), set(differs.split()), listed
+                build, answers, tuple(members.split()), set(differs.split()), listed, approves
             )
             return build
 
@@ -68,7 +70,9 @@ async def outcome_of(run):
     try:
         return await run
     except Exception as error:  # noqa: BLE001 - errors are compared, too
-        return type(error), str(error)
+        # Pydantic AI adds a dump of a filtered answer, whose times differ from run to run.
+        is_filtered = type(error).__name__ == "ContentFilterError"
+        return type(error), error.message if is_filtered else str(error)
 
 
 def job_for(turn, **options):
@@ -105,7 +109,7 @@ async def compare(store, feature, model_of, alone, in_job):
         store: for the jobs.
         feature: a `Feature`.
         model_of: gets a client, and returns the framework's model.
-        alone: gets the agent and its options, and returns the outcome of each of `PROMPTS`.
+        alone: gets the agent, its options and `approves`, and returns the outcome of each of `PROMPTS`.
         in_job: gets the agent, its options, the job, a prompt and the chat, and returns the outcome.
     """
 
@@ -116,13 +120,14 @@ async def compare(store, feature, model_of, alone, in_job):
 
     with Provider(*feature.answers) as provider:
         effects, agent, options = build()
-        plain = {"outcomes": await alone(agent, options), "effects": effects, "requests": provider.requests}
+        outcomes = await alone(agent, options, feature.approves)
+        plain = {"outcomes": outcomes, "effects": effects, "requests": provider.requests}
         assert provider.given >= len(feature.answers), plain["outcomes"]
 
         provider.restart(feature.answers)
         effects, agent, options = build()
         reply = job_for(lambda *turn: outcome_of(in_job(agent, options, *turn)))
-        jobs = [await play(store, reply, each) for each in PROMPTS]
+        jobs = [await play(store, reply, each, feature.approves) for each in PROMPTS]
         outcomes = [job.error or reply.outcomes[it] for job, it in zip(jobs, PROMPTS, strict=True)]
         ours = {"outcomes": outcomes, "effects": effects, "requests": provider.requests}
     for aspect in plain:

@@ -4,21 +4,38 @@ from __future__ import annotations
 
 import json
 import threading
+from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 from openai import AsyncOpenAI
 
 _STREAM_OPTIONS = "stream", "stream_options"
+_STOP_REASONS = {"length": "max_tokens", "content_filter": "refusal"}
 
 
 def call(tool, **arguments):
     return tool, json.dumps(arguments)
 
 
+@dataclass
+class Ending:
+    """Ends an answer early. `reason`: "length", "content_filter", or Anthropic's "pause_turn"."""
+
+    reason: str
+
+
+@dataclass
+class Refusal:
+    """The model's refusal, in place of a text. Only OpenAI's APIs have that."""
+
+    text: str
+
+
 class Provider(HTTPServer):
     """Gives these answers in order, and then "Done.". An answer is a status, or a list of texts and calls.
 
-    For Responses, the list may also have whole items, such as those of hosted tools.
+    The list may also have an `Ending` or a `Refusal`. For Responses, it may have whole items, such as those
+    of hosted tools.
 
     Attributes:
         cut: the numbers of the requests whose streams end halfway, in good order. They use up no answer.
@@ -103,13 +120,18 @@ def _parts(answer, number):
     return text, [text[: len(text) // 2], text[len(text) // 2 :]] if text else [], calls
 
 
+def _find(kind, answer):
+    return next((each for each in answer if isinstance(each, kind)), None)
+
+
 def _completion(answer, number, body):
     """Return an answer of Chat Completions: whole, as chunks, and the chunks that end it."""
     text, halves, calls = _parts(answer, number)
     head = {"id": f"answer_{number}", "created": 1, "model": body["model"]}
     usage = {"prompt_tokens": 100, "completion_tokens": 10, "total_tokens": 110}
     calls = [{"id": id, "type": "function", "function": {"name": it, "arguments": a}} for id, it, a in calls]
-    reason = "tool_calls" if calls else "stop"
+    ending, refusal = _find(Ending, answer), _find(Refusal, answer)
+    reason = ending.reason if ending else "tool_calls" if calls else "stop"
     message = {"role": "assistant", "content": text or None, "tool_calls": calls or None}
     choice = {"index": 0, "message": message, "finish_reason": reason}
 
@@ -119,6 +141,9 @@ def _completion(answer, number, body):
 
     chunks = [chunk({"role": "assistant", "content": each}) for each in halves]
     chunks += [chunk({"tool_calls": [each | {"index": at}]}) for at, each in enumerate(calls)]
+    if refusal:
+        message["refusal"] = refusal.text
+        chunks.append(chunk({"role": "assistant", "refusal": refusal.text}))
     end = [chunk({}, reason)]
     if (body.get("stream_options") or {}).get("include_usage"):
         end.append(chunk({}) | {"choices": [], "usage": usage})
@@ -129,8 +154,11 @@ def _response(answer, number, body):
     """Return an answer of Responses: whole, as events, and the event that ends it."""
     text, halves, calls = _parts(answer, number)
     content = [{"type": "output_text", "text": text, "annotations": []}]
+    ending, refusal = _find(Ending, answer), _find(Refusal, answer)
+    if refusal:
+        content = [{"type": "refusal", "refusal": refusal.text}]
     message = {"type": "message", "id": f"msg_{number}", "role": "assistant", "content": content}
-    output = [message] * bool(text) + [
+    output = [message] * bool(text or refusal) + [
         {"type": "function_call", "id": f"fc_{id}", "call_id": id, "name": tool, "arguments": arguments}
         for id, tool, arguments in calls
     ]
@@ -141,6 +169,9 @@ def _response(answer, number, body):
     begun = {"id": f"resp_{number}", "object": "response", "created_at": 1, "model": body["model"]}
     begun |= {"status": "in_progress", "output": [], "tools": [], "tool_choice": "auto"}
     whole = begun | {"status": "completed", "output": output, "usage": usage}
+    if ending:
+        reason = "max_output_tokens" if ending.reason == "length" else ending.reason
+        whole |= {"status": "incomplete", "incomplete_details": {"reason": reason}}
     events = [{"type": "response.created", "response": begun}]
     for at, item in enumerate(output):
         place = {"output_index": at, "item_id": item["id"], "content_index": 0}
@@ -148,8 +179,10 @@ def _response(answer, number, body):
         empty = item | {"content": []} if is_text else item
         events.append({"type": "response.output_item.added", "item": empty, **place})
         events += [{"type": "response.output_text.delta", "delta": it, **place} for it in halves if is_text]
+        if is_text and refusal:
+            events.append({"type": "response.refusal.done", "refusal": refusal.text, **place})
         events.append({"type": "response.output_item.done", "item": item, **place})
-    return whole, events, [{"type": "response.completed", "response": whole}]
+    return whole, events, [{"type": f"response.{whole['status']}", "response": whole}]
 
 
 def _message(answer, number, body):
@@ -168,5 +201,8 @@ def _message(answer, number, body):
         events += [{"type": "content_block_delta", "index": at, "delta": each} for each in deltas]
         events.append({"type": "content_block_stop", "index": at})
     stop, usage = {"stop_reason": "tool_use" if calls else "end_turn"}, begun["usage"] | {"output_tokens": 10}
+    ending = _find(Ending, answer)
+    if ending:
+        stop = {"stop_reason": _STOP_REASONS.get(ending.reason, ending.reason)}
     whole = begun | stop | {"content": [each[0] for each in blocks], "usage": usage}
     return whole, events, [{"type": "message_delta", "delta": stop, "usage": usage}, {"type": "message_stop"}]

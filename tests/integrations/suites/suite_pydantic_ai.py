@@ -110,7 +110,7 @@ class JobEngine:
 
 
 class TestRunAgent(TestRaftstate):
-    # A replay doesn't repeat these events. The manual lists that, and `test_comparison.py` holds it.
+    # A replay doesn't repeat these events. The manual lists that; see `test_comparison_context.py`.
     scenarios = {  # noqa: RUF012 - the base class annotates it
         name: each
         for name, each in DurableEngineSuite.scenarios.items()

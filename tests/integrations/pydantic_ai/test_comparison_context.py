@@ -1,0 +1,138 @@
+"""`run_agent` beside `agent.run`: each member of `RunContext`."""
+
+from __future__ import annotations
+
+import dataclasses
+from dataclasses import dataclass
+
+import pytest
+
+pytest.importorskip("pydantic_ai", reason="pip install '.[pydantic-ai]'")
+pytest.importorskip("openai", reason="pip install openai")
+
+from pydantic_ai import (
+    Agent,
+    ApprovalRequired,
+    RunContext,
+)
+from pydantic_ai.capabilities import (
+    AbstractCapability,
+    Capability,
+)
+from pydantic_ai.messages import CustomEvent
+
+from tests.integrations.dialogues.comparison import Features
+from tests.integrations.pydantic_ai.comparison import APIS, WORK, check, payer, with_work
+
+FEATURES = Features()
+feature = FEATURES.add
+
+
+READ = """active_capability_ids available_tool_names capability_active context_window_used deadline deps
+discovered_tool_names in_durable_context instrumentation_version last_attempt loaded_capability_ids
+max_retries metadata model_id model_settings output_tools partial_output prompt realtime realtime_session
+retries retry run_step tool_call_id tool_name tools trace_include_content usage_limits user_id
+validation_context""".split()  # noqa: SIM905
+OBJECTS = "agent durability instrumentation root_capability tool_manager tracer workspace".split()  # noqa: SIM905
+OLD_NAMES = "available_capability_ids capability_loaded"
+"""The framework has deprecated them for two names in `READ`."""
+METHODS = "capabilities is_tool_available messages model remaining_time tool_name_for_kind"
+
+
+@feature(WORK, WORK, ["Done."], WORK, members=" ".join([*READ, *OBJECTS, OLD_NAMES, METHODS]))
+def reading_the_context(model, effects):
+    def read(ctx):
+        values = {name: getattr(ctx, name) for name in READ}
+        values["active_capability_ids"] = "extra" in values["active_capability_ids"]  # ours is there, too
+        effects.append(values | {name: type(getattr(ctx, name)) for name in OBJECTS})
+        effects.append([ctx.is_tool_available("work"), ctx.remaining_time(), "extra" in ctx.capabilities])
+        effects.append([len(ctx.messages), ctx.model.model_name, ctx.tool_name_for_kind("tool-search")])
+
+    agent = with_work(model, read, capabilities=[Capability(id="extra")], validation_context="checks")
+    return agent, {"deps": "Ann", "metadata": {"a": 1}, "model_settings": {"max_tokens": 99}}
+
+
+@feature(WORK, WORK, ["Done."], WORK, members="run_id conversation_id")
+def ids(model, effects):
+    seen = []
+
+    def note(ctx):
+        seen.extend((ctx.run_id, ctx.conversation_id))
+        effects.append([seen.index(each) for each in seen])
+
+    return with_work(model, note)
+
+
+@feature(WORK, members="enqueue dequeue set_enqueue_priority pending_messages")
+def enqueued_messages(model, effects):
+    def enqueue(ctx):
+        ctx.enqueue("Also this.")
+        ctx.dequeue(ctx.enqueue("Not this."))
+        ctx.set_enqueue_priority(ctx.enqueue("And later this."), "when_idle")
+        return len(ctx.pending_messages)
+
+    return with_work(model, enqueue)
+
+
+@feature(WORK, WORK, differs="requests", listed="deps")
+def changed_deps(model, effects):
+    agent = with_work(model, lambda ctx: ctx.metadata.update(count=1), metadata=lambda ctx: {"count": 0})
+    agent.instructions(lambda ctx: f"The count is {ctx.metadata['count']}.")
+    return agent
+
+
+@dataclass(kw_only=True)
+class Progress(CustomEvent):
+    pass
+
+
+@feature(WORK, differs="outcomes", listed="ctx.emit")
+def emitted_events(model, effects):
+    class Counting(AbstractCapability):
+        async def on_event(self, ctx, *, event):
+            ctx.usage.output_tokens += isinstance(event, Progress)
+
+    async def emit(ctx):
+        await ctx.emit(Progress())
+
+    return with_work(model, emit, capabilities=[Counting()])
+
+
+@feature(WORK, members="cancel")
+def cancel(model, effects):
+    return with_work(model, lambda ctx: effects.append(ctx.cancel()))
+
+
+@feature(WORK, differs="requests outcomes", listed="ctx.load_capability")
+def loading_a_capability(model, effects):
+    bank = Capability(id="bank", description="Pays.", tools=[payer(effects)], defer_loading=True)
+    return with_work(model, lambda ctx: ctx.load_capability("bank"), capabilities=[bank])
+
+
+@feature(WORK, members="tool_call_approved tool_call_metadata")
+def approval_from_within_a_tool(model, effects):
+    def work(ctx):
+        effects.append((ctx.tool_call_approved, ctx.tool_call_metadata))
+        if not ctx.tool_call_approved:
+            raise ApprovalRequired
+
+    return with_work(model, work)
+
+
+@feature(WORK, ["Inner."], members="usage")
+def delegation(model, effects):
+    async def ask(ctx):
+        return (await Agent(model).run("Inner?", usage=ctx.usage)).output
+
+    return with_work(model, ask)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("name", FEATURES)
+async def test_a_feature_behaves_alike_or_is_listed_as_a_difference(async_store, name, api):
+    await check(async_store, FEATURES[name], api)
+
+
+def test_each_member_of_the_context_is_compared_or_listed():
+    FEATURES.check_members({*dir(RunContext), *(each.name for each in dataclasses.fields(RunContext))})
