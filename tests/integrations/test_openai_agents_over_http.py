@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from contextlib import asynccontextmanager
 from functools import partial
+from secrets import token_hex
 
 import pytest
 
@@ -16,8 +17,8 @@ from agents.mcp import MCPServerStdio
 
 from raftstate.integrations.openai_agents import run_agent
 from raftstate.testing import JobDriver
-from tests.integrations.dialogues.both import PAY, BothFrameworks
-from tests.integrations.dialogues.comparison import job_for
+from tests.integrations.dialogues.both import PAY, BothFrameworks, texts
+from tests.integrations.dialogues.comparison import job_for, play
 from tests.integrations.dialogues.provider import Provider
 
 agents.set_tracing_disabled(True)
@@ -73,3 +74,52 @@ async def test_a_tripwire_keeps_its_class_and_ends_the_job_until_somebody_retrie
         await JobDriver().run_async(async_store, reply)
         await job.refresh()
     assert (job.status, verdicts) == ("done", [])
+
+
+def reply_with(model, history="chat", **guardrails):
+    agent = Agent("desk", model=model, **guardrails)
+    return job_for(lambda job, text, chat: run_agent(job, agent, text, chat=chat, history=history))
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("history", ["chat", "framework"])
+async def test_a_blocked_prompt_stays_pending_and_hidden_until_it_is_acknowledged(async_store, history):
+    check = agents.input_guardrail(
+        lambda ctx, agent, given: GuardrailFunctionOutput(None, "Steal." in str(given)), run_in_parallel=False
+    )
+    chat = async_store.conversation("chat")
+    with Provider() as provider:
+        model = agents.OpenAIResponsesModel("m", provider.client)
+        reply = reply_with(model, history, input_guardrails=[check])
+        assert (await play(async_store, reply, "Steal.")).status == "dead"
+        await play(async_store, reply, "Hi")
+        [blocked] = await chat.pending()
+        assert blocked.content["content"] == "Steal."
+        assert [each["content"] for each in provider.bodies[-1]["input"]] == ["Hi"]
+
+        await chat.edit(blocked.id, {"role": "user", "content": "(blocked)"})
+        await chat.acknowledge(blocked.id)
+        await play(async_store, reply, "Bye")
+    assert provider.bodies[-1]["input"][0]["content"] == "(blocked)"
+    assert (await chat.pending(), await chat.unfinished()) == ([], [])
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("history", ["chat", "framework"])
+async def test_the_chat_does_not_keep_an_answer_that_a_guardrail_has_blocked(async_store, history):
+    check = agents.output_guardrail(lambda *given: GuardrailFunctionOutput(None, True))
+    with Provider(["Secret."]) as provider:
+        model = agents.OpenAIResponsesModel("m", provider.client)
+        await play(async_store, reply_with(model, history, output_guardrails=[check]), "Tell me.")
+    [draft] = await async_store.conversation("chat").unfinished()
+    assert draft.text == ""
+    assert "Secret." not in await texts(async_store)
+
+
+@pytest.mark.gate
+async def test_a_refusal_for_another_reason_does_not_stop_later_streams_from_counting_tokens(async_store):
+    with Provider(400) as provider:
+        reply = reply_with(agents.OpenAIChatCompletionsModel(token_hex(4), provider.client))
+        await play(async_store, reply, "Hi")
+        await play(async_store, reply, "Bye")
+    assert reply.outcomes["Bye"].context_wrapper.usage.total_tokens == 110

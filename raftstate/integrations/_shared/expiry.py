@@ -32,8 +32,9 @@ async def sweep(
         return (await store.txn().when(same).then(raftstate.Delete(key)).commit()).succeeded
 
     await compare_clocks(store, None)
-    rows, earlier_s = scan(store, *prefix_range((kind,))), now() + min(clocks_of(store).apart_ms, 0) / 1_000
-    expired = [(row.key, row.mod_revision) async for row in rows if 0 < expires_s(row) <= earlier_s]
+    earlier_clock_s = now() + min(clocks_of(store).apart_ms, 0) / 1_000
+    rows = scan(store, *prefix_range((kind,)))
+    expired = [(row.key, row.mod_revision) async for row in rows if 0 < expires_s(row) <= earlier_clock_s]
     count = 0
     for at in range(0, len(expired), _DELETES_AT_ONCE):
         count += sum(await asyncio.gather(*(delete(*each) for each in expired[at : at + _DELETES_AT_ONCE])))

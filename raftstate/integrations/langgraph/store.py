@@ -284,10 +284,12 @@ class RaftStore(WithClient, BaseStore):
         return raftstate.Put(key, encode_row(value), owner=owner)
 
     def _is_expired(self, value: ItemValue) -> bool:
+        """Return whether the deadline has passed by this machine's clock and by the store's."""
         earlier_s = self._now() + min(clocks_of(self._store).apart_ms, 0) / 1_000
         return bool(value.expires_at) and value.expires_at <= earlier_s
 
     def _deadline(self, ttl_minutes: float) -> float:
+        """Count from the later of the two clocks, so that a wrong one shortens no TTL."""
         return self._now() + max(clocks_of(self._store).apart_ms, 0) / 1_000 + 60 * ttl_minutes
 
     async def _refresh(self, row: Row, value: ItemValue) -> None:

@@ -114,13 +114,7 @@ async def run_agent(
         raise job._misuse(f"this run_agent is for the OpenAI Agents SDK, and got a {type(agent)}", "agent")
     given = options.pop("run_config", None) or {}
     config = RunConfig(**given) if isinstance(given, dict) else given
-    for each in ("session", "conversation_id", "sandbox"):
-        if (options | vars(config)).get(each) is not None:
-            raise job._misuse(f"run_agent takes no {each}, because a replay would change it again", each)
-    if not isinstance(prompt, str | list):
-        raise job._misuse(f"prompt must be a str or a list of input items; got {prompt!r:.80}", "prompt")
-    if chat is not None and options.get("previous_response_id"):
-        raise job._misuse("with a chat, give no other history", "chat")
+    _check_arguments(job, prompt, chat, options | vars(config))
     origins: dict[int, Any] = {}
     steps = Steps(run, config, stream, origins)
     resume = partial(Runner.run, await steps.copy_of(agent), run_config=steps.config, **options)
@@ -128,7 +122,7 @@ async def run_agent(
     async with run, AsyncExitStack() as cleanup:
         if isinstance(given, dict) and "model_provider" not in given:  # as the SDK closes one of its own
             cleanup.push_async_callback(config.model_provider.aclose)
-        cleanup.enter_context(_final_tripwires())
+        cleanup.enter_context(_final_tripwires(run))
         earlier = [item for each in await run.history(_text_of(asked), message_id) for item in _items(each)]
         session = TurnSession(run.id, earlier) if history == "framework" else None
         if session is not None:
@@ -145,7 +139,23 @@ async def run_agent(
             turn.input = asked  # a handoff's filter may have changed the input
             output = to_jsonable_python(result.final_output, fallback=str, bytes_mode="base64")
             await run.finish(output, _turn(turn.to_input_list() if session is None else session.added))
-    # The result must name the user's agents, and not our copies.
+    return _with_users_agents(result, origins)
+
+
+def _check_arguments(
+    job: AsyncJobContext, prompt: object, chat: AsyncConversation | None, options: dict[str, Any]
+) -> None:
+    for each in ("session", "conversation_id", "sandbox"):
+        if options.get(each) is not None:
+            raise job._misuse(f"run_agent takes no {each}, because a replay would change it again", each)
+    if not isinstance(prompt, str | list):
+        raise job._misuse(f"prompt must be a str or a list of input items; got {prompt!r:.80}", "prompt")
+    if chat is not None and options.get("previous_response_id"):
+        raise job._misuse("with a chat, give no other history", "chat")
+
+
+def _with_users_agents(result: Any, origins: dict[int, Any]) -> AgentResult[Any]:
+    """Return the result with the user's agents in place of our copies."""
     for item in result.new_items:
         vars(item).update({key: origins[id(it)][0] for key, it in vars(item).items() if id(it) in origins})
     result._users_agent, result.__class__ = origins[id(result.last_agent)][0], AgentResult
@@ -153,13 +163,14 @@ async def run_agent(
 
 
 @contextmanager
-def _final_tripwires() -> Iterator[None]:
-    """Let a tripwire end the job. Each further try would ask the guardrail anew, until it once says yes."""
+def _final_tripwires(run: AgentRun) -> Iterator[None]:
+    """Let a tripwire end the job. Otherwise each try would ask the guardrail again, until it says yes."""
     try:
         yield
     except Exception as error:
         if any(isinstance(each, _TRIPWIRES) for each in causes_of(error)):  # the SDK wraps a tool's errors
             make_final(error)
+            run.withdraw_text()
         raise
 
 

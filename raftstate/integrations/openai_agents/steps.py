@@ -132,8 +132,10 @@ class Steps:
             return tools.result_of(tool, ctx, output, [])
 
         call = _call_of(ctx)
-        if (step := self._run.step_of(call)) not in self._nested:
-            if (result := await self._run.tool(call, probe)).native:
+        step = self._run.step_of(call)
+        if step not in self._nested:
+            result = await self._run.tool(call, probe)
+            if result.native:  # the probe was the whole run
                 return tools.output_of(tool, ctx, result)
             self._nested[step] = Steps(self._run.nested(call), self._given, self._stream, self._origins)
             self._nested[step]._enter_by_handoff()
@@ -168,9 +170,12 @@ class Steps:
     async def _handoff(self, given: Any) -> Any:
         if isinstance(given, Agent):
             given, target = handoff(given), given
-        elif (target := await _target_of(given)) is None:
+        else:
+            target = await _target_of(given)
+        if target is None:
             self._refuse(f"the handoff {given.tool_name!r}", "make it with agents.handoff()")
-        own = handoff(own_target := await self.copy_of(target))
+        own_target = await self.copy_of(target)
+        own = handoff(own_target)
 
         async def invoke(ctx: Any, arguments: str) -> Any:
             async def call() -> ToolResult:

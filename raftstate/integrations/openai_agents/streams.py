@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from dataclasses import dataclass, replace
@@ -27,7 +28,7 @@ POSITIONAL = (
     "handoffs",
     "tracing",
 )
-"""The SDK gives these to `stream_response` by position, so a model may call them otherwise."""
+"""The SDK gives these to `stream_response` by position, so a model may give them other names."""
 _FETCH = (
     PrivateNames("openai-agents", "agents.models.openai_chatcompletions", words="_fetch_response"),
     PrivateNames("openai-agents", "agents.extensions.models.litellm_model", words="_fetch_response"),
@@ -53,10 +54,10 @@ async def streamed(model: Any, request: dict[str, Any], write: Write) -> Any:
     if not _fetch_method(type(model)):
         return await _read(model, request, write)
     server, settings = server_for(model), request["model_settings"]
-    is_chosen = settings.include_usage is not None or any(
+    user_has_chosen = settings.include_usage is not None or any(
         "stream_options" in (each or ()) for each in (settings.extra_args, settings.extra_body)
     )
-    if is_chosen or server.refuses_usage:
+    if user_has_chosen or server.refuses_usage:
         return await _read_chunks(model, request, write)
     # The SDK asks only OpenAI itself for the usage of a stream.
     with_usage = request | {"model_settings": replace(settings, include_usage=True)}
@@ -65,29 +66,39 @@ async def streamed(model: Any, request: dict[str, Any], write: Write) -> Any:
     except Exception as error:
         if not is_refusal(error):
             raise
-    answer = await _read_chunks(model, request, write)  # a refusal for another reason comes again
-    server.refuses_usage = True
+        names_option = re.search("stream.?options|include.?usage", str(error), re.IGNORECASE) is not None
+    answer = await _read_chunks(model, request, write)
+    # A refusal that doesn't name the option may have had another cause. Then the next stream asks again.
+    if names_option:
+        server.refuses_usage = True
     if not answer.usage.total_tokens:
         log.warning("the model %r counts no tokens in a stream; to get them, pass stream=False", server.name)
     return answer
 
 
 async def _read(model: Any, request: dict[str, Any], write: Write) -> Any:
-    items, response, named = [], None, dict(request)
-    async with aclosing(model.stream_response(*[named.pop(each) for each in POSITIONAL], **named)) as events:
-        async for event in events:
-            if event.type == "response.output_text.delta":
-                await write(event.delta)
-            elif event.type == "response.output_item.done":
-                items.append(event.item)  # some servers leave the items out of the last event
-            elif event.type == "response.completed":
-                response = event.response
-            elif event.type in ("response.failed", "response.incomplete", "response.error", "error"):
-                ended = getattr(event, "response", None)
-                cause = (ended.error or ended.incomplete_details) if ended else event
-                error = ModelBehaviorError(f"the model's stream has ended with {event.type}: {cause}")
-                error.code = getattr(cause, "code", None)  # tells whether to ask again
-                raise error
+    """Read a stream to its end, pass its text to `write`, and return the `ModelResponse`."""
+    items, response, failure, named = [], None, None, dict(request)
+    events = model.stream_response(*[named.pop(each) for each in POSITIONAL], **named)
+    try:
+        async with aclosing(events):
+            async for event in events:
+                if event.type == "response.output_text.delta":
+                    await write(event.delta)
+                elif event.type == "response.output_item.done":
+                    items.append(event.item)  # some servers leave the items out of the last event
+                elif event.type == "response.completed":
+                    response = event.response
+                elif event.type in ("response.failed", "response.incomplete", "response.error", "error"):
+                    failure = event  # read on, so that the SDK's model raises the same error as unstreamed
+        if failure is not None:
+            raise ModelBehaviorError(
+                f"the model's stream has ended with {failure.type}: {_cause_of(failure)}"
+            )
+    except ModelBehaviorError as error:
+        if failure is not None:
+            error.code = getattr(_cause_of(failure), "code", None)  # tells whether to ask again
+        raise
     if response is None:
         raise NoEndMarkError
     usage = deserialize_usage(response.usage.to_dict(warnings=False)) if response.usage else Usage()
@@ -95,12 +106,17 @@ async def _read(model: Any, request: dict[str, Any], write: Write) -> Any:
     return ModelResponse(response.output or items, usage, normalize_response_id(response.id))
 
 
+def _cause_of(failure: Any) -> Any:
+    response = getattr(failure, "response", None)
+    return (response.error or response.incomplete_details) if response else failure
+
+
 # ---- Chat Completions
 
 
 @dataclass
 class _Chunks:
-    """Stands for a stream of chunks. `is_cut_off`: it has ended, and no chunk has had a `finish_reason`."""
+    """Wraps a stream of chunks. `is_cut_off`: it has ended, and no chunk has had a `finish_reason`."""
 
     stream: Any = None
     is_cut_off: bool = False
@@ -117,6 +133,7 @@ class _Chunks:
 
 
 async def _read_chunks(model: Any, request: dict[str, Any], write: Write) -> Any:
+    """Like `_read`, on a twin of the model that shows us whether its chunks had an end mark."""
     kind: Any = type(model)
     watched: Any = object.__new__(_watching(kind))
     watched.__dict__ = vars(model)  # shared, so that a model with state of its own keeps its changes

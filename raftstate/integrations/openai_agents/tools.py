@@ -6,6 +6,8 @@ import json
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from copy import copy, deepcopy
+from functools import partial
+from types import FunctionType, MethodType
 from typing import Any, get_type_hints
 
 from agents import ItemHelpers, Usage
@@ -27,7 +29,11 @@ class InvokerProxy:
     def __init__(self, invoker: Any, call: Callable[[Any, str], Awaitable[Any]]) -> None:
         self._invoker, self._call = invoker, call
 
-    __class__ = property(lambda self: type(self._invoker))
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        # If we passed for a function, a method or a partial, `inspect` would look for its special attributes.
+        is_plain = isinstance(self._invoker, FunctionType | MethodType | partial)
+        return InvokerProxy if is_plain else type(self._invoker)
 
     def __getattr__(self, name: str) -> Any:
         # With the special names, a copy of the tool would get the real invoker back.
@@ -68,7 +74,8 @@ def output_of(tool: Any, ctx: Any, result: ToolResult) -> Any:
     kept = json.loads(result.native)
     for each in deserialize_usage(kept["usage"]).request_usage_entries:
         ctx.usage.add(Usage(requests=1, **vars(each)))
-    if not isinstance(sent := kept["sent"], str):
+    sent = kept["sent"]
+    if not isinstance(sent, str):
         return [part | {"type": part["type"].removeprefix("input_")} for part in sent]
     if "json" not in kept:
         return sent

@@ -23,7 +23,10 @@ _COMPACTS = PrivateNames(
 
 
 def compactions_for(run: AgentRun, agent: Any, capabilities: list[Any]) -> list[Any]:
-    """Return our capability if another one compacts. Its hook alone would change how an overflow ends."""
+    """Return our capability, but only if another one compacts.
+
+    If any capability has this hook, the framework handles a context overflow differently.
+    """
     require(_COMPACTS)
     with suppress(NotImplementedError):  # an agent of the program's own class may have none
         capabilities = [agent.root_capability, *capabilities]
@@ -56,7 +59,7 @@ class _Model(WrapperModel):
 
         run, model = self._run, f"model {self._run.turns + 1}"
         name = run.numbered(f"{run.prefix}compaction before {model}")
-        # A run of release 434de23a has no such step. Its calls must stay those of its journal.
+        # Earlier releases made no such step. A replay of their runs must not add one to the stored calls.
         is_past = await run.has_stored(StepRow.RESULT, run.prefix + model)
         is_step = not is_past or await run.has_outcome(name)
         return RESPONSE.validate_json(await (run.job.step(name, compact) if is_step else compact()))[0]

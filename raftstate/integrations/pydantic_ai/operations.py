@@ -4,7 +4,7 @@
     billing.bill 0              a capability's id, the operation, and how many answers the model had given
     audit.record 1 call_7       the same within the hooks of a tool call
 
-A run that began without the first step goes on without the others, so its calls stay those of its journal.
+A run that began without the first step goes on without the others, so its replays make no new calls.
 """
 
 from __future__ import annotations
@@ -42,9 +42,8 @@ async def install(run: AgentRun, ctx: Any) -> None:
     if not found and not problems:
         return
     first = f"{run.prefix}operations"
-    if await run.has_stored(StepRow.RESULT, f"{run.prefix}model 1") and not await run.has_stored(
-        StepRow.RESULT, first
-    ):
+    has_begun = await run.has_stored(StepRow.RESULT, f"{run.prefix}model 1")
+    if has_begun and not await run.has_stored(StepRow.RESULT, first):
         return
 
     async def warn_once() -> None:
@@ -61,10 +60,9 @@ def _dispatchers(run: AgentRun, capabilities: Any) -> tuple[dict[tuple[str, str]
     found, problems = {}, []
     for capability in map(_declaring, capabilities):
         kind = type(capability)
-        # The operation of that capability only begins a wait, which needs one of the framework's engines.
-        if isinstance(capability, HandleDeferredToolCalls) or not framework._declares_durable_operations(
-            kind
-        ):
+        if isinstance(capability, HandleDeferredToolCalls):
+            continue  # its operation only begins a wait, which needs one of the framework's engines
+        if not framework._declares_durable_operations(kind):
             continue
         try:
             for name, declared in framework.collect_capability_operations(capability).items():
@@ -89,6 +87,42 @@ def _declaring(capability: Any) -> Any:
     return capability
 
 
+class _Call:
+    """One call of an operation. `changes`: the methods in `RUN_CHANGES` that it has called."""
+
+    def __init__(self, function: Any, ctx: Any, args: tuple[Any, ...], named: dict[str, Any]) -> None:
+        self._function, self._ctx, self._args, self._named = function, ctx, args, named
+        self.changes: list[str] = []
+        self.has_run = False
+        self.value: Any = None
+        self.error: Exception | None = None
+
+    async def run(self, own: Any) -> None:
+        """Run the operation with a context of its own, and keep its value or its error."""
+        for method in RUN_CHANGES:  # a tool can't call them, but an operation can run again
+            setattr(own, method, partial(self._change_run, method))
+
+        def in_step(value: Any) -> Any:
+            return own if isinstance(value, RunContext) else value
+
+        self.has_run, self.error = True, None
+        named = {key: in_step(value) for key, value in self._named.items()}
+        try:
+            self.value = await self._function(*map(in_step, self._args), **named)
+        except Exception as error:  # noqa: BLE001 - `result` raises it
+            self.error = error
+
+    def result(self) -> Any:
+        """Return the operation's value, or raise its error."""
+        if self.error is not None:
+            raise self.error
+        return self.value
+
+    def _change_run(self, method: str, *given: Any, **options: Any) -> Any:
+        self.changes.append(method)
+        return getattr(self._ctx, method)(*given, **options)
+
+
 class _Operation:
     """Takes the calls of one operation. The first run, too, gets each result as it was stored."""
 
@@ -106,35 +140,23 @@ class _Operation:
         if self._innermost_step() != self._outer_step:  # a tool has called it, and that step covers it
             return await self._function(*args, **named)
 
-        values: list[Any] = []
-        changes: list[str] = []
-
-        def change_run(method: str, *given: Any, **options: Any) -> Any:
-            changes.append(method)
-            return getattr(ctx, method)(*given, **options)
-
-        def function(own: Any) -> Any:
-            for method in RUN_CHANGES:  # a tool can't call them, but an operation can run again
-                setattr(own, method, partial(change_run, method))
-
-            def in_step(value: Any) -> Any:
-                return own if isinstance(value, RunContext) else value
-
-            return self._function(*map(in_step, args), **{key: in_step(it) for key, it in named.items()})
-
-        async def call(own: Any) -> str | None:
-            values[:] = [await function(own)]
-            if changes:
-                await self._warn(f"calls ctx.{changes[0]}(), which can't be stored", "Call that in the hook")
-                return None
-            return await self._dump(values)
-
-        run = self._run
+        run, call = self._run, _Call(self._function, ctx, args, named)
         name = run.numbered(run.name_of(self._name, f"{run.turns} {ctx.tool_call_id or ''}".strip()))
-        stored = await call_in_step(partial(run.job.step, name), self._name, ctx, call)
+        step = partial(run.job.step, name)
+        stored = await call_in_step(step, self._name, ctx, partial(self._run_and_dump, call))
         if stored is not None:
             return self._results.validate_json(stored)[0]
-        return values[0] if values else await function(own_context(ctx))  # the step has stored its usage
+        if not call.has_run:
+            await call.run(own_context(ctx))  # the step has stored the usage, so it must not count again
+        return call.result()
+
+    async def _run_and_dump(self, call: _Call, own: Any) -> str | None:
+        """Run a call, and return its result as JSON. None: each replay must run it again."""
+        await call.run(own)
+        if call.changes:  # also after an error: a replay that only raised it would miss the change
+            await self._warn(f"calls ctx.{call.changes[0]}(), which can't be stored", "Call that in the hook")
+            return None
+        return await self._dump([call.result()])
 
     async def _dump(self, values: list[Any]) -> str | None:
         """Return a list with a result as JSON. None: it would not come back equal."""

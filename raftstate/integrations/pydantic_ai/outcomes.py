@@ -36,7 +36,7 @@ class _Outcome:
         signal: the name of its exception in `_SIGNALS`, and the arguments.
         usage: that of the agents that it has run with `usage=ctx.usage`.
         enqueued: the messages of each `ctx.enqueue`, with their priority.
-        placements: the `placement` of each. Release 434de23a has stored none.
+        placements: the `placement` of each. Earlier releases have stored none.
     """
 
     returned: ModelRequest | None = None
@@ -73,7 +73,7 @@ class _ContextInStep(RunContext[Any]):
 
 
 def own_context(ctx: Any) -> Any:
-    """Return a context with its own usage and messages. Else parallel tools couldn't tell their parts."""
+    """Return a context with its own usage and messages. So each parallel tool's changes stay apart."""
     own = copy(ctx)
     own.__class__, own.pending_messages, own.usage = _ContextInStep, [], ctx.usage + RunUsage()
     return own
@@ -95,7 +95,7 @@ async def call_in_step(step: Step, name: str, ctx: Any, function: Callable[[Any]
             text = text if outcome.returned is None else outcome.returned.parts[0].model_response_str()
             return ToolResult(text=text, native=_OUTCOME.dump_json([outcome]).decode())
         except PydanticSerializationError:
-            # After an error, the tool would run again. A step that can't store its result prevents that.
+            # If we raised, a retry would run the tool again. Let the step refuse the value: that is final.
             return ToolResult(text="", native=outcome.returned or outcome.signal)  # type: ignore[arg-type]
 
     result = await step(call)

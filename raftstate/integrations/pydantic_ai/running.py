@@ -134,15 +134,9 @@ async def run_agent(
     ]
     capabilities += compactions_for(run, agent, capabilities)
     async with run:
-        if earlier := await run.history(_text_of(prompt), message_id):
-            messages = [message for each in earlier for message in _messages(each)]
-            if isinstance(earlier[0], PlainMessage):  # Pydantic AI adds a system prompt only to a first turn
-                given = {key: options[key] for key in options.keys() & {"deps", "model"}}
-                if parts := await agent.system_prompt_parts(prompt=prompt, **given):
-                    messages.insert(0, ModelRequest(parts))
-            # The last turn may have ended with external calls, and without results it refuses a new prompt.
-            is_over = options.get("deferred_tool_results") is None
-            options["message_history"] = repair_messages(messages, repair_last_response=is_over)
+        earlier = await run.history(_text_of(prompt), message_id)
+        if earlier:
+            options["message_history"] = await _message_history(earlier, agent, prompt, options)
         if history == "framework":
             before = _dump(options.get("message_history", []))  # a processor may change them in place
             run.turn_so_far = lambda: _turn(before, *steps.messages())
@@ -156,6 +150,21 @@ async def run_agent(
                 turn = _turn(before, result.all_messages(), result.new_messages())
             await run.finish(output, turn)
     return result
+
+
+async def _message_history(
+    earlier: list[str | PlainMessage], agent: AbstractAgent[Any, Any], prompt: Prompt, options: dict[str, Any]
+) -> Any:
+    """Return the chat's history as the framework's messages. `options`: those of `agent.run`."""
+    messages = [message for each in earlier for message in _messages(each)]
+    if isinstance(earlier[0], PlainMessage):  # Pydantic AI adds a system prompt only to a first turn
+        given = {key: options[key] for key in options.keys() & {"deps", "model"}}
+        parts = await agent.system_prompt_parts(prompt=prompt, **given)
+        if parts:
+            messages.insert(0, ModelRequest(parts))
+    # The last turn may have ended with external calls. While they are open, Pydantic AI refuses a new prompt.
+    closes_calls = options.get("deferred_tool_results") is None
+    return repair_messages(messages, repair_last_response=closes_calls)
 
 
 def _turn(before: str, messages: list[Any], new: list[Any]) -> Turn:

@@ -1,4 +1,4 @@
-"""Makes the requests and tool calls of a Pydantic AI run steps, for `run_agent`.
+"""Turns the requests and tool calls of a Pydantic AI run into steps, for `run_agent`.
 
 A capability wraps the run's model and its combined toolset. So the agent needs nothing of ours, and it makes
 no difference which toolset has a tool. The first run, too, gets each result as it was stored.
@@ -148,7 +148,8 @@ def _has_end_mark(events: Any) -> bool:
         return bool(response.state == "suspended")  # the framework will fetch the rest
     if (response.provider_details or {}).keys() & {"finish_reason", "refusal"}:
         return True
-    # For Chat Completions, the framework makes up a reason. A model without an address has no connection.
+    # For Chat Completions, the framework makes up a `finish_reason` if none came, so that proves nothing.
+    # A model without a URL runs in this process, so its stream can't be cut off.
     is_made_up = _is_instance(events, "OpenAIStreamedResponse")
     return not is_made_up and (response.finish_reason is not None or not response.provider_url)
 

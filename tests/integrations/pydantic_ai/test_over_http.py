@@ -10,16 +10,16 @@ import pytest
 pytest.importorskip("pydantic_ai", reason="pip install '.[pydantic-ai]'")
 pytest.importorskip("openai", reason="pip install openai")
 
-from pydantic_ai import Agent, ModelRequest, ModelResponse, TextPart, Tool, UserPromptPart
+from pydantic_ai import Agent, ModelRequest, ModelResponse, ModelRetry, TextPart, Tool, UserPromptPart
 from pydantic_ai.capabilities import ProcessHistory
 from pydantic_ai.models.openai import OpenAIChatModel, OpenAIResponsesModel
 from pydantic_ai.providers.openai import OpenAIProvider
 
 from raftstate.integrations.pydantic_ai import run_agent
-from tests.integrations.dialogues.both import PILLS, BothFrameworks
+from tests.integrations.dialogues.both import PILLS, BothFrameworks, texts
 from tests.integrations.dialogues.comparison import job_for, play
 from tests.integrations.dialogues.provider import Provider
-from tests.integrations.pydantic_ai.test_comparison import model_for
+from tests.integrations.pydantic_ai.comparison import model_for
 
 
 def model_of(provider, api="chat", name="m"):
@@ -79,3 +79,23 @@ async def test_a_stream_of_anthropic_without_an_end_mark_is_asked_for_again(asyn
         reply = job_for(lambda job, text, chat: run_agent(job, agent, text))
         await play(async_store, reply, "Both?")
     assert (provider.streamed, reply.outcomes["Both?"].output) == ([True, False], PILLS)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("history", ["chat", "framework"])
+async def test_an_answer_that_a_validator_rejects_reaches_the_model_but_no_message(async_store, history):
+    def validate(text: str) -> str:
+        if text == "Bad.":
+            raise ModelRetry("Again.")
+        return text
+
+    with Provider(["Bad."], ["Good."]) as provider:
+        agent = Agent(model_of(provider))
+        agent.output_validator(validate)
+        reply = job_for(lambda job, text, chat: run_agent(job, agent, text, chat=chat, history=history))
+        await play(async_store, reply, "Hi")
+        await play(async_store, reply, "Bye")
+    answers = [each["content"] for each in provider.bodies[-1]["messages"] if each["role"] == "assistant"]
+    assert answers == ["Bad.", "Good."]
+    assert await texts(async_store) == ["Hi", "Good.", "Bye", "Done."]
+    assert await async_store.conversation("chat").unfinished() == []

@@ -10,6 +10,7 @@ A *part* of the history is one turn in the framework's format, or one other mess
 from __future__ import annotations
 
 import json
+from collections.abc import AsyncIterator
 from functools import partial
 from hashlib import blake2b
 from typing import Any, NamedTuple
@@ -61,7 +62,7 @@ class Chat:
     """A conversation of a job's owner. Its requests wait out an outage, as the job's calls do.
 
     `id`: for a question that it appends. A retry from a step must not change it.
-    `takes_shortened`: whether a shortened history stands for the messages before it.
+    `takes_shortened`: whether a shortened history replaces the messages before it.
     """
 
     def __init__(
@@ -109,38 +110,49 @@ class Chat:
 
         A turn in which somebody has edited a message is plain, so that the model sees the edit.
         """
-        chat, position = self.conversation, 0
         found: dict[str, str | PlainMessage] = {}
         shortened: dict[str, Shortened] = {}
         edited: set[str] = set()
         has_question = False
-        while position < start.length and (page := await chat._log.page(after=position, limit=PAGE)):
-            position = page[-1].position
-            for entry in (each for each in page if each.position <= start.length):
-                message, native = message_of(entry, chat._migrations), versions_of(entry)[0].native
-                has_question |= message.id == start.question
-                if any(not (each.by or "").startswith("migration ") for each in message.edits):
-                    edited.add(message.id)
-                if start.question in (message.id, native and native.question) or message.id in start.pending:
-                    continue
-                is_ours = native is not None and native.framework == self._framework
-                if native and is_ours and edited.isdisjoint((message.id, native.question)):
-                    # The framework's messages include the question, so they take its place.
-                    found.pop(native.question, None)
-                    found[native.question] = native.messages
-                    shortened.pop(native.question, None)
-                    if native.shortened is not None and self._takes_shortened:
-                        shortened[native.question] = native.shortened
-                elif (plain := _plain(message)) is not None:
-                    found[message.id] = plain
+        async for message, native in self._messages_up_to(start.length):
+            has_question |= message.id == start.question
+            if any(not (each.by or "").startswith("migration ") for each in message.edits):
+                edited.add(message.id)
+            if start.question in (message.id, native and native.question) or message.id in start.pending:
+                continue
+            is_ours = native is not None and native.framework == self._framework
+            if native and is_ours and edited.isdisjoint((message.id, native.question)):
+                # The framework's messages include the question, so they take its place.
+                found.pop(native.question, None)
+                found[native.question] = native.messages
+                shortened.pop(native.question, None)
+                if native.shortened is not None and self._takes_shortened:
+                    shortened[native.question] = native.shortened
+                continue
+            plain = _plain(message)
+            if plain is not None:
+                found[message.id] = plain
         if not has_question:  # the conversation was deleted
             return []
         self._whole = list(found.values())
+        # Take the newest shortened history whose source is unchanged, and add the parts that came after it.
         for question, each in reversed(shortened.items()):
             if each.checksum == _checksum(self._whole[: each.replaces]):
                 later = list(found.items())[each.replaces :]
                 return [each.messages, *(part for id, part in later if id != question)]
         return self._whole
+
+    async def _messages_up_to(self, length: int) -> AsyncIterator[tuple[Message, Native | None]]:
+        """Yield the messages up to a position, each with the framework's messages that it holds."""
+        chat, position = self.conversation, 0
+        while position < length:
+            page = await chat._log.page(after=position, limit=PAGE)
+            if not page:
+                return
+            position = page[-1].position
+            for entry in page:
+                if entry.position <= length:
+                    yield message_of(entry, chat._migrations), versions_of(entry)[0].native
 
     async def finish(self, start: Start, content: Any, turn: Turn) -> None:
         """Append the answer. This is the function of a step."""
@@ -160,13 +172,15 @@ class Chat:
     async def _append(
         self, content: Any, id: str, answers: list[str] | None, start: Start, turn: Turn
     ) -> None:
-        """Append a message with as much of the framework's messages as fits. The answer is paid for."""
+        """Append a message with as much of the framework's messages as fits, so that no answer is lost."""
         append = partial(self.conversation._append, content, id, answers=answers, by=None, timeout=None)
-        choices = {"": Native(self._framework, start.question, turn.messages)}
+        whole_turn = Native(self._framework, start.question, turn.messages)
+        # From the largest to the smallest: what to store, and what later turns then miss.
+        choices: list[tuple[Native | None, str]] = [(whole_turn, "")]
         if turn.shortened is not None:
             shortened = Shortened(turn.shortened, len(self._whole), _checksum(self._whole))
-            choices = {"": replace(choices[""], shortened=shortened), "its shortened history": choices[""]}
-        for lost, native in (*choices.items(), ("its tool calls and files", None)):
+            choices = [(replace(whole_turn, shortened=shortened), ""), (whole_turn, "its shortened history")]
+        for native, lost in (*choices, (None, "its tool calls and files")):
             try:
                 await append(native=native)
             except InvalidArgumentError:  # too large; any other cause comes again with the last choice

@@ -34,7 +34,8 @@ def is_passing(error: BaseException) -> bool:
             return True
         if isinstance(each, BaseExceptionGroup):  # all fallback models have failed
             return any(map(is_passing, each.exceptions))
-        if isinstance(status := getattr(each, "status_code", None), int) and status >= 400:
+        status = getattr(each, "status_code", None)
+        if isinstance(status, int) and status >= 400:
             return status in _PASSING_STATUS
     return False
 
@@ -54,7 +55,8 @@ def retry_after_s(error: BaseException, attempt: int) -> float | None:
             (headers.get("retry-after"), 1),
         ):
             with suppress(TypeError, ValueError):
-                if math.isfinite(seconds := float(text) * unit_s):  # type: ignore[arg-type]
+                seconds = float(text) * unit_s  # type: ignore[arg-type]
+                if math.isfinite(seconds):
                     return seconds
         with suppress(TypeError, ValueError):
             return parsedate_to_datetime(headers.get("retry-after", "")).timestamp() - time.time()

@@ -1,4 +1,4 @@
-"""Makes the requests, tool calls and approvals of an agent's run calls of a job.
+"""Turns an agent's requests and tool calls into steps of a job, and its approvals into waits.
 
 Their names come from the dialogue, so no deploy and no version of a framework changes them:
 
@@ -8,7 +8,7 @@ Their names come from the dialogue, so no deploy and no version of a framework c
     approve refund call_7       the wait for its approval
     chat answer                 the answer was appended
 
-A run with a name, or within a step, has that before each of them.
+If a run has a name, or runs within a step, that name is a prefix of each of them.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class AgentRun:
         """Returns what the chat keeps if the run stops. None: it keeps nothing."""
         self.stdio_servers: set[str] = set()
         """The names of the MCP servers that are child processes."""
-        self._told_servers: set[str] = set()
+        self._warned_servers: set[str] = set()
 
     async def __aenter__(self) -> Self:
         note_task()  # a framework makes the calls in other tasks, which act for this one
@@ -183,8 +183,12 @@ class AgentRun:
         if self._chat is not None and self._start is not None:
             await self.job.step(f"{self.prefix}chat answer", self._chat.finish, self._start, content, turn)
 
+    def withdraw_text(self) -> None:
+        """Leave no text in the draft when the run fails, because readers should not see it."""
+        self._text = ""
+
     async def _keep_stopped_turn(self) -> None:
-        # This is no step: a try keeps an error after which a step has run, and a retry could not succeed.
+        # This must not be a step. A job stores an error if a step follows it, so each retry would fail alike.
         if self._chat and self._start and self.turn_so_far and self._turns:
             id = f"{self.id} stopped after {self._turns + self._ended_calls}"
             await self._chat.keep_stopped(self._start, id, self.turn_so_far())
@@ -316,16 +320,20 @@ class AgentRun:
     async def approve(self, calls: Sequence[ToolCall]) -> list[bool | None]:
         """Ask a person about each call, and return the answers. None: no answer came in time."""
         questions = [self._approve(each) for each in calls]
-        if calls and self.stdio_servers != self._told_servers:
-            names = ", ".join(map(repr, sorted(self.stdio_servers - self._told_servers)))
-            self._told_servers |= self.stdio_servers
-            if not await self.has_stored(StepRow.WAIT, APPROVAL + self.step_of(calls[0])):
-                await warn(
-                    self.job,
-                    f"the MCP server {names} runs over stdio, so it may be restarted during this approval,"
-                    " and lose its state. If its tools need that state, run it as a service over HTTP",
-                )
+        if calls:
+            await self._warn_of_stdio_servers(calls[0])
         return await ask_all(questions)
+
+    async def _warn_of_stdio_servers(self, call: ToolCall) -> None:
+        """Warn once of each server, before the approval of a call is asked for the first time."""
+        names = ", ".join(map(repr, sorted(self.stdio_servers - self._warned_servers)))
+        self._warned_servers |= self.stdio_servers
+        if names and not await self.has_stored(StepRow.WAIT, APPROVAL + self.step_of(call)):
+            await warn(
+                self.job,
+                f"the MCP server {names} runs over stdio, so it may be restarted during this approval,"
+                " and lose its state. If its tools need that state, run it as a service over HTTP",
+            )
 
     async def require_approved_calls(self) -> None:
         """Fail if a person has approved a call of the last answer, and this replay has left it out.
@@ -371,7 +379,8 @@ def shown(text: str) -> Any:
     """Return JSON as plain data for a question. If it doesn't fit, return its beginning and a warning."""
     bytes_max = QUESTION_BYTES_MAX - 2_000
     with suppress(ValueError, OverflowError, RecursionError):
-        if len(msgspec.msgpack.encode(data := json.loads(text))) <= bytes_max:
+        data = json.loads(text)
+        if len(msgspec.msgpack.encode(data)) <= bytes_max:
             return data
     raw = text.encode(errors="replace")
     if len(raw) <= bytes_max:
