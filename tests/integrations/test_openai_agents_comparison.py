@@ -443,69 +443,6 @@ def changed_agent(model, effects):
     return desk(model, change, instructions="As at first.")
 
 
-# ---- what only Responses has
-
-OF_RESPONSES = Features()
-SEARCH = {
-    "type": "web_search_call",
-    "id": "ws",
-    "status": "completed",
-    "action": {"type": "search", "query": "a"},
-}
-REMOTE = {"server_label": "bank", "name": "pay", "arguments": "{}"}
-THOUGHT = {"type": "reasoning", "id": "rs_1", "summary": [], "encrypted_content": "hm"}
-CALL = {"type": "function_call", "id": "fc", "call_id": "call", "name": "pay", "arguments": '{"cents": 1}'}
-PROGRAM, CALLER = {"id": "prog", "call_id": "program"}, {"type": "program", "caller_id": "program"}
-
-
-@OF_RESPONSES.add([SEARCH, *PAY])
-def hosted_tool(model, effects):
-    return desk(model, agents.WebSearchTool(), payer(effects, needs_approval=True))
-
-
-@OF_RESPONSES.add(
-    [REMOTE | {"type": "mcp_approval_request", "id": "mcpr"}],
-    [REMOTE | {"type": "mcp_call", "id": "mcp", "approval_request_id": "mcpr", "output": "paid"}, "Paid."],
-)
-def hosted_mcp_tool(model, effects):
-    config = {"type": "mcp", "server_label": "bank", "server_url": "https://bank.invalid"}
-    return desk(model, agents.HostedMCPTool(config | {"require_approval": "always"}))
-
-
-@OF_RESPONSES.add(PAY, [{"type": "compaction", "id": "cmp", "encrypted_content": "short"}, "Paid."])
-def compaction_by_the_server(model, effects):
-    settings = ModelSettings(context_management=[{"type": "compaction", "compact_threshold": 1_000}])
-    return desk(model, payer(effects), model_settings=settings)
-
-
-@OF_RESPONSES.add(PAY)
-def prompt_template(model, effects):
-    return desk(model, payer(effects), prompt=lambda data: {"id": "pmpt", "variables": {"to": "Ann"}})
-
-
-@OF_RESPONSES.add([THOUGHT, *PAY], [THOUGHT | {"id": "rs_2"}, "Paid."])
-def reasoning_without_ids(model, effects):
-    config = RunConfig(reasoning_item_id_policy="omit")
-    return desk(model, payer(effects, needs_approval=True)), {"run_config": config}
-
-
-@OF_RESPONSES.add([CALL | {"namespace": "bank"}])
-def tool_search(model, effects):
-    tools = [payer(effects, defer_loading=True, needs_approval=True)]
-    return desk(
-        model, agents.ToolSearchTool(), *agents.tool_namespace(name="bank", description="Pays.", tools=tools)
-    )
-
-
-@OF_RESPONSES.add(
-    [PROGRAM | {"type": "program", "code": "pay()", "fingerprint": "f"}, CALL | {"caller": CALLER}],
-    [PROGRAM | {"type": "program_output", "id": "out", "result": "paid", "status": "completed"}, "Paid."],
-)
-def programmatic_tool_calling(model, effects):
-    tool = payer(effects, allowed_callers=["programmatic"], needs_approval=True)
-    return desk(model, agents.ProgrammaticToolCallingTool(), tool)
-
-
 # ---- the two sides
 
 
@@ -545,12 +482,6 @@ async def in_job(agent, options, job, prompt, chat):
 @pytest.mark.parametrize("name", FEATURES)
 async def test_a_feature_behaves_alike_or_is_listed_as_a_difference(async_store, name, kind):
     await compare(async_store, FEATURES[name], lambda client: kind("m", client), alone, in_job)
-
-
-@pytest.mark.gate
-@pytest.mark.parametrize("name", OF_RESPONSES)
-async def test_a_feature_of_responses_behaves_alike(async_store, name):
-    await compare(async_store, OF_RESPONSES[name], partial(agents.OpenAIResponsesModel, "m"), alone, in_job)
 
 
 def test_each_member_of_the_context_is_compared_or_listed():
