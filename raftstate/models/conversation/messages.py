@@ -71,7 +71,7 @@ class Native(msgspec.Struct, frozen=True, omit_defaults=True):
         framework: the framework's name.
         question: the id of the message that has begun the turn.
         messages: all messages of the turn, also that one, as JSON.
-        shortened: what later turns begin with, if they ask for it. Release 434de23a ignores it.
+        shortened: what later turns begin with, if they ask for it. Release 0.4.0 ignores it.
     """
 
     framework: str
