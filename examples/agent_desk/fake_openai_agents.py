@@ -1,4 +1,4 @@
-"""A stand-in for the model. For a real one, write `Agent("support", model="gpt-5")`."""
+"""A stand-in for the model. For a real one, give its name: `Agent("support", model="NAME")`."""
 
 from collections.abc import AsyncIterator
 from typing import Any

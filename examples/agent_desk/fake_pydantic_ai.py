@@ -1,4 +1,4 @@
-"""A stand-in for the model. For a real one, write `Agent("openai:gpt-5")`."""
+"""A stand-in for the model. For a real one, give its name: `Agent("openai:NAME")`."""
 
 from collections.abc import AsyncIterator
 
