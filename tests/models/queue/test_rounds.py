@@ -5,6 +5,7 @@ import pytest
 import raftstate
 from raftstate import AsyncJobContext
 from raftstate.models.base.tuples import prefix_range
+from raftstate.models.queue.stream import writer
 from tests.models.queue.queues import clock  # noqa: F401
 from tests.models.queue.typed.running import DAY, A, run
 
@@ -89,6 +90,15 @@ async def test_older_events_and_lines_go_and_readers_are_told(store, renew):
             "log",
         ]
     assert [each.kind for each in await take(job.follow(), 2)] == ["status", "log"]
+
+
+async def test_another_worker_appends_to_a_stream_whose_first_event_is_gone(store, renew):
+    loop = looping(keep_rounds=0)
+    job = await store.queue(loop).add()
+    await renew(loop, job, 1, 2)
+    writer._tails.clear()  # another process doesn't know the stream's length
+    await renew(loop, job, 3)
+    assert [each.data for each in await take(job.events(), 1)] == [3]
 
 
 @pytest.mark.gate

@@ -93,7 +93,9 @@ class _Append(Enum):
     PLACE_TAKEN = auto()
     """Another event has that number. Try again at the new end."""
     REFUSED = auto()
-    """The place is free, so the ancestor that holds the stream may be gone. Find the stream again."""
+    """The place is free. `keep_rounds` has deleted that event, or the ancestor that holds the stream is gone.
+    Find the stream again.
+    """
 
 
 class StreamWriter:
@@ -102,7 +104,7 @@ class StreamWriter:
     def __init__(self, run: JobRun) -> None:
         self._run = run
         self._target: _Target | None = None
-        """None: the next write must find the stream."""
+        """None: the run has written no event yet."""
         self._markers: _UnmatchedMarkers | None = None
         """None: they are not read yet."""
         self._reading_markers = asyncio.Lock()
@@ -131,15 +133,16 @@ class StreamWriter:
         claim = self._run.claim
         # A job that was moved to another store may get the same token again, so the time is part of the id.
         write_id = claim.token, next(claim.numbers), claim.record.started_ms
+        if self._target is None:
+            self._target = await self._find_target()
         while True:
-            if self._target is None:
-                self._target = await self._find_target()
             event = self._target.stream.event(kind, data, step, write_id)
             outcome = await self._try_append(self._target, event, extra_puts)
             if outcome is _Append.STORED:
                 return
             if outcome is _Append.REFUSED:
-                self._target = None
+                # Keep the old target meanwhile, or its tail would be freed, with the length just read.
+                self._target = await self._find_target()
 
     async def _try_append(self, target: _Target, event: bytes, extra_puts: tuple[Put, ...]) -> _Append:
         """Commit an event at the last known end of the stream. If that is refused, find out why."""
