@@ -255,7 +255,7 @@ def _read_value() -> bytes:
 
 
 def _bound(consistency: str, max_lag_ms: int) -> int:
-    """Return a read's `max_lag_ms`. If the read ignores it, warn with the names of the options."""
+    """Return a read's `max_lag_ms`. Warn if the read may be older than that, with the options' names."""
     if consistency == "bounded":
         return max_lag_ms
     if consistency != "linearizable" and max_lag_ms != MAX_LAG_MS_DEFAULT:

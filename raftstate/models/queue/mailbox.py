@@ -1,14 +1,22 @@
 """`send_or_add`, and its promise: a job is never done while a message of that call is unread.
 
-    ("queue", name, "of", id, "message start", topic)    the data with which that topic begins the job again
-    ("queue", name, "adopting", id)                      an earlier release's worker may still end this job
+    ("queue", name, "of", id, "message start", topic)    the *start row*: the data for the job's next round
+    ("queue", name, "adopting", id)                      the *adopting row*: check this job's inbox again
 
-Each send writes the first row. The commit that makes a job done compares that no message has come since its
-check, and the sender compares the job's record. So one of the two always notices the other.
+Each send writes the start row. If a job's function returns while such a message is unread, `finish` begins
+the job's next round with those data, and the job is not done. A send and a finish may race. But the finish
+compares that no message has come since its check, and the send compares the job's record. So one of the two
+always notices the other.
 
-Workers of earlier releases don't make that check, so these jobs are guarded; see `stored.rows`. But a job of
-`add` can't be guarded while it runs. And such a worker drops the guard when it ends the job's child, or the
-job before it in its group. For as long as that can happen, the second row lets our workers check its end.
+Workers before 0.4.0 would finish a job without that check. So these jobs are *guarded*: they stand in lists
+that such workers don't read; see `stored.rows`. The guard has two gaps:
+
+- A job that a plain `add` has added may already run on an old worker when the first message comes.
+- An old worker drops the guard when it rewrites the job's record. It does that when it ends the job's child,
+  or the job before it in its group.
+
+In both cases the job gets an adopting row. `adopt_jobs` guards such a job later, or checks its inbox if an
+old worker has finished it.
 """
 
 from __future__ import annotations
@@ -54,31 +62,34 @@ async def send_or_add(rows: JobRows, start: Start, message: inbox.Message, timeo
     """Store a message, and add its job or begin it again if need be; see `AsyncQueue.send_or_add`."""
     await compare_clocks(rows.store, timeout)
     keys = rows.keys_of(start.job)
-    both = message.once(rows.store, keys) + Change((), (Put(keys.next_data(message.topic), start.data),))
+    start_row = Put(keys.next_data(message.topic), start.data)
+    with_each_send = message.once(rows.store, keys) + Change((), (start_row,))
     async with inbox.sender_lock(rows, keys):
         while True:
-            job, count, is_known = await inbox.read_state(rows, start.job, message, timeout)
+            job, count, is_duplicate = await inbox.read_state(rows, start.job, message, timeout)
             if job is not None and job.is_expired(rows.store):
                 await rows.move(job, None, None, timeout)
                 continue
             if job is not None and start.owner is not None:
                 adding.require_same_owner(rows, job, start.owner)
-            if job is not None and is_known:
+            if job is not None and is_duplicate:
                 return False
             if job is None or job.status == "done":
                 job, change = await _prepare_start(rows, job, start, timeout)
                 change += inbox.put_in_inbox(keys, count, message.topic, message.data)
                 change += Change() if job.group is None else _adopting(rows, job)
-                if (await send(rows.store, (change + both).owned_by(job.sealed_for), timeout)).succeeded:
+                change = (change + with_each_send).owned_by(job.sealed_for)
+                # Unlike `rows.commit`, this raises if the job's owner is forgotten.
+                if (await send(rows.store, change, timeout)).succeeded:
                     return True
-                await rows.read_limits(timeout)
+                await rows.read_limits(timeout)  # the refusal may have come from outdated limits
             elif job.status == "waiting" and not job.is_guarded:
                 await _guard(rows, job, timeout)
             else:
                 change = await _require_open(rows, job, timeout)
                 change += inbox.prepare_delivery(rows, job, count, message)
                 change += Change() if job.is_guarded else _adopting(rows, job)
-                if await rows.commit((change + both).owned_by(job.sealed_for), timeout):
+                if await rows.commit((change + with_each_send).owned_by(job.sealed_for), timeout):
                     return True
 
 
@@ -104,7 +115,7 @@ async def _prepare_start(
         if start.owner is not None:
             job = await with_owner(rows.store, job, start.owner, timeout)
         change = rows.put_data(job, start.data) + await prepare_labels(rows, job, start.labels, timeout)
-    else:
+    else:  # a parent has its outcome already, so the new round has none
         job, change = await _begin_again(rows, replace(done, parent=None), start.data, timeout)
         change += Change((), (Delete(rows.keys_of(done).tidy),))
         if start.labels:
@@ -139,8 +150,9 @@ async def finish(
     Return the job as it is stored then. None: it has moved since it was read.
     """
     start, end = below(rows.keys_of(job).next_data())
+    # Unguarded jobs rarely have start rows. Assume that there are none: if there are, this compare fails.
     after, change = done, Change((where(start, range_end=end).missing(),))
-    if job.is_guarded:  # other jobs rarely have such rows, so they save the reads
+    if job.is_guarded:
         after, change = await _decide(rows, rules, done)
     while not await commit(await rows.prepare(job, after) + change):
         current = await rows.stored(job.id)
@@ -186,7 +198,8 @@ async def _reads_messages(rows: JobRows, job: JobRecord, topic: Element) -> bool
     """Return whether a job's round has read a message, or has waited in vain for this topic.
 
     Otherwise the next round might not read any either, and the job would begin again for ever. A wait that
-    has lost a race counts, too. It has a row only because it found no message, and the next round's will.
+    has lost a race counts, too. It was stored only because the inbox was empty, so in the next round it will
+    find the message.
     """
     async for row in scan(rows.store, *below(rows.keys_of(job).of_run(StepRow.WAIT))):
         wait = decode_row(row.value, WaitRecord, "a wait")
@@ -215,7 +228,7 @@ async def adopt_jobs(rows: JobRows, rules: Rules) -> None:
 
 async def _stays_guarded(rows: JobRows, job: JobRecord) -> bool:
     """Return whether a job is guarded, and no worker of an earlier release has a reason to rewrite it."""
-    if not job.is_guarded or job.turn:
+    if not job.is_guarded or job.turn:  # with a turn, it waits behind another job of its group
         return False
     async for row in scan(rows.store, *below(rows.keys_of(job).of_run(StepRow.CHILD))):
         link = link_in(row)

@@ -49,7 +49,7 @@ class Jobs(RecordModel):
         match names:
             case (_, queue, "record" | "of", id, *_):
                 return queue, id
-            case (_, _, "group", _):
+            case (_, _, "group", _):  # the jobs of a group share this row
                 return ()
             case (_, queue, kind, *_, id) if kind in self.LISTS:
                 return queue, id
@@ -106,7 +106,7 @@ class Jobs(RecordModel):
         """
         rows = self.records(path)
         if job.is_restricted:
-            await rows.change_limits(lambda limits: limits, None)
+            await rows.ensure_limits_row()
         elif job.is_under_way and await rows.read_limits() != NO_LIMITS:
             job = replace(job, is_restricted=True)
         if job.status == "running":  # its worker may be alive, but no longer runs it
@@ -114,7 +114,7 @@ class Jobs(RecordModel):
             if job.group is not None:
                 key = rows.key("group", group_component(job.group))
                 group = await self.store.get(key)
-                if group is not None:
+                if group is not None:  # another job has the group's turn by now, so this one must wait
                     job = replace(job.with_outcome("lost"), status="waiting", worker=0)
                 return Change((unmoved(key, group),)) + await _prepare_add(rows, job)
         return await _prepare_add(rows, job)
@@ -131,8 +131,9 @@ class Jobs(RecordModel):
         return count
 
     async def delete(self, path: Names) -> None:
-        """Delete a job, and let its group move on. Only `repair_shared` notifies its parent, as it may be
-        restored.
+        """Delete a job, and let its group move on.
+
+        This doesn't notify its parent, because the job may be restored next. Otherwise `repair_shared` does.
         """
         rows = self.records(path)
         while (job := await self.record(path)) is not None:
@@ -143,12 +144,16 @@ class Jobs(RecordModel):
         await super().repair_lists(path, listed)
         job, rows = await self.record(path), self.records(path)
         if job is not None and job.is_restricted:
-            await rows.change_limits(lambda limits: limits, None)
-        # A copy in a list must have the revision of its record.
+            await rows.ensure_limits_row()
+        # A list row with a value holds a copy of the record, and must have the record's revision.
         await rows.repair([each.key for each in await self.lists(path) if each.value])
 
     async def repair_shared(self, paths: Collection[Names]) -> None:
-        """Deliver the outcomes that a job would wait for in vain. Parents come first: they know the order."""
+        """Deliver the outcomes of children that have ended or are gone, or their parents would wait for ever.
+
+        The parents among these jobs collect their outcomes first, in the order in which the children ended.
+        Then the children among them report to their own parents, unless those have the outcome by now.
+        """
         links = await gather_in_batches(self._collect_outcomes, list(paths))
         prepares = [partial(self._prepare_outcome, *each) for each in links if each is not None]
         await gather_in_batches(partial(commit, self.store), prepares)
@@ -162,14 +167,20 @@ class Jobs(RecordModel):
             for link in await children_by_end(rows, job):
                 parent = Parent(cast(str, path[0]), job.id, job.generation, link.name)
                 await commit(self.store, partial(self._prepare_outcome, parent, link))
-        return job.parent and (job.parent, JobLink(cast(str, path[0]), job.id, job.parent.name))
+        if job.parent is None:
+            return None
+        return job.parent, JobLink(cast(str, path[0]), job.id, job.parent.name)
 
     async def _prepare_outcome(self, parent: Parent, link: JobLink) -> Change:
+        """Return the change that gives a parent its child's outcome; empty if it has it, or must still wait.
+
+        The child may be gone. An empty `JobRecord` with its id then stands in for it.
+        """
         rows = JobRows(self.store, link.queue)
         child = await rows.stored(link.id)
         child_unchanged = Change((rows.unmoved(child or JobRecord(link.id)),))
         if child is not None and child.parent != parent:
-            child = None
+            child = None  # the child is gone, and another job has its id
         key = rows.of_queue(parent.queue).keys_of(parent).named(StepRow.CHILD_OUTCOME, link.name)
         if (child is not None and child.is_under_way) or await self.store.get(key) is not None:
             return Change()
@@ -190,6 +201,7 @@ class Jobs(RecordModel):
             first, last_turn = min(jobs, key=lambda job: job.turn), max(job.turn for job in jobs)
             if first.turn:
                 changes.append(rows.change(first, replace(first, turn=0)))
+            # A group's row holds the next turn, and then the hash of the group's owner.
             if name not in stored or int(stored[name].value.split()[0]) <= last_turn:
                 value = f"{last_turn + 1} {first.owner_hash.hex()}".strip().encode()
                 changes.append(Change((), (Put(rows.key("group", name), value, owner=first.sealed_for),)))

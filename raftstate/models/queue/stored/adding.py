@@ -108,7 +108,7 @@ def with_trace(job: JobRecord, otherwise: str = "") -> JobRecord:
 async def restrict(rows: JobRows, job: JobRecord, timeout: Timeout) -> JobRecord:
     """Return a job marked as restricted, so that workers of earlier releases don't see it; see `rows`."""
     if not rows.limits_revision:
-        await rows.change_limits(lambda same: same, timeout)  # workers look for restricted jobs then
+        await rows.ensure_limits_row(timeout)
     return replace(job, is_restricted=True)
 
 

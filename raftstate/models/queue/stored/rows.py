@@ -238,6 +238,10 @@ class JobRows(Records[JobRecord]):
             put = Put(self.limits_key, msgspec.msgpack.encode(new))
             await self.commit(self.same_limits + Change((), (put,)), timeout)
 
+    async def ensure_limits_row(self, timeout: Timeout = None) -> None:
+        """Create the row of the limits if it is missing. Without it, no worker looks for restricted jobs."""
+        await self.change_limits(lambda same: same, timeout)
+
     # ---- list rows that don't match their jobs' records
 
     async def of(

@@ -83,7 +83,7 @@ class MetaPage(msgspec.Struct, frozen=True):
             source: where it comes from, for the error message.
 
         Raises:
-            DataLossError: it is not a meta page of data format 1, or it is in the wrong slot.
+            DataLossError: it is not a meta page of data format 1, or its number or size is impossible.
         """
         if len(data) < META_BYTES:
             raise DataLossError(f"{source}: a meta page has {META_BYTES} bytes, got {len(data)}")
