@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from contextlib import asynccontextmanager
 from functools import partial
 from secrets import token_hex
+from types import SimpleNamespace
 
 import pytest
 
@@ -15,7 +17,7 @@ import agents
 from agents import Agent, GuardrailFunctionOutput, ToolGuardrailFunctionOutput, function_tool
 from agents.mcp import MCPServerStdio
 
-from raftstate.integrations.openai_agents import run_agent
+from raftstate.integrations.openai_agents import run_agent, streams
 from raftstate.testing import JobDriver
 from tests.integrations.dialogues.both import PAY, BothFrameworks, texts
 from tests.integrations.dialogues.comparison import job_for, play
@@ -123,3 +125,23 @@ async def test_a_refusal_for_another_reason_does_not_stop_later_streams_from_cou
         await play(async_store, reply, "Hi")
         await play(async_store, reply, "Bye")
     assert reply.outcomes["Bye"].context_wrapper.usage.total_tokens == 110
+
+
+@pytest.mark.gate
+async def test_a_server_that_twice_refuses_the_usage_without_saying_so_is_not_asked_again(async_store):
+    with Provider(400, ["One."], 400, ["Two."]) as provider:
+        reply = reply_with(agents.OpenAIChatCompletionsModel(token_hex(4), provider.client))
+        for prompt in "abc":
+            await play(async_store, reply, prompt)
+    assert [bool(each.get("stream_options")) for each in provider.bodies] == [True, False, True, False, False]
+
+
+async def test_a_model_s_stream_that_stays_open_after_an_error_is_given_up(monkeypatch):
+    async def stream_response(*given, **named):
+        yield SimpleNamespace(type="error", code="server_error")
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(streams, "_END_WAIT_S", 0.01)
+    model, request = SimpleNamespace(stream_response=stream_response), dict.fromkeys(streams.POSITIONAL)
+    with pytest.raises(agents.ModelBehaviorError, match="has ended with error"):
+        await asyncio.wait_for(streams.streamed(model, request, None), 5)

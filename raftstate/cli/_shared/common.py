@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import errno
 import json
+import logging
 import os
 import re
 import select
@@ -297,3 +298,13 @@ def json_text(value: object) -> str:
 def plain(value: object) -> Any:
     """Return a value as data that JSON can hold."""
     return msgspec.to_builtins(value, enc_hook=str, str_keys=True)
+
+
+def hide_warnings_of_losses() -> None:
+    """Leave out the client's warnings of a lost lock or lease, for a command that reports the loss itself."""
+    if logging.lastResort is not None:  # the handler that prints the client's warnings
+        logging.lastResort.addFilter(_is_not_about_a_loss)
+
+
+def _is_not_about_a_loss(record: logging.LogRecord) -> bool:
+    return " is lost" not in record.getMessage()

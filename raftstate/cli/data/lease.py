@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from typing import Annotated
 
@@ -11,6 +10,7 @@ import typer
 from raftstate.cli._shared.common import (
     bytes_field,
     group,
+    hide_warnings_of_losses,
     interrupted_once,
     new_table,
     print_json,
@@ -99,7 +99,7 @@ def list_(options: ClusterOptions) -> None:
 @app.command("keep-alive")
 def keep_alive(options: ClusterOptions, id: IdArgument) -> None:
     """Keep a lease alive until SIGINT or SIGTERM, then let it expire. Exit code 1: the lease has ended."""
-    logging.getLogger("raftstate.client").addHandler(logging.NullHandler())  # this command reports a loss
+    hide_warnings_of_losses()
     try:
         with interrupted_once(), options.client() as client:
             lease = client.lease(id=id)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import signal
 import subprocess
@@ -15,7 +14,14 @@ from typing import Annotated
 
 import typer
 
-from raftstate.cli._shared.common import bytes_field, interrupted_once, print_json, print_text, raw_argument
+from raftstate.cli._shared.common import (
+    bytes_field,
+    hide_warnings_of_losses,
+    interrupted_once,
+    print_json,
+    print_text,
+    raw_argument,
+)
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.data.descendants import Descendants
 from raftstate.client import Lock
@@ -74,17 +80,11 @@ def lock(
         raise InvalidArgumentError(
             "with a command, stdout belongs to the command; leave out --json", field="json"
         )
-    if logging.lastResort is not None:  # the handler that prints the client's warnings
-        logging.lastResort.addFilter(_is_not_about_a_loss)
+    hide_warnings_of_losses()
     with options.client() as client:
         held = client.lock(_readable(raw_argument(name)), ttl=ttl, timeout=wait)
         code = _run(held, command) if command else _hold(held, json=options.json)
     raise typer.Exit(code)
-
-
-def _is_not_about_a_loss(record: logging.LogRecord) -> bool:
-    """Filter out the client's warnings of a lost lock or lease, because this command reports the loss."""
-    return " is lost" not in record.getMessage()
 
 
 def _readable(name: bytes) -> str | bytes:

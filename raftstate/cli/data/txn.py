@@ -226,10 +226,12 @@ def _number(word: str, text: str) -> int:
 
 def _with_typed_operations(message: str, then: list[str], otherwise: list[str]) -> str:
     """Replace each position in a store's refusal, such as `success[1]`, by the option that was typed."""
-    for branch, option, texts in (("success", "--then", then), ("failure", "--else", otherwise)):
-        for position, text in enumerate(texts):
-            message = message.replace(f"{branch}[{position}]", f"{option} {text!r:.200}")
-    return message
+    typed = {
+        f"{branch}[{position}]": f"{option} {text!r:.200}"
+        for branch, option, texts in (("success", "--then", then), ("failure", "--else", otherwise))
+        for position, text in enumerate(texts)
+    }
+    return re.sub(r"(success|failure)\[\d+\]", lambda found: typed.get(found[0], found[0]), message)
 
 
 def _response_fields(response: Response) -> dict[str, object] | None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any
+from typing import Any, cast
 
 from agents import ModelBehaviorError, ModelResponse, Usage
 from agents.models.fake_id import normalize_response_id
@@ -29,6 +30,8 @@ POSITIONAL = (
     "tracing",
 )
 """The SDK gives these to `stream_response` by position, so a model may give them other names."""
+_END_WAIT_S = 5.0
+"""How long a stream may stay open after it has sent a failure."""
 _FETCH = (
     PrivateNames("openai-agents", "agents.models.openai_chatcompletions", words="_fetch_response"),
     PrivateNames("openai-agents", "agents.extensions.models.litellm_model", words="_fetch_response"),
@@ -62,15 +65,16 @@ async def streamed(model: Any, request: dict[str, Any], write: Write) -> Any:
     # The SDK asks only OpenAI itself for the usage of a stream.
     with_usage = request | {"model_settings": replace(settings, include_usage=True)}
     try:
-        return await _read_chunks(model, with_usage, write)
+        answer = await _read_chunks(model, with_usage, write)
     except Exception as error:
         if not is_refusal(error):
             raise
         names_option = re.search("stream.?options|include.?usage", str(error), re.IGNORECASE) is not None
+    else:
+        server.note_usage_accepted()
+        return answer
     answer = await _read_chunks(model, request, write)
-    # A refusal that doesn't name the option may have had another cause. Then the next stream asks again.
-    if names_option:
-        server.refuses_usage = True
+    server.note_usage_refused(names_option=names_option)
     if not answer.usage.total_tokens:
         log.warning("the model %r counts no tokens in a stream; to get them, pass stream=False", server.name)
     return answer
@@ -78,27 +82,17 @@ async def streamed(model: Any, request: dict[str, Any], write: Write) -> Any:
 
 async def _read(model: Any, request: dict[str, Any], write: Write) -> Any:
     """Read a stream to its end, pass its text to `write`, and return the `ModelResponse`."""
-    items, response, failure, named = [], None, None, dict(request)
-    events = model.stream_response(*[named.pop(each) for each in POSITIONAL], **named)
-    try:
-        async with aclosing(events):
-            async for event in events:
-                if event.type == "response.output_text.delta":
-                    await write(event.delta)
-                elif event.type == "response.output_item.done":
-                    items.append(event.item)  # some servers leave the items out of the last event
-                elif event.type == "response.completed":
-                    response = event.response
-                elif event.type in ("response.failed", "response.incomplete", "response.error", "error"):
-                    failure = event  # read on, so that the SDK's model raises the same error as unstreamed
-        if failure is not None:
-            raise ModelBehaviorError(
-                f"the model's stream has ended with {failure.type}: {_cause_of(failure)}"
-            )
-    except ModelBehaviorError as error:
-        if failure is not None:
-            error.code = getattr(_cause_of(failure), "code", None)  # tells whether to ask again
-        raise
+    items, response, named = [], None, dict(request)
+    async with aclosing(model.stream_response(*[named.pop(each) for each in POSITIONAL], **named)) as events:
+        async for event in events:
+            if event.type == "response.output_text.delta":
+                await write(event.delta)
+            elif event.type == "response.output_item.done":
+                items.append(event.item)  # some servers leave the items out of the last event
+            elif event.type == "response.completed":
+                response = event.response
+            elif event.type in ("response.failed", "response.incomplete", "response.error", "error"):
+                raise await _error_after(event, events)
     if response is None:
         raise NoEndMarkError
     usage = deserialize_usage(response.usage.to_dict(warnings=False)) if response.usage else Usage()
@@ -106,9 +100,21 @@ async def _read(model: Any, request: dict[str, Any], write: Write) -> Any:
     return ModelResponse(response.output or items, usage, normalize_response_id(response.id))
 
 
-def _cause_of(failure: Any) -> Any:
+async def _error_after(failure: Any, events: AsyncIterator[Any]) -> Exception:
+    """Return the error for a stream that has sent a failure."""
     response = getattr(failure, "response", None)
-    return (response.error or response.incomplete_details) if response else failure
+    cause = (response.error or response.incomplete_details) if response else failure
+    error = ModelBehaviorError(f"the model's stream has ended with {failure.type}: {cause}")
+    try:
+        # If we read on, the SDK's own model raises the same error as without a stream.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_END_WAIT_S):
+                async for _ in events:
+                    pass
+    except ModelBehaviorError as own:
+        error = own
+    error.code = getattr(cause, "code", None)  # tells whether to ask again
+    return cast(Exception, error)
 
 
 # ---- Chat Completions

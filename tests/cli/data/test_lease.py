@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 
 import pytest
 
@@ -64,3 +65,18 @@ def test_a_lease_is_kept_alive_until_interrupted_or_ended(run: Run, client: Fake
     client.ending = LeaseNotFoundError("lease 7 was revoked")
     code, _, err = run("lease", "keep-alive", "7")
     assert (code, err) == (1, "raftstate: lease 7 was revoked\n")
+
+
+def test_keep_alive_shows_the_client_s_warnings_and_a_loss_only_once(
+    run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logging.getLogger("raftstate"), "propagate", False)  # as without pytest's handlers
+    client.ending = LeaseNotFoundError("lease 7 was revoked")
+
+    def warn_and_lose() -> bool:
+        for warning in ("can't read the token", "a lease is lost: lease 7 was revoked"):
+            logging.getLogger("raftstate.client").warning(warning)
+        return True
+
+    client.is_over = warn_and_lose
+    assert run("lease", "keep-alive", "7").err == "can't read the token\nraftstate: lease 7 was revoked\n"

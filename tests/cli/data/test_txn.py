@@ -212,6 +212,11 @@ def test_two_writes_of_one_key_are_named_as_they_were_typed(
     assert f"raftstate: {option} 'put k 2' {says.format(f'{option} {first!r}')}: a transaction may" in said
 
 
+def test_a_key_that_looks_like_a_position_is_shown_as_it_is(run: Run, url: str) -> None:
+    twice = ["--then", "put failure[0] a"] * 2
+    assert run("txn", *twice, "--else", "get x", "--url", url).err.count("--then 'put failure[0] a'") == 2
+
+
 @pytest.mark.gate
 def test_a_split_range_delete_gets_no_wrong_operation_blamed(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -31,6 +31,7 @@ class Server:
 
     name: str
     refuses_usage: bool = False
+    _has_just_refused_usage: bool = False
     _has_sent_end_mark: bool = False
     _plain_requests_left: int = 0
 
@@ -40,6 +41,18 @@ class Server:
             return True
         self._plain_requests_left -= 1
         return False
+
+    def note_usage_accepted(self) -> None:
+        """Note that the server has taken a request for a stream's usage."""
+        self._has_just_refused_usage = False
+
+    def note_usage_refused(self, *, names_option: bool) -> None:
+        """Note that a request has succeeded only without the option for the usage.
+
+        A refusal that doesn't name the option may have had another cause, so only a second one counts.
+        """
+        self.refuses_usage = names_option or self._has_just_refused_usage
+        self._has_just_refused_usage = True
 
     def note_whole_stream(self) -> None:
         """Note that a stream has had its end mark."""
