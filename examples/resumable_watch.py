@@ -4,7 +4,7 @@
 
 The reader counts jobs by state. One transaction stores both the counts and the revision that they include,
 so a new reader continues without a gap and counts nothing twice. If a node fails or the leader changes, the
-watch goes on by itself.
+watch goes on by itself. The first reader begins at revision 1, so the store must still have all its history.
 
 Without a URL (raftstate://host:port,... or embedded:DIR) it runs on an embedded store in a temporary folder.
 """

@@ -352,7 +352,8 @@ def _report(folder: Path, selection: Selection, config: ClusterConfig, *, json: 
     then = "copy each folder to its machine first" if others else f"then add nodes ({program()} member add)"
     typer.echo(f"To serve it:    {serve}{safely}; {then}")
     typer.echo(
-        "If there are settings files already, replace [cluster] in each by this, and move"
+        "If there are settings files already, replace [cluster] in each by this, but keep its timeouts and"
+        " retention, and move"
         f" {folders[0] / 'data'} to the data_dir of {first.name}:"
     )
     typer.echo(settings, nl=False)

@@ -8,7 +8,7 @@ import logging
 import pytest
 
 from raftstate.errors import LeaseNotFoundError
-from tests.cli.fake_client import FakeClient
+from tests.cli.fake_client import FakeClient, FakeLease
 from tests.support.commands import Run
 
 CHOSEN = 2**63 - 1
@@ -71,12 +71,12 @@ def test_keep_alive_shows_the_client_s_warnings_and_a_loss_only_once(
     run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logging.getLogger("raftstate"), "propagate", False)  # as without pytest's handlers
-    client.ending = LeaseNotFoundError("lease 7 was revoked")
+    client.leases_held = {7: 10.0}
 
-    def warn_and_lose() -> bool:
+    def warn_and_lose(lease: FakeLease) -> None:
         for warning in ("can't read the token", "a lease is lost: lease 7 was revoked"):
             logging.getLogger("raftstate.client").warning(warning)
-        return True
+        raise LeaseNotFoundError("lease 7 was revoked")
 
-    client.is_over = warn_and_lose
+    monkeypatch.setattr(FakeLease, "check", warn_and_lose)
     assert run("lease", "keep-alive", "7").err == "can't read the token\nraftstate: lease 7 was revoked\n"
