@@ -194,7 +194,8 @@ def measurements(results: dict[str, Any]) -> str:
     blocks += ["## How far followers are behind", *_lag(results["lag"], results["lag_one_core"])]
     for heading, part, blocks_of in sections:
         blocks += [f"## {heading}", *blocks_of(results[part])]
-    blocks += ["## A large store", *_own_run(results["large"]), *large_store(results["large"])]
+    if "large" in results:
+        blocks += ["## A large store", *_own_run(results["large"]), *large_store(results["large"])]
     if "large_trials" in results:
         blocks += ["## Sizes that were tried", *further_trials(results["large_trials"])]
     return "\n\n".join(blocks)
