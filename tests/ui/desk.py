@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import raftstate
+from raftstate.integrations._shared.agents.chat import Turn
 from raftstate.integrations._shared.agents.run import AgentRun
 from raftstate.integrations._shared.agents.servers import server_of
 from raftstate.models.queue.timeline.dialogue import ModelTurn, ToolCall, ToolResult
@@ -43,7 +44,7 @@ async def play(job, turns, **options):
             await run.model(answer, server_of("small-1", ""))
             for call, (_, _, how) in zip(calls, uses, strict=True):
                 await use(call, how)
-        await run.finish(text, "[]")
+        await run.finish(text, Turn("[]"))
     return text
 
 
