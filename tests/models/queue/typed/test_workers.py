@@ -27,7 +27,9 @@ def test_queues_take_turns_on_one_thread(url):
             for _ in range(count):
                 store.queue(definition).add()
         store.work(*definitions, until_empty=True)
-    assert "".join(done) == "abc" * 5 + "a" * 25
+    first_turns = done[:3]  # in the order in which the queues' first reads have ended
+    assert sorted(first_turns) == ["a", "b", "c"]
+    assert done == first_turns * 5 + ["a"] * 25
 
 
 @pytest.mark.gate
