@@ -113,14 +113,9 @@ class ChainWriter:
         begun = await to_thread(self._catalog.begun)
         if begun is not None:
             try:
-                why = await self.marks.why_unproven(begun)
-                unreadable = await to_thread(self._catalog.why_unreadable, begun)
-                if unreadable:
-                    why = f"is not whole: {unreadable}"
+                why = await self._why_not_continued(begun)
                 if not why:
-                    # Read its changes again, because a part of them may be damaged. If the cluster still has
-                    # the base's revision, it also has all changes after it.
-                    return await self._continue_base(replace(begun, changes=(), added_keys=0))
+                    return await self._continue_base(await self._drop_changes(begun))
             except OutOfRangeError:
                 why = "is too old to be continued"
             self._warn(f"the unfinished copy of revision {begun.base_revision:,} {why}; a new one begins")
@@ -134,6 +129,29 @@ class ChainWriter:
             base_keys=target.keys,
         )
         return await self._continue_base(new)
+
+    async def _why_not_continued(self, begun: Chain) -> str:
+        """Return why an unfinished copy can't be continued, or "" if it can."""
+        unproven = await self.marks.why_unproven(begun)
+        unreadable = await to_thread(self._catalog.why_unreadable, begun)
+        if unreadable:
+            return f"is not whole: {unreadable}"
+        if unproven:
+            return unproven
+        # An erase removes a key from the past, too, and so changes the count.
+        if await count_keys(self._client, begun.base_revision) != begun.base_keys:
+            return "may hold a key that was erased since"
+        return ""
+
+    async def _drop_changes(self, begun: Chain) -> Chain:
+        """Remove the changes of an unfinished copy, because they may be damaged or hold an erased value.
+
+        If the cluster still has the base's revision, it also has all changes after it.
+        """
+        base = replace(begun, changes=(), added_keys=0)
+        await self.save_begun(base)
+        await self.remove([begun.path(part) for part in begun.changes])
+        return base
 
     async def _continue_base(self, chain: Chain) -> Chain:
         """Copy the pairs that are not in the chain's base yet."""

@@ -17,9 +17,11 @@ from raftstate.admin.backup import key_file, pending
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.key_file_writer import KeyFileWriter
 from raftstate.admin.backup.locations import Files, open_place
+from raftstate.admin.backup.chain_writer import ChainWriter, Target
+from raftstate.admin.backup.layout import Chain
 from raftstate.admin.backup.reader import read_parts, select, verify
 from raftstate.admin.backup.restore_into import RestoredKeys, restore_into
-from raftstate.admin.backup.writer import begin_backup
+from raftstate.admin.backup.writer import Backup, begin_backup
 from raftstate.client import AsyncClient
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError
 from raftstate.protocol.wrapped_keys import PREFIX, REQUIRED
@@ -70,6 +72,39 @@ async def test_after_an_erase_and_one_more_run_no_file_gives_the_key_back(
     assert holding(files, ANNS) == []
     assert verify(Catalog(files))[1] == []
     assert await values(files, tmp_path / "then", first.last) == {BOB: BOBS, b"words": b"sealed by ann"}
+
+
+@pytest.mark.parametrize("is_in_base", [True, False])
+async def test_an_unfinished_copy_does_not_carry_an_erased_value_into_the_next_full_backup(
+    client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_in_base: bool
+) -> None:
+    take_base = ChainWriter.take_base
+
+    async def write_during_the_copy(chains: ChainWriter, target: Target) -> Chain:
+        await client.put("other" if is_in_base else "card", ANNS)
+        return await take_base(chains, target)
+
+    async def fail(backup: Backup, chain: Chain) -> Chain:
+        raise StorageError("cut short")
+
+    await client.put_many([("kept", b"1"), *[("card", ANNS)] * is_in_base])
+    await take(client, files)
+    with monkeypatch.context() as patch:
+        patch.setattr(ChainWriter, "take_base", write_during_the_copy)
+        patch.setattr(Backup, "_add_restore_point", fail)
+        with pytest.raises(StorageError, match="cut short"):
+            await take(client, files, full=True)
+    begun = Catalog(files).begun()
+    assert any(path.startswith(begun.folder) for path in holding(files, b"card"))
+
+    await client.erase("card", keep_other_history=True)
+    await client.erase("other", keep_other_history=True)
+    async with begin_backup(client, files) as backup:
+        chain = await backup.take(full=True)
+        await backup.prune(1)
+    assert holding(files, ANNS) == []
+    assert (chain.base == begun.base) is not is_in_base  # a clean base is not copied again
+    assert await values(files, tmp_path / "restored") == {b"kept": b"1"}
 
 
 async def test_the_last_key_leaves_the_place_even_if_its_erase_is_compacted(
