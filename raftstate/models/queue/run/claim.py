@@ -154,6 +154,13 @@ class JobClaim:
                 raise Suspended
             raise ConflictError(f"{self.what} is no longer with this worker; nothing was written")
 
+    async def confirm_claim(self) -> None:
+        """Like `require_claim`, but ask the store."""
+        if not self.is_stopped:
+            row = await self.rows.store.get(self.rows.key_of(self.record.id))
+            self.is_stopped |= row is None or row.mod_revision != self.token
+        self.require_claim()
+
     def stop_for_clock(self) -> None:
         """Stop the run, because this machine's clock is over the limit."""
         self.is_stopped = self.knows_of_stop = self.has_wrong_clock = True
@@ -190,9 +197,8 @@ class JobClaim:
             self._has_met_outage = False
             return True
         # Find out whether the fence failed. If the change has no compares of its own, it must have.
-        row = await self.rows.store.get(self.rows.key_of(self.record.id)) if change.compares else None
-        self.is_stopped |= row is None or row.mod_revision != self.token
-        self.require_claim()
+        self.is_stopped |= not change.compares
+        await self.confirm_claim()
         return False
 
     async def commit_once(self, change: Change) -> bool:

@@ -178,6 +178,26 @@ async def test_nothing_begins_below_a_cancel_that_is_still_on_its_way(store, mon
     assert flaky.calls == ({} if moment == "before its try" else {"try": 1})
 
 
+async def test_a_cancelled_child_begins_no_step_before_its_worker_hears_of_the_cancel(store, monkeypatch):
+    flaky = Flaky()
+
+    @raftstate.job
+    async def payout(job: AsyncJobContext) -> None:
+        await job.step("first", flaky, "first")
+        await top.cancel()
+        await job.step("second", flaky, "second")
+
+    @raftstate.job
+    async def pay_run(job: AsyncJobContext) -> None:
+        await job.call("payout", payout)
+
+    monkeypatch.setattr("raftstate.models.queue.worker.places.RunningJob.stop", lambda running: None)
+    top = await store.queue(pay_run).add()
+    await run(store, pay_run, payout)
+    assert [job.status async for job in store.queue(payout).jobs()] == ["cancelled"]
+    assert flaky.calls == {"first": 1}
+
+
 async def test_again_frees_the_old_steps_whatever_comes_first(store):
     @raftstate.job
     async def watch(job: AsyncJobContext, number: int) -> None:

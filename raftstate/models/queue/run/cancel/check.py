@@ -116,4 +116,5 @@ class CancelCheck:
     async def _stop_below_cancel(self) -> None:
         is_cancelled, self._above = await cancelling.follow_ancestors(self._claim.rows, self._claim.record)
         self._claim.is_stopped |= is_cancelled
-        self._claim.require_claim()
+        # A cancel that has reached this job leaves no row above it, and the worker may not have heard of it.
+        await self._claim.confirm_claim()
