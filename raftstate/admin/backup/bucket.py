@@ -153,7 +153,7 @@ def _require_credentials(url: str, kind: _Kind, environment: Mapping[str, str]) 
         return
     raise ConfigError(
         f"there are no credentials for {url}: {kind.advice}. On a machine of that cloud with a role of its"
-        " own, give --machine-identity"
+        " own, `backup` and `restore` take --machine-identity instead"
     )
 
 

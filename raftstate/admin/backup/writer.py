@@ -67,6 +67,7 @@ and a cluster that is overloaded needs it most.
 """
 _CAUGHT_UP_S = 10.0
 """A new base replaces the old chain once the missing changes can be stored in this time."""
+_KEEP_LONGER = "keep history longer (in a cluster, raise history_retention_s)"
 
 
 class PlaceInUseError(FailedPreconditionError):
@@ -136,7 +137,7 @@ class Backup:
         except (OutOfRangeError, NoRoomError) as error:
             why = error.message
             if isinstance(error, OutOfRangeError):
-                why = "history was compacted before everything was copied: raise history_retention_s"
+                why = f"history was compacted before everything was copied: {_KEEP_LONGER}"
             if full or chain is None:
                 raise type(error)(why) from error
             self._warn(f"{why}. Until a new full copy succeeds, changes are added to the old one")
@@ -218,8 +219,8 @@ class Backup:
         except OutOfRangeError:
             self._warn(
                 f"the changes after revision {chain.last:,} were compacted before they were stored, so"
-                " everything is copied again. Back up more often, with --every or --follow, or raise"
-                " history_retention_s"
+                " everything is copied again. Back up more often, with --every or --follow, or"
+                f" {_KEEP_LONGER}"
             )
         except DataLossError as error:  # in the history, or in a part
             self._warn(f"{error.message}; everything is copied again")

@@ -48,8 +48,8 @@ MachineIdentityOption = Annotated[
     bool,
     typer.Option(
         "--machine-identity",
-        help="For a bucket: use the credentials that the cloud gives this machine, from its metadata service."
-        " Without this option, they come from the environment.",
+        help="For a bucket: if the environment has no credentials, use those that the cloud gives this"
+        " machine, from its metadata service.",
     ),
 ]
 
