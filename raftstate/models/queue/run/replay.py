@@ -6,6 +6,7 @@ than dropped: if a new call or the function's end comes next, no earlier run has
 
 A retry after a failure does write its log again. But others read its labels and its progress as the job's
 present state, which must not go back. So `CatchUp` holds those until the retry has passed its stored calls.
+It needs the stored order for that, which a job has only after a wait, a failed call or a second task.
 
 A replay needs no requests, so it would block the event loop, and its worker could not renew its lease. So it
 lets the loop turn now and then.
