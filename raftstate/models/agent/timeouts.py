@@ -35,8 +35,11 @@ _PAUSE_S_MIN = 0.05
 
 
 async def fire_timeouts(store: Store, timeout: Timeout) -> None:
-    """Send each agent whose timeout is due its event. Any number of programs may do this at once."""
-    rows = AgentRows(store)
+    """Send each agent whose timeout is due its event. Any number of programs may do this at once.
+
+    If the client lacks a right for some timeouts, this fires the others, and then raises the refusal.
+    """
+    rows, refusals = AgentRows(store), list[PermissionDeniedError]()
 
     async def fire(row: Row) -> None:
         _, due_ms, id = rows.elements(row.key)
@@ -50,10 +53,14 @@ async def fire_timeouts(store: Store, timeout: Timeout) -> None:
                 await send(store, Change((unmoved(key, stored),), (Delete(row.key),)), timeout)
         except (ConflictError, DataLossError, FailedPreconditionError, InvalidArgumentError) as error:
             log.warning("the timeout of agent %r can't fire: %s", id, error)
+        except PermissionDeniedError as error:  # it may concern only the queue of this agent's job
+            refusals.append(error)
 
     due = scan(store, rows.key(TIMEOUT), rows.key(TIMEOUT, records.now_ms() + 1), timeout=timeout)
     async for _ in map_in_batches(due, fire):
         pass
+    if refusals:
+        raise refusals[0]
 
 
 async def after_timeouts(
@@ -68,7 +75,7 @@ async def after_timeouts(
 
 
 async def keep_firing(store: Store) -> None:
-    """Fire timeouts as they become due. This ends if the client lacks the rights or the keys for that."""
+    """Fire timeouts as they become due. This ends if the client may not read agents, or lacks the keys."""
     while True:
         try:
             left_s = await _fire_until_next(store)
@@ -85,7 +92,10 @@ async def _fire_until_next(store: Store) -> float:
     rows, now_ms = AgentRows(store), records.now_ms()
     first = await _first_ms(store, rows, 0)
     if first is not None and first <= now_ms:
-        await fire_timeouts(store, None)
+        try:
+            await fire_timeouts(store, None)
+        except PermissionDeniedError as error:
+            log.warning("this worker can't fire the timeout of an agent: %s", error)
         first = await _first_ms(store, rows, now_ms + 1)
     return LOOK_S if first is None else (first - records.now_ms()) / 1_000
 

@@ -10,11 +10,13 @@ from msgspec.structs import replace
 
 import raftstate
 from raftstate.client.api.models.models import ModelCalls
-from raftstate.errors import ConflictError, InvalidArgumentError
+from raftstate.errors import ConflictError, InvalidArgumentError, PermissionDeniedError
 from raftstate.models.agent.rows import AgentRows
-from raftstate.models.agent.timeouts import fire_timeouts
+from raftstate.models.agent.timeouts import fire_timeouts, keep_firing
+from raftstate.models.base.middleware import MiddlewareStore, send
 from tests.models.memory_store import MemoryStore
 from tests.models.older import Clock
+from tests.support.waiting import until_async
 
 STATES = {"new": {"ask": "asking"}, "asking": {"yes": "done", "nudge": "asking", "late": "done"}, "done": {}}
 
@@ -69,6 +71,33 @@ async def test_a_worker_fires_a_timeout_and_gets_its_job(store: raftstate.AsyncC
             "ann",
             {"agent": "a", "event": "late", "state": "done", "data": {"number": 7}},
         )
+
+
+async def test_a_timeout_that_a_worker_may_not_fire_is_logged_and_stops_no_other(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    store, clock = Store(), Clock(monkeypatch)
+
+    async def refuse_payroll(change: Any, otherwise: Any, timeout: Any) -> Any:
+        if any(b"payroll" in each.key for each in change.operations):
+            raise PermissionDeniedError("no right to the queue payroll")
+        return await send(store, change, timeout, otherwise)
+
+    monkeypatch.setattr("raftstate.models.agent.timeouts.LOOK_S", 0.01)
+    monkeypatch.setattr("raftstate.models.base.names._BATCH_ITEMS", 1)
+    await asking(store, starts={"late": "payroll"})
+    await store.agent("b", states=STATES, timeouts={"asking": (90, "late")}, starts={"late": "mail"}).send(
+        "ask"
+    )
+    clock.tick(60)
+    firing = asyncio.create_task(keep_firing(MiddlewareStore(store, refuse_payroll)))
+    await until_async(lambda: firing.done() or "no right to the queue payroll" in caplog.text)
+    assert not firing.done()
+    clock.tick(30)
+    while not [job async for job in store.queue("mail").jobs()]:  # noqa: ASYNC110 - it has no event
+        await asyncio.sleep(0.01)
+    firing.cancel()
+    assert [job async for job in store.queue("payroll").jobs()] == []
 
 
 @pytest.mark.gate
