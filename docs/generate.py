@@ -28,7 +28,7 @@ from readme_figures import readme
 from text_blocks import GENERATED, prose, table
 
 from raftstate import errors
-from raftstate.cli import EXIT_FAILED, EXIT_NO_LEADER, EXIT_UNKNOWN, EXIT_USAGE, exit_code
+from raftstate.cli import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_NO_LEADER, EXIT_UNKNOWN, EXIT_USAGE, exit_code
 from raftstate.client.connection.errors import as_error
 from raftstate.config.settings import ENV_PREFIX, NodeSettings
 from raftstate.errors import RaftstateError
@@ -53,8 +53,8 @@ DIR/node.toml with `serve --data DIR`. Without that file, `serve --data DIR` tak
 environment names; if it names none, it begins a cluster of one node and writes the file. The addresses given
 as options are kept in DIR/node.toml for the next start. An environment variable overrides the file, and an
 option of the command overrides both. In the environment, tables and lists are written as JSON. A node does
-not start if a setting is missing, unknown or not allowed. The message names the file or variable, the value
-and what is allowed.
+not start if a setting is missing or not allowed, or if the file has an unknown one. The message names the
+file or variable, the value and what is allowed. A misspelled variable may cause only a warning, or none.
 """
 UNITS = """
 Sizes are in bytes where the name ends in `_bytes`, times in seconds (`_s`) or milliseconds (`_ms`).
@@ -72,8 +72,8 @@ A metric that etcd has, too, has etcd's name with `raftstate_` in place of `etcd
 as well.
 """
 ERRORS = """
-Every error is a `raftstate.RaftstateError`. `error.definite` is true if the request was certainly not
-applied. If it is false, a write was sent and may have been applied. `error.field` names the part of the
+Each of these errors is a `raftstate.RaftstateError`. `error.definite` is true if the request was certainly
+not applied. If it is false, a write was sent and may have been applied. `error.field` names the part of the
 request that is at fault. `error.detail` holds what the answering node knew, such as `term` and `leader_id`.
 """
 EXIT_CODES = {
@@ -82,9 +82,10 @@ EXIT_CODES = {
     EXIT_USAGE: "wrong usage, argument or setting",
     EXIT_UNKNOWN: "a write was sent, and its outcome is unknown",
     EXIT_NO_LEADER: "no leader, or no node, answered in time",
+    EXIT_INTERRUPTED: "interrupted by Ctrl-C",
 }
 WIRE = """
-A refusal has a gRPC status, a text that ends in `outcome=not_applied` or `outcome=unknown`, and a binary
+A refusal has a gRPC status, a text that contains `outcome=not_applied` or `outcome=unknown`, and a binary
 trailer `raftstate-error-bin`. The trailer is a serialized `raftstate.v1.Error` with the code. Answers of
 the pipeline hold that message themselves. If a write fails without this message, its outcome is unknown.
 """

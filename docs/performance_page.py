@@ -50,7 +50,7 @@ LAG_NOTES = {
         fixed rate, as many writes wait for it.""",
     "by a watch": "the lag until a watch at the follower delivers the write.",
     "from the sending": "the lag, counted from the moment at which the write was due to be sent.",
-    "bound": "the greatest age that raftstate's bounded reads reported. etcd's reads report no age.",
+    "bound": "the age that each of raftstate's bounded reads promised not to exceed. etcd reports no age.",
     "stolen CPU": "the time that the virtual machine's host gave to others. It raises the lags.",
 }
 SILENCE = """
@@ -86,9 +86,9 @@ PLOT = """
 The thin lines go from the lowest run to the highest.
 """
 GRPC = """
-These are the requests a second with generated gRPC code alone, as a program in another language makes them.
-They go to the leader, and use no session. `put-unary` and `get-unary` make one call for each request.
-`put-pipeline` sends the puts that are issued together as one message: to raftstate over
+These are the requests a second with generated gRPC code alone, as a program in another language makes them
+(`compare`). They go to the leader, and use no session. `put-unary` and `get-unary` make one call for each
+request. `put-pipeline` sends the puts that are issued together as one message: to raftstate over
 [`Pipeline.Write`](../../proto/raftstate/v1/README.md#the-pipeline), and to etcd as one transaction.
 """
 OVERLOAD = """

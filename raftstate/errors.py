@@ -116,7 +116,9 @@ class JobFailedError(RaftstateError):
 
 
 class JobCancelledError(RaftstateError):
-    """A job was cancelled with `tidy=True`. Its function gets this once, and may still run steps."""
+    """A job was cancelled with `tidy=True`. A plain job's function gets this once, and may still run steps.
+    A typed job gets `raftstate.JobCancelled` instead.
+    """
 
 
 class NonRetryableError(RaftstateError):
@@ -124,8 +126,8 @@ class NonRetryableError(RaftstateError):
 
 
 class WrongClusterError(RaftstateError):
-    """The node belongs to another cluster than the client or the data directory. Or a PostgreSQL has lost
-    commits that the client has seen.
+    """The node belongs to another cluster than the client or the data directory. Or a PostgreSQL or an etcd
+    has lost commits that the client has seen. Or a SQLite file was deleted or replaced while in use.
     """
 
 

@@ -93,7 +93,9 @@ class MemberConfig(_Section):
     id: int = Field(ge=1, lt=1 << 63)
     """Raft id. It is never used again in this cluster."""
     name: Name
-    """Name for people: letters, digits, dot, dash, underscore. Unique in the cluster."""
+    """Name for people: up to 63 letters, digits, dots, dashes and underscores, beginning with a letter or a
+    digit. Unique in the cluster.
+    """
     incarnation: int = Field(default=1, ge=1, lt=1 << 63)
     """Grows when the node is replaced by an empty one with the same id."""
     peer_address: Address
@@ -120,10 +122,11 @@ class ClusterConfig(_Section):
     including itself. These matter only until the node has data, which records its members.
     """
     election_timeout_ms: int = Field(default=400, ge=10, le=100_000)
-    """A follower that hears nothing starts an election after a random time between this and twice this, in ms
-    (Raft paper, section 9.3). Choose it well above the time of a broadcast, and above the longest stall of a
-    busy event loop. Between regions, it should be at least 2.5 round trips. Above the default, the nodes'
-    other limits on waiting for each other grow with it.
+    """A follower that hears nothing starts an election after a random time between this and twice this plus a
+    heartbeat, in ms (Raft paper, section 9.3). It must be at least five heartbeats, and is rounded up to
+    whole ones. Choose it well above the time of a broadcast, and above the longest stall of a busy event
+    loop. Between regions, it should be at least 2.5 round trips. Above the default, the nodes' other limits
+    on waiting for each other grow with it.
     """
     heartbeat_ms: int = Field(
         default_factory=_heartbeat_ms,
@@ -252,7 +255,7 @@ class NodeSettings(_Section):
     disk_hard_floor_bytes: int | None = Field(default=None, ge=0)
     """If the disk has less room than this, in bytes, the node only serves reads and hands leadership over.
     The remaining space is kept for terms, votes and writes in progress. None: 256 MiB, or a tenth of a small
-    disk. 0: no such floor.
+    disk, but at most disk_soft_floor_bytes. 0: no such floor.
     """
     disk_reserve_bytes: int | None = Field(default=None, ge=0, le=1 << 30)
     """Size in bytes of a reserve file in the data directory. The node gives it up when the disk is full, so
@@ -270,8 +273,8 @@ class NodeSettings(_Section):
     it runs.
     """
     log_margin_bytes: int = Field(default=256 << 20, ge=1 << 20)
-    """At most this many bytes of log entries are kept for those followers, or a quarter of log_map_bytes if
-    that is less.
+    """At most this many bytes of log entries are kept for those followers. A quarter of log_map_bytes and a
+    sixteenth of the disk limit them, too.
     """
     defragment_bytes_min: int = Field(default=1 << 30, ge=0)
     """A state file larger than this, in bytes, is rewritten automatically when half of it is free. 0: never

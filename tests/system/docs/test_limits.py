@@ -27,7 +27,7 @@ LIMITS = {
     "pairs that one transaction returns": f"{ANSWERS}; {limits.BATCH_PAIRS_MAX:,} for each batch",
     "previous pairs that one delete returns": ANSWERS,
     "reply to one `range`": f"{kv.RANGE_BYTES_MAX >> 20} MiB or {kv.RANGE_PAIRS_MAX:,} pairs",
-    "range sorted by anything but the key": f"{limits.SORT_KEYS_MAX:,} keys",
+    "range in any order but ascending keys": f"{limits.SORT_KEYS_MAX:,} keys",
     "batch": f"{limits.BATCH_COMMANDS_MAX} commands, {limits.BATCH_BYTES_MAX >> 20} MiB",
     "keys that the range deletes of one batch look at": f"{limits.RANGE_DELETE_KEYS_MAX:,}",
     "transactions of one batch": f"{limits.BATCH_OPERATIONS_MAX:,} compares and operations;"
