@@ -78,7 +78,8 @@ request that is at fault. `error.detail` holds what the answering node knew, suc
 """
 EXIT_CODES = {
     0: "done",
-    EXIT_FAILED: "refused or failed, and certainly not applied",
+    EXIT_FAILED: "refused or failed. A write that was refused is certainly not applied. But a command also"
+    " fails if it can't print its result, or after it has done a part of its work",
     EXIT_USAGE: "wrong usage, argument or setting",
     EXIT_UNKNOWN: "a write was sent, and its outcome is unknown",
     EXIT_NO_LEADER: "no leader, or no node, answered in time",

@@ -231,7 +231,7 @@ app = typer.Typer(
     cls=_Commands,
     help="A replicated state store for Python programs that must not forget.",
     epilog="Commands that use a cluster take its address from --url (after the command's name) or from"
-    " RAFTSTATE_URL. Exit codes: 0 success; 1 refused or failed, and certainly not applied; 2 wrong usage,"
+    " RAFTSTATE_URL. Exit codes: 0 success; 1 refused, and so not applied, or failed; 2 wrong usage,"
     " argument or setting; 3 a write was sent, and its outcome is unknown; 4 no leader or no node answered"
     " in time.",
     no_args_is_help=True,
