@@ -65,11 +65,11 @@ def backup(
     full_every: Annotated[str | None, typer.Option(metavar="TIME", show_default="when needed")] = None,
     machine_identity: MachineIdentityOption = False,
 ) -> None:
-    """Back up the whole cluster while it runs.
+    """Back up a store's data while it runs.
 
     The first backup copies everything, and later ones only what has changed. If one is interrupted, the next
     one continues it. `list` shows what can be restored. `verify` reads everything, and exits with code 1 if
-    something is damaged.
+    something is damaged. A backup has no users or roles. For an etcd, use `etcdctl snapshot save`.
 
     Each backup reads the first byte of each file that a restore needs. If one is missing or archived, it
     copies everything again. So after exit code 0, each needed file is there and can be read. --follow and
@@ -81,8 +81,8 @@ def backup(
     a backup of its own.
 
     For an encrypted store, --follow writes the whole key file whenever a key changes. With a steady flow of
-    new owners, --every writes far less. A backup refuses to run if the cluster has lost keys: after an empty
-    restart with the same id, or on an old copy of its data.
+    new owners, --every writes far less. A backup refuses to run if the cluster has lost encryption keys:
+    after an empty restart with the same id, or on an old copy of its data.
 
     Each backup compares its number of keys with the store's. If they differ, it copies everything again. If
     they still differ, it drops that copy and fails; older backups stay. On SQLite, it also reads all keys,
@@ -96,7 +96,7 @@ def backup(
 
     After damage or an early compaction, later changes can be restored only once the new full copy is
     complete. If a new full copy is due but there is no space for it, the backup warns, and keeps adding
-    changes to the old one.
+    changes to the old one. But it fails if --full or --full-every has asked for that copy.
 
     --keep removes nothing while a restore or `verify` runs, or for a day after one was killed. To end that
     wait, delete the folder `reading` in the location. After a backup was killed, the next one may wait some
@@ -108,7 +108,7 @@ def backup(
         place: For `list` and `verify`: where the backup is.
         every: Keep running, with a backup every 30m, 1h, 1d, ...
         follow: Keep running, and store each change within seconds of its commit.
-        keep: Keep the newest N backups, and remove what they don't need.
+        keep: Keep this many of the newest backups, and remove what they don't need.
         full: Copy everything again, not only what has changed.
         full_every: Copy everything again once the last full copy is this old, such as 7d. For a bucket, give
             less than the age at which it archives or deletes files.

@@ -32,6 +32,8 @@ def erase(
     give --keep-other-history. Then each member rewrites its files. --wait waits for that. --progress INDEX
     shows it (exit code 1 while a member is not done). Copies that clients and backups hold are not erased.
 
+    PostgreSQL keeps the values in its WAL, backups and free pages. On etcd, this only deletes the key.
+
     A member that is down erases the key when it returns; until then, --wait names it. Erases less than a
     second apart share one rewrite, for up to ten seconds. So do those that arrive during a rewrite.
 
@@ -102,7 +104,7 @@ def defragment(
 ) -> None:
     """Rewrite a node's state files without their unused space. The node keeps serving.
 
-    The node's disk needs room for a second copy of the data.
+    The node's disk needs room for a second copy of the data. This is not for SQLite, PostgreSQL or etcd.
 
     Args:
         node: Name or id of a member.

@@ -153,7 +153,8 @@ def rotate(
     """Encrypt all keys with another master key, and give each owner a new secret for new values.
 
     The store keeps serving. All its programs need both master keys before you begin. Afterwards, you can drop
-    the old one, once the backup has run again. If this is interrupted, repeat it.
+    the old one, once the backup has run again in each location. Other copies of a backup still need it. If
+    this is interrupted, repeat it.
 
     Args:
         to: The new master key. Name the present one to renew only the secrets.
@@ -228,7 +229,8 @@ def forget(
     """Destroy the key of OWNER, and with it all that was encrypted under it. This can't be undone.
 
     Nobody can read it from now on. Each member then removes the key from its files, and each backup loses it
-    with its next run. Everybody else keeps their history. If this is interrupted, repeat it.
+    with its next run. Everybody else keeps their history. If this is interrupted, repeat it. An encrypted
+    etcd can't forget an owner.
 
     Args:
         owner: The owner's name.

@@ -48,9 +48,9 @@ def lag(
     node. One process makes the load and takes the times, so at thousands of writes a second its own delays
     count, too.
 
-    It writes at most 1,001 keys, below the prefix and the number of its lease. Watches and the history show
-    them like any others. They are deleted at the end, after Ctrl-C, or 10 s after a kill. An encrypted store
-    needs its master keys.
+    It writes at most 1,001 keys, below the prefix followed by the id of its lease. Watches and the history
+    show them like any others. They are deleted at the end, after Ctrl-C, or 10 s after a kill. An encrypted
+    store needs its master keys.
 
     The exit code is 1 if a node was not measured or the rate was not reached, but not for a high lag. The
     other figures are still shown.

@@ -135,8 +135,8 @@ def remove(
 ) -> None:
     """Remove members for good, several in one step if you like. Their nodes stop by themselves.
 
-    This is refused unless a majority of the remaining members answers. Then add or restart nodes first, or
-    remove the dead ones first.
+    This is refused unless a majority of the remaining voters answers. In that case, first restart or remove
+    the dead ones.
 
     Args:
         names: Names of the members.
@@ -160,8 +160,8 @@ def replace(
 
     A node that lost its data must not return under its old identity, because the writes that it acknowledged
     would be missing. This gives it a new incarnation. Start it with --out's directory. It then receives the
-    cluster's data, and votes again when it has caught up. This is refused unless a majority answers without
-    it.
+    cluster's data, and votes again when it has caught up. You can't replace the leader. To replace a voter, a
+    majority of the voters must answer without it.
 
     Args:
         address: HOST:PORT where clients will reach the node.

@@ -81,24 +81,25 @@ def restore(
     far above all earlier ones, so that none is given out twice. In a running cluster, the copied keys are new
     writes. A job, a conversation or another thing comes back whole, and one that exists stays as it is.
 
-    It checks the whole backup before it writes anything. No node can start on an unfinished restore.
+    It checks all the files that it needs before it writes anything. No node can start on an unfinished
+    restore.
 
-    --time is exact to a second if the backup ran with --follow, and to a few seconds otherwise. The command
-    prints the revision that it found, and its time. If that is much earlier, the backup lacks the changes in
-    between.
+    --time is exact to a second if the backup ran with --follow, and to about 8 seconds with hourly backups.
+    The command prints the revision that it found, and its time. If that is much earlier, the backup lacks the
+    changes in between.
 
     --into leaves out data that exist already, keys with a lease, forgotten owners, indexes that the store
     rebuilds, and leftovers of deletes. It prints their counts. The data pass through a file in TMPDIR.
     Pydantic AI's conversations are copied key by key.
 
-    If --into can't restore some things, it names them and exits with 1. Such a thing is incomplete in the
-    backup, or it is a conversation that was forked at a later message, or a job whose group has another owner
-    now. It restores nothing if the store lacks the encryption keys.
+    If --into can't restore some things, it names them and exits with 1. Examples are a thing that is
+    incomplete in the backup, a conversation that was forked at a later message, and a job whose group has
+    another owner now. It restores nothing if the store lacks the encryption keys.
 
-    For an encrypted store, --only and --owner need the master keys. Without these keys, it also leaves out
-    things that it can't restore safely into a store that has changed. Encryption keys are copied only with
-    --prefix "", and only if the store has no others. That makes it encrypted. If it ends up with plaintext
-    values, run `raftstate keys init --move`.
+    For an encrypted store, --only and --owner need the master keys. Without them, --prefix leaves out things
+    that it can't restore safely into a store that has changed. Encryption keys are copied only with --prefix
+    "", and only if the store has no others. The store is then encrypted. If it ends up with plaintext values,
+    run `raftstate keys init --move`.
 
     Args:
         source: Where the backup is. With --into, also the URL of a running store, with its scheme.

@@ -54,14 +54,15 @@ def status(
 ) -> None:
     """Say whether the cluster serves, and show every node.
 
-    Exit code 4: no node answers. If one does, the code is 0, even without a leader.
+    Exit code 4: no node answers. If one gives its status, the code is 0, even without a leader. For an etcd,
+    use etcdctl.
 
     A follower's lag is the time from a write's acknowledgement until the follower shows it. The table has the
     highest lag of the last 5 s, or "unknown".
 
-    --all adds three tables. In them, "compacted" is the oldest revision that you can still read or watch
-    from, and "watches" counts the watches that the node serves. The last table compares the followers' logs
-    with the leader's.
+    For a cluster, --all adds up to three tables. In them, "compacted" is the oldest revision that you can
+    still read or watch from, and "watches" counts the watches that the node serves. The third table compares
+    the followers' logs with the leader's.
 
     With --json, the lag is `visibility_lag_ms`: null if it is unknown, and for the leader. `lag` counts the
     committed entries that a node has not applied yet.

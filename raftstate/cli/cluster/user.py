@@ -97,7 +97,7 @@ def add(
 ) -> None:
     """Add a user, and print its token. It is shown only once.
 
-    As soon as there is a user with the role `admin`, every call needs a token.
+    As soon as there is a user with the role `admin`, every call needs a user's token or certificate.
 
     Args:
         role: Give the user this role. Can be repeated. `admin` has every right.
@@ -148,7 +148,7 @@ def remove(
 def set_roles(
     options: UserOptions,
     name: NameArgument,
-    role: Annotated[list[str] | None, typer.Argument(metavar="[ROLE]...")] = None,
+    role: Annotated[list[str] | None, typer.Argument(metavar="ROLE")] = None,
 ) -> None:
     """Replace the roles of a user.
 

@@ -30,7 +30,10 @@ ConsistencyOption = Annotated[
     # "session" is left out: it only helps several calls of one process, and each command is a process of its
     # own.
     Literal["linearizable", "bounded", "local"],
-    typer.Option(help='How fresh the answer must be. "bounded" means at most --max-lag-ms old.'),
+    typer.Option(
+        help='How fresh the answer must be: "linearizable" (the latest), "bounded" (at most --max-lag-ms'
+        ' old), or "local" (whatever the node has).'
+    ),
 ]
 LagOption = Annotated[
     int, typer.Option("--max-lag-ms", min=1, help="Maximum age in milliseconds for --consistency bounded.")
@@ -38,8 +41,8 @@ LagOption = Annotated[
 IfStaleOption = Annotated[
     IfStale,
     typer.Option(
-        help="What to do if a node's data may be older than --max-lag-ms: ask another node, wait for this"
-        " one, or fail and say how old it may be."
+        help="What to do if a node's data may be older than --max-lag-ms:"
+        ' "forward" the read to another node, "wait" for this one, or "fail" and say how old it may be.'
     ),
 ]
 
@@ -58,7 +61,8 @@ def put(
         key: 1 to 480 bytes.
         value: The value, at most 8 MiB. "-" reads it from stdin.
         lease: Attach KEY to the lease with this id. The key is deleted when the lease ends.
-        ttl: Delete KEY after this many seconds, from 1 to 86400.
+        ttl: Delete KEY after this many seconds, from 1 to 86,400. That may be late by a tenth of the time, or
+            by a second.
         owner: Encrypt VALUE under this owner's key; see `raftstate keys`.
     """
     raw = _read_value() if value == "-" else raw_argument(value)
@@ -75,7 +79,7 @@ def get(
     max_lag_ms: LagOption = MAX_LAG_MS_DEFAULT,
     if_stale: IfStaleOption = "forward",
 ) -> None:
-    """Print the value of KEY, byte for byte. Exit code 1: there is no such key.
+    """Print the value of KEY. A pipe or a file gets its exact bytes. Exit code 1: there is no such key.
 
     Args:
         key: 1 to 480 bytes.
@@ -109,8 +113,9 @@ def delete(
 ) -> None:
     """Delete KEY, the range [KEY, END), or all keys with the prefix KEY.
 
-    The delete is atomic, and covers at most 100,000 keys. All other clients wait for it. With --in-portions
-    it is not atomic, and they don't wait. If that is interrupted, some keys are left: run it again.
+    The delete is atomic, and other writes wait for it. Except on etcd, it covers at most 100,000 keys. With
+    --in-portions it is not atomic, and they wait only for one portion. If that is interrupted, some keys are
+    left: run it again.
 
     Args:
         key: The key, or the first key of a range.
@@ -154,14 +159,16 @@ def range_(
     Unprintable bytes are escaped as in Python; --json has the exact bytes. A large range is read in several
     pages, each as fresh as --consistency says. Writes made in between show only in later pages; use `scan` to
     read everything at one revision. In --json, count, revision and age are those of the first page. --sort
-    and --descending work only if the result fits one answer: 10,000 pairs or 3 MiB.
+    and --descending work only if the result fits one answer: 10,000 pairs or 3 MiB (on etcd, 1,000 pairs).
+    Except on etcd, they refuse a range of more than 100,000 keys, even with --limit.
 
     Args:
         start: The first key.
         end: End of the range, not included.
         prefix: Print all keys with this prefix, instead of a range. If it has no value, START is the prefix.
         limit: Maximum number of pairs to print.
-        sort: Sort order. "create" and "mod" are the revisions of the first and the last put.
+        sort: Sort by key, value, version, create or mod. The last two are the revisions of the first and the
+            last put.
         descending: Largest first.
         keys_only: Don't fetch the values.
         count_only: Print only the number of keys.

@@ -86,7 +86,7 @@ def ttl(
 
 @app.command("list")
 def list_(options: ClusterOptions) -> None:
-    """List all leases."""
+    """List the leases. In a cluster with users, you may see only your own."""
     with options.reader() as client:
         leases = client.leases()
     headings = ("lease", "ttl", "left", "keys")

@@ -54,8 +54,9 @@ def lock(
 ) -> None:
     """Hold the lock NAME while COMMAND runs, and return its exit code: raftstate lock backup -- tar c /srv.
 
-    Signals are passed on to the command, and the lock is held until it has ended. If the lock is lost, the
-    command and all that it has started get SIGTERM, then SIGKILL after 5 s, and the exit code is 1.
+    SIGINT, SIGTERM, SIGHUP and SIGQUIT are passed on to the command, and the lock is held until it has ended.
+    If the lock is lost, the command and all that it has started get SIGTERM, then SIGKILL after 5 s, and the
+    exit code is 1. On Windows, only the command is killed, at once.
 
     A program can still run without the lock in these cases: during those 5 s; if it runs as another user; if
     this process is killed; or if it is a daemon that has cleared its environment (outside Linux: any daemon).

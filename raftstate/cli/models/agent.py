@@ -177,6 +177,7 @@ def hand_over(
     Args:
         context: The conversation to assign to the other agent.
         event: The event that the other agent gets.
+        data: An object to merge into the other agent's data.
     """
     sent = _parse_data(data)
     with options.client() as client:

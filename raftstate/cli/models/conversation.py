@@ -100,13 +100,15 @@ def erase(
     name: NameArgument,
     forks: bool = False,
 ) -> None:
-    """Delete a conversation and its history. Its bytes leave the files of all nodes within minutes.
+    """Delete a conversation, and erase the history of all keys, as `raftstate erase` does.
+
+    Its bytes leave the files within minutes, except on PostgreSQL and etcd.
 
     Messages shared with other conversations stay there, and the names of these conversations are printed. If
     this is interrupted, repeat it.
 
     Args:
-        forks: Also erase all forks that share messages with this one.
+        forks: Also erase all forks that share messages first written in this one.
     """
     with options.client() as client:
         chat = client.conversation(name)

@@ -107,7 +107,9 @@ def export(
         name: With one --model: only the thing of this name. For jobs that is the queue, for memories the
             owner, and for the items of LangGraph's store a namespace, such as users.ann.
         job: Only the job with this id.
-        ended: Only jobs that are done, dead or cancelled. With --since, only those that ended from then on.
+        ended: Only jobs that are done, dead or cancelled.
+        since: With --ended: only jobs that ended from then on. Give a time such as 2026-01-12T09:30 (UTC,
+            unless it names a zone), or an age such as 90m or 7d.
         overwrite: Replace the file if it exists.
         skip_damaged: Leave out damaged things, and name them on stderr, and with --json in `damaged`. This
             first reads the whole store, so it needs the right to read all keys, and may name things that you
@@ -221,16 +223,17 @@ def import_(
 
     It first checks the whole file, and stores nothing if a line is bad. If it is interrupted, run it again.
 
-    The file may be UTF-8 or UTF-16, with a byte order mark and Windows' line ends. A line may have 64 MiB. A
-    checkpoint, step, memory, session or part of a thread may have 512 MiB if the line begins with its "type".
-    The import's memory grows with the longest line, the largest job and the number of things. The check
-    doesn't know an etcd's limit for a value.
+    The file may be UTF-8 or UTF-16, with a byte order mark and Windows' line ends. A line holds at most 8 MiB
+    of data. For a checkpoint, step, memory, session or part of a thread, the limit is 64 MiB if the line
+    begins with its "type". The import's memory grows with the longest line, the largest job and the number of
+    things. The check doesn't know an etcd's limit for a value.
 
     Without --replace, an owner only gets the memories that they lack. --replace refuses a thing that belongs
     to another owner, and a workflow that is claimed.
 
     A thing counts as expired until its last line is stored, so `upkeep` deletes one that is only half
-    imported. A job that is being replaced stays visible, and blocks its group until its import is complete.
+    imported. An unfinished job in a group stays visible while it is replaced, and blocks its group until its
+    import is complete.
 
     0.3.0 and earlier drop the attributes of a dead job's error, and refuse the field `native` of a chat.
     Their exports lack the order in which a job's children started and ended.

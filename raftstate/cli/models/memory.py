@@ -37,7 +37,11 @@ HybridOption = Annotated[
 ]
 NeighborsOption = Annotated[
     bool,
-    typer.Option("--neighbors", help="Also rank higher the memories added just before or after a match."),
+    typer.Option(
+        "--neighbors",
+        help="Also rank higher the memories added just before or after a match. With --embed, this needs"
+        " --hybrid.",
+    ),
 ]
 KeepOption = Annotated[
     float | None,
@@ -154,8 +158,10 @@ def forget(options: ClusterOptions, owner: OwnerArgument, id: IdArgument) -> Non
 
 @app.command()
 def erase(options: ClusterOptions, owner: OwnerArgument) -> None:
-    """Delete all memories of an owner. Their bytes leave the files of all nodes within minutes, and so does
-    the history of all other keys. If this is interrupted, repeat it.
+    """Delete all memories of an owner, and erase the history of all keys, as `raftstate erase` does.
+
+    Their bytes leave the files within minutes, except on PostgreSQL and etcd. If this is interrupted, repeat
+    it.
     """
     with options.client() as client:
         count = client.memory(owner).erase()

@@ -86,7 +86,7 @@ def show(
     Args:
         name: The queue's name.
         id: The job's id.
-        status: List only jobs with this status.
+        status: List only jobs with this status. "waiting" includes the delayed ones.
         owner: List only this owner's jobs.
         label: List only jobs with this label. Repeat it for jobs that have several.
         waiting_for: List only jobs that wait for this: sleep, message, children or question.
@@ -363,7 +363,7 @@ def cancel(
 
     Args:
         ids: The ids of the jobs.
-        status: Cancel all jobs with this status.
+        status: Cancel all jobs with this status. "waiting" includes the delayed ones.
         owner: With --status, only this owner's.
         label: With --status, only jobs with this label. Repeat it for jobs that have several.
         tidy: Let their functions undo their work.

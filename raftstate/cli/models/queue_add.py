@@ -60,6 +60,7 @@ def add(
         name: The queue's name.
         data: The job's data as JSON, such as '{"to": "ann"}'. Only the worker checks their type.
         id: The job's id. While a job with this id is kept, nothing is added, so you can repeat the command.
+            With --cron, the schedule with this id is replaced.
         owner: The job's owner.
         delay: Seconds before it may begin. More than 100 years count as 100 years.
         priority: Jobs with a higher one begin first.
@@ -67,8 +68,8 @@ def add(
         key: The key under which the queue's --limit-per-key and --rate-per-key count this job.
         cron: Make it a schedule with these times, such as "0 7 * * 1". It needs --id.
         zone: The time zone of --cron, such as Europe/Berlin.
-        overlap: What a schedule does while its last job has not ended: add the next one, skip that time, or
-            queue the next one behind the last.
+        overlap: What a schedule does while its last job has not ended: "allow" the next one, "skip" that
+            time, or "queue" the next one behind the last.
         label: A label by which `show` finds the job. Repeat it for more.
     """
     if zone is not None and cron is None:

@@ -59,7 +59,7 @@ def work(
             a crash affects only one job.
         renew_after: Replace a child process after so many jobs.
         retries: How often a job runs again after it has failed.
-        wait: Seconds before the first retry. The wait doubles each time.
+        wait: Seconds before the first retry. The wait doubles each time, up to an hour.
         job_timeout: Seconds after which a try counts as failed.
         keep: Seconds to keep a job that is done.
         keep_dead: Seconds to keep a dead job.

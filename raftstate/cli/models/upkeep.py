@@ -7,7 +7,10 @@ from raftstate.cli._shared.remote import ClusterOptions
 
 
 def upkeep(options: ClusterOptions) -> None:
-    """Delete everything whose `keep` time has run out, and print the counts. Run it from a timer."""
+    """Delete everything whose `keep` time has run out, and print the counts. Run it from a timer.
+
+    It also fires the timeouts of agents that are due.
+    """
     with options.client() as client:
         deleted = client.upkeep()
     table = new_table("kind", "deleted", right=["deleted"])
