@@ -37,7 +37,8 @@ def connect(
 ) -> Client:
     """Return a thread-safe client of the cluster at `url`. Nothing is sent before the first call.
 
-    Arguments and errors are those of `connect_async`. `timeout` is the default for all calls, in seconds.
+    Arguments and errors are those of `connect_async`. `timeout` is the default for all calls, in seconds. An
+    embedded store is opened at once, so this also raises if its folder can't be used.
     """
     parsed = parse_url(url, cluster)
     make_async, open_store = _client_factory(keys), None
@@ -71,8 +72,8 @@ def connect_async(
 
     Several processes may share an embedded store's folder. These are the rare cases:
 
-    - The *host* is the process that runs the folder's node, and the others are its *guests*. If the host
-      stands still, in a debugger or in a call that keeps the GIL, it stays the host. Guests wait until their
+    - The host is the process that runs the folder's node, and the others are its guests. If the host stands
+      still, in a debugger or in a call that keeps the GIL, it stays the host. Guests wait until their
       timeout, and the error names its pid.
     - The folder is not there. A program, or a command that writes, begins a store. A command that only reads
       shows an empty one, and makes nothing. `backup`, `export` and `doctor` fail.
@@ -110,16 +111,17 @@ def connect_async(
             TLS. "": no TLS.
         token: your user's token, for a cluster with users. None: the token in the environment variable
             RAFTSTATE_TOKEN, or in the file that RAFTSTATE_TOKEN_FILE names, or no token.
-        keys: the master keys, for a store with encrypted values; see `raftstate.Keyring`. An empty store
-            becomes one with the first call. None: the keys in RAFTSTATE_KEYS, or in the file that
+        keys: the master keys, for a store with encrypted values; see `raftstate.Keyring`. An empty store is
+            encrypted from its first use. None: the keys in RAFTSTATE_KEYS, or in the file that
             RAFTSTATE_KEYS_FILE names, or no keys. False: read and write values as they are stored, as a
             backup does.
 
     Raises:
         ConfigError: the URL or RAFTSTATE_MAX_CLOCK_OFFSET is malformed, or a certificate, key or token file
             can't be used.
-        InvalidArgumentError: the URL is not a str; the timeout is not above 0 and at most a day; or `cluster`
-            is not an id, contradicts the URL, or was given for an embedded store, as was `tls`.
+        InvalidArgumentError: the URL is not a str; the timeout is not above 0 and at most a day; `cluster` is
+            not an id, or contradicts the URL; the token is malformed; or this kind of store takes no
+            `cluster`, `tls` or `token`.
     """
     parsed = parse_url(url, cluster)
     client = _client_factory(keys)(

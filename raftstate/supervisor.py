@@ -161,7 +161,7 @@ class LocalCluster:
 
     @property
     def nodes(self) -> list[NodeProcess]:
-        """All nodes, ordered by name."""
+        """All nodes, ordered by id."""
         return [
             NodeProcess(
                 each.name, each.client_address, self._directory.of_node(each.name), self._pid(each.name)
@@ -263,7 +263,8 @@ class LocalCluster:
         return found
 
     def kill(self, name: str, sig: int = _SIGKILL, *, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Send a signal that ends a node, and wait for its end. It does not count as a death.
+        """Send a signal that ends a node, SIGKILL by default, and wait for its end. It does not count as a
+        death.
 
         Raises:
             FailedPreconditionError: the node is not running, or is still running after `timeout_s` seconds.

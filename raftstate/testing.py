@@ -37,7 +37,7 @@ from raftstate.supervisor import LocalCluster
 
 @pytest.fixture
 def raftstate_jobs() -> JobDriver:
-    """Runs jobs to their ends, and skips the time for which they wait; see `JobDriver`.
+    """Runs jobs until none can go on, and skips the time for which they wait; see `JobDriver`.
 
     Set `raftstate_jobs.replay = True` to find effects outside steps. A job that ends up on hold causes a
     `RuntimeWarning`.

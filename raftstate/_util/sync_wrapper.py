@@ -283,7 +283,7 @@ class UntilClosed(SyncWrapper[C_co]):
         self.close()
 
     def close(self) -> None:
-        """Stop following the store."""
+        """Stop following the store, or end a registration; see the `close` of the `Async` class."""
         with suppress(ClosedError):  # it has ended with its client
             self._run(self._async.close())
 

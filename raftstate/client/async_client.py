@@ -44,15 +44,16 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
     """A client for asyncio. Use it in `async with`, or call `close`. After `async with`, you can enter it
     again.
 
-    Every call takes a `timeout` in seconds (None: the client's default) and can be cancelled safely. All
-    errors are subclasses of `RaftstateError`. `InvalidArgumentError` is raised before anything is sent.
-    `NoLeaderError`, `DeadlineError` and refusals by the cluster mean that certainly nothing was done.
+    Most calls take a `timeout` in seconds, and every call can be cancelled safely. All errors are subclasses
+    of `RaftstateError`. `InvalidArgumentError`, `NoLeaderError`, `DeadlineError` and refusals by the cluster
+    mean that the request was not applied. A call that sends several writes may have applied the others.
     `IndefiniteError` means that a write was sent and its outcome is unknown. `WrongClusterError` means that
     the addresses belong to several clusters, or only to other ones. After `close`, calls raise `ClosedError`.
 
     Each write is applied exactly once, however often the client has to send it. Concurrent writes share
     batches and may be applied in any order. If the order matters, await one before you start the next. A
-    cancelled write may have been applied or not, but it is never applied after a later write of this client.
+    cancelled write may have been applied or not, but it is never applied after a later write of this client
+    on the same event loop.
 
     Any event loop may use it, and so may a forked child. Each gets connections and a session of its own.
     Leases, locks, claims and watches stay with the loop and the process that began them.
@@ -137,10 +138,10 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         return AsyncRegistration(self, key, value, limits.ttl_ms(ttl))
 
     async def leases(self, *, timeout: Timeout = None) -> list[LeaseStatus]:
-        """Return all leases, ordered by id, without their keys.
+        """Return all leases that your user may see, ordered by id, without their keys.
 
         Args:
-            timeout: in seconds, for each 10,000 leases; None: the client's.
+            timeout: in seconds, for each request; None: the client's.
 
         Raises:
             RaftstateError: as `get`.
@@ -293,8 +294,9 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             await store.together(save)
 
         The function uses its argument in place of this client. It reads the store as of one moment, with its
-        own writes. If something that it has read changes before the commit, it runs again. So it should do
-        nothing else that can't be repeated. Revisions that it gets for its own writes are placeholders.
+        own writes. If it writes, and something that it has read changes before the commit, it runs again. So
+        it should do nothing else that can't be repeated. Revisions that it gets for its own writes are
+        placeholders.
 
         With `connection`, these are the rare cases:
 
@@ -422,9 +424,9 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         """Delete everything that has outlived its `keep`, in all models.
 
         Expired things are already invisible, and each model deletes a few of its own as it is used. This call
-        deletes the rest, and frees their space. Call it now and then, as `raftstate upkeep` does. It also
-        adds what older releases have written to the lists of conversations, workflows and threads, fires the
-        timeouts of agents, and finishes each `forget`.
+        deletes the rest. Call it now and then, as `raftstate upkeep` does. It also adds what older releases
+        have written to the lists of conversations, workflows and threads, fires the timeouts of agents, and
+        finishes each `forget`.
 
         Args:
             timeout: in seconds, for each request; None: the client's.

@@ -14,8 +14,8 @@ from raftstate.protocol.types import Consistency, KeyValue, Timeout
 class AsyncScan:
     """An async iterator over the pairs of a scan, in key order. `AsyncClient.scan` makes it.
 
-    It reads the next page when the previous one is used up. The first page includes every write acknowledged
-    before, and fixes the revision. Later pages may come from any node that has applied that revision.
+    It reads the next page when the previous one is used up. The first page fixes the revision. Later pages
+    may come from any node that has applied that revision.
     """
 
     def __init__(

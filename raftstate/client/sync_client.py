@@ -180,7 +180,7 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
         self, function: Callable[[Together], T], *, connection: object = None, timeout: Timeout = None
     ) -> T:
         """Call a function, and commit all that it has written in one step; see `AsyncClient.together`. The
-        function runs on the calling thread.
+        function is a plain one, and runs on the calling thread.
         """
         if inspect.iscoroutinefunction(function):
             raise InvalidArgumentError(

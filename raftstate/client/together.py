@@ -142,7 +142,7 @@ _free_marks: WeakKeyDictionary[raftstate.AsyncClient, list[_Mark]] = WeakKeyDict
 class AsyncTogether(ModelCalls):
     """The store as a function of `AsyncClient.together` sees it, during one attempt.
 
-    It opens the same models as the client, and has its calls for keys, with fewer arguments. After the
+    It opens the same models as the client, and has its main calls for keys, with fewer arguments. After the
     commit, it passes all calls on to the client. So the objects that the function returns stay usable.
     """
 

@@ -159,7 +159,7 @@ class AsyncTxn(_Builder):
 
         Raises:
             InvalidArgumentError: the transaction has more than 1,024 compares and operations, or more than 8
-                MiB, or two writes of a branch overlap; nothing was done.
+                MiB, or a put overlaps another write of its branch; nothing was done.
             LeaseNotFoundError: a put names a lease that does not exist; nothing was done.
             NeededKeyMissingError: a put of either branch needs a key that does not exist; nothing was done.
             OutOfRangeError: a revision to read is compacted or in the future; nothing was done.

@@ -42,10 +42,12 @@ class Keyring:
 
     - It compares values itself, key by key, and the nodes check that nothing has changed. A compared key
       counts twice towards a transaction's limit. If others change it 200 times in a row, you get
-      `ConflictError`. If `otherwise` writes, all compares must name single keys.
+      `ConflictError`. If the `otherwise` of such a transaction writes, all its compares must name single
+      keys.
+    - It refuses `needs`, `sort="value"`, and values above 8 MiB minus 56 bytes.
     - It sends the writes to a workflow with `keep` one after the other, because each compares a value.
-    - A call takes one more read if the client has not confirmed its keys within the last second. Values
-      without an owner need a leader only for the client's first call.
+    - A call takes one more read if the client has not confirmed its keys within the last second. Local reads
+      of values without an owner need a leader only for the client's first call.
     - `memories()` lists the owners in no particular order.
     - The rows of the encryption keys are hidden, and left out of deletes. Compares of ranges see them, and so
       does the `limit` of a range in a transaction that writes. `connect(keys=False)` shows all rows as they

@@ -90,7 +90,7 @@ def where(key: Key | None = None, *, range_end: Key | None = None, prefix: Key |
         prefix: all keys with this prefix ("": every key). Can't be combined with the others.
 
     Returns:
-        An object whose attributes can be compared with ==, !=, < and >.
+        An object whose attributes can be compared with ==, !=, < and >. Its numbers also take <= and >=.
 
     Raises:
         InvalidArgumentError: a key is out of its limits, or the arguments contradict each other.

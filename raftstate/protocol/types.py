@@ -107,8 +107,9 @@ class EraseResult(msgspec.Struct, frozen=True):
 class ForgetResult(msgspec.Struct, frozen=True):
     """The result of a forget.
 
-    `had_key`: whether this call has destroyed a key. `index`: pass it to `erase_progress`; 0: the owner never
-    had a key. `rows`: how many rows the sweep has deleted, also those of owners who were forgotten before.
+    `had_key`: whether this call has destroyed a key. `index`: pass it to `erase_progress`, unless it is 0;
+    then the owner never had a key. `rows`: how many rows the sweep has deleted, also those of owners who were
+    forgotten before.
     """
 
     had_key: bool
@@ -185,10 +186,10 @@ class MemberErase(msgspec.Struct, frozen=True):
 class RangeResult(_Aged, frozen=True):
     """One page of pairs, in key order unless sorted otherwise. Iterable, and has a length.
 
-    `more`: whether the range has pairs beyond this page; `next_start` is where the next page begins
-    (`AsyncClient.range` shows the loop). `count`: the number of keys in the whole range. `revision`: the
-    store's revision at the time of the read. `by_key`: whether the pairs are in ascending key order, which
-    paging needs. `staleness_ms`: the maximum age of the page, as in `KeyValue`.
+    `more`: whether the range has pairs beyond this page; `next_start` is where the next page begins. `count`:
+    the number of keys in the whole range. `revision`: the store's revision at the time of the read. `by_key`:
+    whether the pairs are in ascending key order, which paging needs. `staleness_ms`: the maximum age of the
+    page, as in `KeyValue`.
     """
 
     kvs: tuple[KeyValue, ...]
@@ -349,8 +350,9 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     `erased_index`: everything erased up to this index is gone from the node's files. Erasing is complete when
     it has reached `last_erase_index`. `state_free_bytes`: the unused part of `state_bytes`. `rebuild`: why
-    the node is rewriting its state files, and how far it is, if it is doing so. `snapshot`: "making",
-    "sending", "receiving" or "verifying" while the node works on a snapshot, and how far that stage is.
+    the node is rewriting its state files, if it is doing so. `snapshot`: "making", "sending", "receiving" or
+    "verifying" while the node works on a snapshot. The fields that end in `_done_bytes` and `_total_bytes`
+    say how far these two are.
 
     `restricted`: your user may not see the details, so most numbers are 0. `user` and `rights`: who you are
     to this node, and what you may do. Both are empty while the cluster is open.

@@ -176,15 +176,16 @@ class KvCalls(ValueCalls):
         The delete is atomic, and all other writes wait while it runs. So delete many keys with `in_portions`:
         1,000 at a time, in key order. Others can then see a part of the keys gone, and keys that are put
         meanwhile may be deleted or not. If the call is interrupted, the keys that it has not reached are
-        left; call it again to delete them, too.
+        left; call it again to delete them, too. In a cluster with users, every delete also takes the right to
+        read the keys.
 
         Args:
             key: the key, the first key of an interval, or the prefix ("": every key).
             range_end: delete all keys of [key, range_end).
             prefix: delete all keys that begin with `key`.
-            prev_kv: also return the deleted pairs, at most 9 MiB. Can't be combined with `in_portions`.
-            in_portions: delete in several steps, however many keys there are. In a cluster with users, this
-                also takes the right to read the keys.
+            prev_kv: also return the deleted pairs, at most 10,000 and 9 MiB. Can't be combined with
+                `in_portions`.
+            in_portions: delete in several steps, however many keys there are.
             timeout: in seconds, for each request; None: the client's.
 
         Returns:
@@ -192,11 +193,12 @@ class KvCalls(ValueCalls):
 
         Raises:
             InvalidArgumentError: a key is out of its limits, or the arguments contradict each other.
-            ResourceExhaustedError: the delete covers more than 100,000 keys or 9 MiB of pairs; nothing was
-                deleted.
-            FailedPreconditionError: the interval holds encryption keys; nothing was deleted.
+            ResourceExhaustedError: the delete covers more than 100,000 keys, or too many pairs for `prev_kv`;
+                nothing was deleted.
+            FailedPreconditionError: the interval holds encryption keys, and the client has no `keys`; nothing
+                was deleted.
             RaftstateError: otherwise as `put`. With `in_portions`, it is about the portion that failed, and
-                `detail["deleted"]` is the number of keys deleted before.
+                `detail["deleted"]` is the number of keys deleted before, if there are any.
         """
         operation = Delete(key, range_end=range_end, prefix=prefix, prev_kv=prev_kv)
         if not limits.check_flag(in_portions, "in_portions") or not operation.range_end:
@@ -258,6 +260,7 @@ class KvCalls(ValueCalls):
         Raises:
             InvalidArgumentError: the revision is not a whole number from 1 up; nothing was sent.
             OutOfRangeError: the revision is already compacted, or in the future.
+            UnimplementedError: the store is an etcd.
             RaftstateError: otherwise as `put`.
         """
         number = limits.check_count(revision, "revision", 1, limits.REVISION_MAX)
@@ -367,7 +370,8 @@ class KvCalls(ValueCalls):
             start: the first key; None: the lowest.
             end: the first key after the interval; None: read to the highest key.
             prefix: read all keys with this prefix, from `start` on if given. Can't be combined with `end`.
-            limit: the maximum number of pairs; None: as many as fit into a reply (10,000 pairs or 3 MiB).
+            limit: the maximum number of pairs; None: as many as fit into a reply (10,000 pairs or 3 MiB; on
+                an etcd, 1,000 values).
             revision: read as of this revision; None: the latest.
             sort: order by "key", "version", "create" revision, "mod" revision or "value". The order applies
                 before the limit; None: by key. A range can be sorted in any order but ascending keys only if
@@ -428,8 +432,7 @@ class KvCalls(ValueCalls):
             start: the first key; None: the lowest.
             end: the first key after the interval; None: read to the highest key.
             prefix: read all keys with this prefix, from `start` on if given. Can't be combined with `end`.
-            revision: read as of this revision; None: the latest when the first page is read. That includes
-                every write acknowledged before.
+            revision: read as of this revision; None: the latest when the first page is read.
             keys_only: leave the values empty.
             page_size: the number of pairs fetched at once, 1 to 10,000. A page also ends at 3 MiB.
             consistency: for the first page, as in `get`. It decides the revision of all pages.

@@ -41,7 +41,8 @@ class MemberCalls(BaseClient):
             See `raftstate.MemberList`.
 
         Raises:
-            RaftstateError: as `get`.
+            UnimplementedError: the store is a PostgreSQL or an etcd.
+            RaftstateError: otherwise as `get`.
         """
         reply = await self._read(MEMBER_LIST, cluster_pb2.MemberListRequest(), timeout)
         self._connected().tracker.learn_members(reply.members, reply.header)
@@ -60,7 +61,8 @@ class MemberCalls(BaseClient):
         its settings). It receives the cluster's data, and gets a vote as soon as it has caught up.
 
         Args:
-            name: a new name in the cluster: 1 to 63 letters, digits, dots, dashes and underscores.
+            name: a new name in the cluster: 1 to 63 letters, digits, dots, dashes and underscores. It begins
+                with a letter or digit.
             peer_address: host:port where the other nodes reach it.
             client_address: host:port where clients reach it.
             learner: keep it as a learner without a vote, until `promote_member`.
@@ -75,7 +77,8 @@ class MemberCalls(BaseClient):
             FailedPreconditionError: the name or an address is in use, another change is in progress, or the
                 member has already joined; the message says which. Nothing was changed.
             ResourceExhaustedError: there are too many members. At most 7 may be voters and 7 learners.
-            UnimplementedError: a node of the cluster runs an older release.
+            UnimplementedError: a node of the cluster runs an older release, or the store is a SQLite file, a
+                PostgreSQL or an etcd.
             NoLeaderError: no leader accepted the request in time; nothing was changed.
             IndefiniteError: the request was sent, but its answer was lost. `members` shows the outcome.
             ClosedError: the client is closed.
@@ -146,8 +149,8 @@ class MemberCalls(BaseClient):
 
         A node without its data must not return under its old identity, because the writes that it
         acknowledged would be missing. After this call, the cluster no longer counts on it. Start it with
-        empty data, like an added node. It votes again when it has caught up. Its old directory can't take
-        part any more.
+        empty data, like an added node. A voter votes again when it has caught up. Its old directory can't
+        take part any more.
 
         Args:
             name: the member's name.

@@ -47,14 +47,15 @@ class NodeCalls(BaseClient):
 
         Args:
             endpoint: ask only this node (host:port); None: ask all.
-            timeout: seconds for the whole call; None: the client's. Each node gets at most 2 s.
+            timeout: in seconds, for each node; None: the client's. A node gets at most 2 s.
 
         Returns:
-            One item for each node. If a node did not answer, only `error` of its item is set.
+            One item for each node. If a node did not answer, its item has only `endpoint` and `error`.
 
         Raises:
             ConfigError: `endpoint` is not host:port.
-            InvalidArgumentError: an embedded store can't be asked about another endpoint.
+            InvalidArgumentError: an embedded store or a database can't be asked about another endpoint.
+            UnimplementedError: the store is an etcd.
             NoLeaderError: no node answered.
             WrongClusterError: the nodes in the URL belong to several clusters, or none belongs to this
                 client's.
@@ -105,6 +106,7 @@ class NodeCalls(BaseClient):
             InvalidArgumentError: no voter has that id or name.
             NoLeaderError: no leader was found in time.
             FailedPreconditionError: the target is down, or did not catch up in time.
+            UnimplementedError: the store is a SQLite file, a PostgreSQL or an etcd.
             IndefiniteError: the leader was asked, but its answer was lost. `status` shows who leads.
             ClosedError: the client is closed.
         """
@@ -132,6 +134,7 @@ class NodeCalls(BaseClient):
             InvalidArgumentError: no member has that id or name.
             FailedPreconditionError: the member is already rewriting its files.
             ResourceExhaustedError: the member's disk has no room for a second copy.
+            UnimplementedError: the store is a SQLite file, a PostgreSQL or an etcd.
             NoLeaderError: the member, or every node, did not answer.
             RaftstateError: otherwise as `status`.
         """
@@ -161,10 +164,11 @@ class NodeCalls(BaseClient):
 
         Args:
             erased: the result of `erase`, or its `index`.
-            timeout: seconds for the whole call; None: the client's. Each member gets at most 2 s.
+            timeout: in seconds, for each member; None: the client's. A member gets at most 2 s.
 
         Raises:
             InvalidArgumentError: `erased` is not such an index.
+            UnimplementedError: the store is a PostgreSQL or an etcd.
             RaftstateError: otherwise as `status`.
         """
         require_erasing(self.endpoints, "remove what is erased from their files")

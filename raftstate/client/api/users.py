@@ -29,6 +29,7 @@ class UserCalls(BaseClient):
 
         Raises:
             PermissionDeniedError: the caller lacks the right "users".
+            UnimplementedError: the store is a SQLite file, a PostgreSQL or an etcd.
             RaftstateError: otherwise as `get`.
         """
         address, deadline = await self._home(timeout)
@@ -45,11 +46,12 @@ class UserCalls(BaseClient):
     async def add_user(self, name: str, roles: Iterable[str] = (), *, timeout: Timeout = None) -> str:
         """Add a user, and return the token that proves who it is. The cluster can't show the token again.
 
-        As soon as there is a user with the role `admin`, all calls need a token. So add that user last, when
-        all programs have their tokens.
+        As soon as a user has the right "users", as the role `admin` does, all calls need a user's token or
+        certificate. So add that user last, when all programs have their tokens.
 
         Args:
-            name: a new name in the cluster: 1 to 63 letters, digits, dots, dashes, underscores and @.
+            name: a new name in the cluster: 1 to 63 letters, digits, dots, dashes, underscores and @. It
+                begins with a letter or digit.
             roles: names of existing roles; `admin` has every right.
             timeout: seconds for the whole call; None: the client's.
 
@@ -58,6 +60,7 @@ class UserCalls(BaseClient):
             FailedPreconditionError: the user exists, a role does not exist, or nobody could manage users any
                 more. Nothing was changed.
             PermissionDeniedError: the caller lacks the right "users".
+            UnimplementedError: the store is a SQLite file, a PostgreSQL or an etcd.
             IndefiniteError: the request was sent, and its outcome is unknown.
             RaftstateError: otherwise as `put`.
         """

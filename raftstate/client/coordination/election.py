@@ -32,7 +32,7 @@ L = TypeVar("L", bound=KeyValue | None, default=KeyValue)
 
 
 class AsyncLeadership(Holder):
-    """Leadership of an election. `AsyncElection.campaign` makes it. It has the members of `AsyncLock`, too.
+    """Leadership of an election. `AsyncElection.campaign` makes it. It can be lost, like an `AsyncLock`.
 
     `async with` campaigns, if you have not won yet, and resigns at the end. `await` only campaigns.
     """
@@ -161,8 +161,9 @@ class AsyncElection:
 class AsyncObserver(AsyncClosing, Generic[L]):
     """An iterator over the leaders of an election. `AsyncElection.observe` makes it.
 
-    If a step is cancelled or raises, call it again: no leader is missed. The iteration ends with `close`, at
-    the end of `async with`, or when the object is garbage collected.
+    If a step is cancelled or raises, call it again. After an error, or if the changes were compacted, it goes
+    on with the current leader, and may miss those in between. The iteration ends with `close`, at the end of
+    `async with`, or when the object is garbage collected.
 
     Raises:
         RaftstateError: a step raises the errors of `AsyncClient.get` and of iterating over an `AsyncWatch`.
@@ -254,7 +255,9 @@ class Election(SyncWrapper[AsyncElection]):
     """
 
     def campaign(self, value: BytesLike, *, timeout: float | timedelta | None = None) -> Leadership:
-        """Wait for the leadership and return it; see `AsyncElection.campaign`."""
+        """Wait for the leadership and return it; see `AsyncElection.campaign`. The call itself waits until it
+        wins.
+        """
         candidacy = self._async.campaign(value, timeout=timeout)
         acquire_or_undo(self._run, candidacy._campaign, candidacy.resign)
         return Leadership(candidacy, self._run)

@@ -22,7 +22,8 @@ class AsyncLock(Holder):
     No distributed lock is absolute: its holder may be paused for longer than the lease lives, and wake up
     when somebody else holds the lock. Guard against that with `held` in transactions, and with `token`
     elsewhere. As soon as this client can tell that the lock is lost, it cancels the body of `async with` and
-    raises `LockLostError`.
+    raises `LockLostError`. A thread can't be cancelled, so there `check` raises it, and so does the end of
+    the `with` block.
 
     Args:
         client: the client that it uses.
@@ -35,7 +36,7 @@ class AsyncLock(Holder):
         super().__init__(client, LockQueue("lock", name), ttl, timeout)
 
     async def acquire(self, timeout: float | timedelta | None = None) -> Self:
-        """Wait for the lock. A call that fails or is cancelled leaves nothing in the queue.
+        """Wait for the lock. A call that fails or is cancelled gives up its place in the queue.
 
         Args:
             timeout: how long to wait, in seconds; None: the lock's; 0: take the lock only if it is free.
@@ -46,8 +47,8 @@ class AsyncLock(Holder):
         Raises:
             WaitTimeoutError: it was not free in time.
             DeadlineError: the store did not answer, so the lock may be free.
-            LockLostError: the place in the queue was lost, because the cluster was out of reach for the whole
-                ttl.
+            LockLostError: the place in the queue was lost, for instance because the cluster was out of reach
+                for the whole ttl.
             FailedPreconditionError: this object already holds the lock or waits for it.
             RaftstateError: otherwise as `AsyncClient.put`.
         """

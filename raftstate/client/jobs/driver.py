@@ -128,9 +128,10 @@ class JobDriver:
     After an earlier wait, `sleep(name, at - now)` lasts too long, and `if now < at` may go another way. So
     give the wait the datetime itself: `sleep(name, at)`.
 
-    A datetime counts as a fixed moment if it appears in the job's data or in an earlier wait. So does one
-    that differs from such a datetime by whole minutes, such as the same time on the day before. Any other
-    datetime counts from the start of its wait, as `datetime.now(UTC) + timedelta(days=1)` needs.
+    A datetime counts as a fixed moment if it appears in the data or in an earlier wait of any job of the
+    test. So does one that differs from such a datetime by whole minutes, such as the same time on the day
+    before. Any other datetime counts from the start of its wait, as `datetime.now(UTC) + timedelta(days=1)`
+    needs.
 
     While a function runs, time passes at its real speed. That includes waits of less than a second, and short
     waits between the attempts of a step. `skip` doesn't stop at them.

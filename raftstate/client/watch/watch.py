@@ -112,8 +112,8 @@ class AsyncWatch(HoldsClient, AsyncClosing):
     def revision(self) -> int:
         """All events up to and including this revision have been delivered.
 
-        To continue later, begin a new watch with `start_revision=watch.revision + 1`. 0: the watch has not
-        begun.
+        To continue later, begin a new watch with `start_revision=watch.revision + 1`. 0: the watch has no
+        `start_revision`, and has not begun.
         """
         return self._inbox.handed_out
 
@@ -174,7 +174,8 @@ class AsyncWatch(HoldsClient, AsyncClosing):
             WaitTimeoutError: there is no event yet; the watch continues.
             DeadlineError: the store did not answer, so there may be one; the watch continues.
             ClosedError: the watch or the client was closed.
-            RaftstateError: otherwise as the iteration.
+            OutOfRangeError: the revision to continue from is compacted. Iterating raises this, too.
+            RaftstateError: the watch has ended for another reason.
         """
         event = self.take()
         while event is None:

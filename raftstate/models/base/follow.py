@@ -66,7 +66,7 @@ class Update(msgspec.Struct, frozen=True):
     """A change that `follow` yields.
 
     Attributes:
-        id: the position behind this change. Pass it as `after=` to go on from there, also in another process.
+        id: the position after this change. Pass it as `after=` to go on from there, also in another process.
         kind: what has happened. Each `follow` lists its kinds.
         data: depends on the kind.
     """
@@ -231,9 +231,8 @@ class AsyncFollower(AsyncClosing, Generic[U]):
     raised, and the next step tries again. It needs no `close`.
 
     It logs a warning once a minute during an outage. Its ids don't depend on the store's history. All of a
-    client's readers of one object share one watch, or two for a job. Readers at the same position also share
-    their reads. A slow reader gets several parts of an answer as one. In rare cases, a reader sees too little
-    or too much:
+    client's readers of one object share their watches. Readers at the same position also share their reads. A
+    slow reader gets several parts of an answer as one. In rare cases, a reader sees too little or too much:
 
     - Readers are not told about `migrate()`, or about edits made through another conversation that shares the
       message.

@@ -121,7 +121,8 @@ class AsyncWebSession(_Session):
         A new session without values and without an owner is not stored.
 
         Returns:
-            False if the session has ended meanwhile, or a login has changed its id. Then nothing was written.
+            False if the changes were not written, because the session has ended meanwhile, or a login has
+            changed its id. A save that has nothing to write returns True even then.
 
         Raises:
             InvalidArgumentError: a value can't be stored, or too much has changed for one transaction.

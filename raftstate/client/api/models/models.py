@@ -130,7 +130,7 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls, QueueCalls):
         Args:
             id: the text of the visitor's cookie. If it is None or unknown, or its session has ended, the
                 session is a new one with another id.
-            keep: how long the session lives without being used; a number is in seconds.
+            keep: how long the session lives without being used, 14 days by default; a number is in seconds.
             migrations: functions that bring old sessions up to date, as for `workflow`. Each takes a dict and
                 returns one.
             timeout: in seconds, for each request to the store; None: the client's.
@@ -139,7 +139,7 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls, QueueCalls):
             See `raftstate.models.AsyncWebSession`.
 
         Raises:
-            InvalidArgumentError: an argument has the wrong type, or `keep` is not above 0.
+            InvalidArgumentError: an argument has the wrong type, or `keep` is 0, negative or over 100 years.
         """
         from raftstate.models.web_session.web_session import session
 
