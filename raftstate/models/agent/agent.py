@@ -177,7 +177,8 @@ class AsyncAgent:
             ConflictError: the state does not allow the event, or see `after`. The history notes this.
             InvalidArgumentError: the data does not fit the type. The history notes this, too.
             NotFoundError: there is no such agent, and this program declares no states.
-            FailedPreconditionError: the agent is in a state that this program's table lacks.
+            FailedPreconditionError: the agent is in a state that this program's table lacks. Or a hand-over
+                has stored it, and no program has declared its states yet.
         """
         sending = self._rules.sending(event, data, id, by, why)
         if after is not None:
@@ -208,7 +209,7 @@ class AsyncAgent:
         """Hand the work over to another agent. Both agents and the conversation change in one commit.
 
         This agent gets the event "hand over", and the other one "take over". If a table has that event, the
-        agent's state must allow it. Otherwise the agent stays in its state.
+        agent's state must allow it. If the table lacks it, the agent stays in its state.
 
         To give the other agent all that this one has, pass `data=agent.data()`. A mistyped name shows in
         `raftstate agent list` as an agent without a state. A conversation stays assigned to a deleted or
@@ -306,7 +307,8 @@ class AsyncAgent:
             id, by, why, timeout: as in `send`.
 
         Raises:
-            NotFoundError: the history has no such place.
+            OutOfRangeError: there is nothing to undo, or the event at that position was refused.
+            NotFoundError: the history has no such position or state.
             ConflictError: the table no longer has that state. The history notes this.
             InvalidArgumentError: the data of that time does not fit today's type. The history notes this.
         """

@@ -34,7 +34,7 @@ class AgentStats(msgspec.Struct, frozen=True):
     Attributes:
         states: the figures of each state that an agent is in, or was in.
         transitions: how often each was made, by source, event and target.
-        refused: how many events were refused, because a state did not allow them.
+        refused: how many events were refused with `ConflictError`, as when a state did not allow them.
         invalid: how many were refused, because their data did not fit the type.
     """
 

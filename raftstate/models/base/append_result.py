@@ -12,9 +12,9 @@ class AppendResult(msgspec.Struct, frozen=True, dict=True):
 
     @property
     def new(self) -> bool:
-        """Whether the `append` that returned this has stored it. False: there was one with this id already.
+        """Whether the call that returned this has stored it. False: there was one with this id already.
 
-        It says something about the call, so it does not count when two of these are compared.
+        `==` ignores this attribute.
         """
         return bool(self.__dict__.get("new", False))
 

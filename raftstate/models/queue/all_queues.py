@@ -16,7 +16,7 @@ from raftstate.protocol.operations import Delete
 
 
 async def queues(store: Store, timeout: Timeout = None) -> AsyncIterator[str]:
-    """Yield the names of all queues that have jobs or workers."""
+    """Yield the names of all queues that have jobs, workers or limits, or are paused."""
     start, end = prefix_range(("queue",))
     while rows := (await read_keys(store, start, end, 1, timeout)).kvs:
         name = unpack(rows[0].key)[1]

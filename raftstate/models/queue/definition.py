@@ -69,9 +69,10 @@ class Schedule:
     - weekday: 0-7, or `sun` to `sat`. 1 is Monday, and both 0 and 7 are Sunday. `1#2` is the second Monday.
 
     A field is `*` for any value, a value, a list (`1,15`), a range from low to high (`1-5`), or steps
-    (`*/15`, `9-17/2`). If you give both a day and a weekday, either one is enough. There are also `@hourly`,
-    `@daily`, `@weekly` (Sunday), `@monthly` and `@yearly`. Of six fields, the first is the second; `add` then
-    logs a warning with the next times, because other tools read them differently.
+    (`*/15`, `9-17/2`). If you give both a day and a weekday, either one is enough. But if one of them begins
+    with `*`, as `*/2` does, both must match. There are also `@hourly`, `@daily`, `@weekly` (Sunday),
+    `@monthly` and `@yearly`. Of six fields, the first is the second; `add` then logs a warning with the next
+    times, because other tools read them differently.
 
     A step such as `*/15` is not an interval: it restarts with each hour, day, month, year or week. So `*/90`
     in the minutes means every hour, and `*/28` in the days means the 1st and the 29th. `add` warns of a step

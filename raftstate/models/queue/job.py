@@ -196,7 +196,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
     @property
     def parent(self) -> JobLink | None:
-        """The job that has started this one; None: `add` has."""
+        """The job that has started this one; None: it is no child."""
         parent = self._record.parent
         return None if parent is None else JobLink(parent.queue, parent.id, parent.name)
 
@@ -321,7 +321,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         `receive(NEW, name="old")`. Otherwise jobs that have already passed that wait would wait again.
 
         If a job ends with unread messages, its timeline lists them, and the logger `raftstate.queue` warns.
-        `delete` and `replace=True` remove them with the job. `AsyncQueue.send_or_add` leaves none unread.
+        `delete` and `replace=True` remove them with the job. To keep a job from finishing before it has read
+        a message, use `AsyncQueue.send_or_add`.
 
         Args:
             topic: what `receive` names.
@@ -355,8 +356,9 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         no further call. A job that has never begun is cancelled at once.
 
         Args:
-            tidy: let the functions undo their work. Each gets `JobCancelledError` once, at its next new step
-                or wait, and may run further ones. Otherwise their workers stop them.
+            tidy: let the functions undo their work. Each gets an error once, at its next new step or wait,
+                and may run further ones. A typed job gets `JobCancelled`, and a plain one
+                `JobCancelledError`. False: their workers stop them.
             timeout: seconds for each request to the store.
         """
         check_flag(tidy, "tidy")
@@ -394,7 +396,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
         Raises:
             InvalidArgumentError: the job has no call with the name `from_step`.
-            FailedPreconditionError: `from_step` is given, and the job has not ended.
+            FailedPreconditionError: `from_step` is given, and the job has not ended. Or it is a cancelled
+                schedule.
         """
         if from_step is not None:
             self._retrier(timeout).require_ended(await self._read(timeout))
@@ -457,7 +460,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         )
 
     async def attempts(self, *, timeout: Timeout = None) -> list[Attempt]:
-        """Return its last 20 tries with their workers, times and errors, the oldest first."""
+        """Return the last 20 tries of this round, with their workers, times and errors, the oldest first."""
         return list((await self._read(timeout)).history)
 
     async def timeline(
@@ -497,13 +500,13 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         return await read_labels(self._rows, self.id, timeout)
 
     async def children(self, *, timeout: Timeout = None) -> list[JobLink]:
-        """Return the jobs that it has started, in that order."""
+        """Return the jobs that it has started in this round, in that order."""
         span = below(self._rows.keys_of(await self._read(timeout)).of_run(StepRow.CHILD))
         rows = [row async for row in scan(self._rows.store, *span, timeout=timeout)]
         return [link_in(row) for row in sorted(rows, key=lambda row: row.create_revision)]
 
     async def delete(self, *, timeout: Timeout = None) -> None:
-        """Delete the job with all that belongs to it, whatever its status. Its id is free again."""
+        """Delete the job, whatever its status. Its id is free again. Its children stay, and go on."""
         while (job := await self._rows.stored(self.id, timeout=timeout)) is not None:
             if await self._rows.move(job, None, self._rows.taken_from_worker(job), timeout):
                 return
@@ -532,7 +535,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
         The kinds of events: those of `JobContext.emit`; "reset" and "token" of `JobContext.stream`;
         "progress"; "question" and "answered"; "retried"; "end" with a `JobStatus`; and "deleted". "trimmed"
-        says that `keep_rounds` has deleted events that this reader has not got; the others follow.
+        says that `keep_rounds` has deleted events that this reader has not got; the others follow. A plain
+        job's `progress` and `receive` add no events.
 
         Events belong to the job's owner, and expire with the job at the top of the tree. A child's events go
         up 20 levels at most. `again` keeps the stream, so give an endless loop `keep_rounds`. A child's

@@ -90,8 +90,9 @@ class AsyncQueue(Generic[In, Out]):
         roughly in the order in which they were added. `replace` stops the old job if it runs. `Schedule` has
         the syntax of `cron`.
 
-        After a `forget`, a job that still writes for its owner gets `NeededKeyMissingError`. Threads that the
-        job starts have this protection only if they run in a copy of its `contextvars` context.
+        In an encrypted store, a job that still writes for its owner after a `forget` gets
+        `NeededKeyMissingError`. Threads that the job starts have this protection only if they run in a copy
+        of its `contextvars` context.
 
         Args:
             data: what its worker needs: plain data of up to 1 MB; see "Plain data" in the manual. For a
@@ -104,8 +105,8 @@ class AsyncQueue(Generic[In, Out]):
             cron: make it a schedule, which adds a job at each of these times, such as "0 7 * * 1" or
                 "@daily". It needs an id. Adding that id again replaces the schedule.
             zone: the time zone of `cron`, such as "Europe/Berlin".
-            owner: whose job it is. All that is stored of it is encrypted under the owner's key, and `forget`
-                takes it. The jobs of a group have one owner.
+            owner: whose job it is. `forget` takes it along. A client with keys encrypts it under the owner's
+                key, but not its id, its group or the names of its steps. The jobs of a group have one owner.
             key: what `limit_per_key`, `rate_per_key` and `fair` count it under, such as a customer. None: its
                 owner.
             replace: if the id exists, this job takes that one's place, whatever its status. With `delay`,
@@ -117,7 +118,7 @@ class AsyncQueue(Generic[In, Out]):
             timeout: seconds for each request to the store.
 
         Returns:
-            The job. If the id existed already, that is the first job with this id, unless `replace`.
+            The job. If the id existed already, that is the older job, unless you give `replace` or `cron`.
 
         Raises:
             InvalidArgumentError: an argument is wrong, the data can't be saved, or the id or the group is
@@ -241,7 +242,7 @@ class AsyncQueue(Generic[In, Out]):
         after: str | None = None,
         timeout: Timeout = None,
     ) -> AsyncIterator[AsyncJob[In, Out]]:
-        """Return the jobs, as an async iterator. It reads a hundred at a time.
+        """Return an iterator over the jobs. It reads a hundred at a time.
 
         Waiting jobs come roughly in the order in which they will run, and ended ones newest first.
 
@@ -257,8 +258,8 @@ class AsyncQueue(Generic[In, Out]):
             owner: only this owner's jobs, the oldest first.
             labels: only jobs that have all these labels, the oldest first.
             since, until: only those that were added from `since` on, and before `until`.
-            newest_first: sort them by that time. Without `owner`, `labels`, `waiting_for` or `topic`, this
-                reads all of them first.
+            newest_first: the last one added comes first. Without `owner`, `labels`, `waiting_for` or `topic`,
+                this reads all of them first.
             waiting_for: only jobs that wait in a "sleep", for a "message" or for their "children", or
                 that ask a "question"; the oldest first.
             topic: only jobs that wait for a message of this topic, the oldest first.
@@ -380,7 +381,8 @@ class AsyncQueue(Generic[In, Out]):
         Jobs whose status changes meanwhile are skipped.
 
         Args:
-            status: "waiting", "delayed", "running" or "scheduled".
+            status: "waiting", "delayed", "running" or "scheduled". "waiting" includes the delayed jobs, and
+                those that sleep or wait for a message or for children.
             owner: only this owner's jobs.
             labels: only jobs that have all these labels.
             tidy: let their functions undo their work.
@@ -475,7 +477,7 @@ class AsyncQueue(Generic[In, Out]):
         recorded once.
 
         In a long queue, a worker may hold a result for up to 0.1 s, to commit it with its next claims. Clocks
-        decide only delays, rates, schedules and `keep`, never who holds a job.
+        decide delays, waits, rates, schedules and `keep`.
 
         A job can't end its worker: `sys.exit()` fails the job, and an unreadable row affects only the job
         that it belongs to. An outage raises `NoLeaderError` only at the start. After SIGTERM the exit code is
@@ -494,12 +496,12 @@ class AsyncQueue(Generic[In, Out]):
         and frees the group.
 
         A result still counts after a lost lease, if no later attempt has ended, and the function has not seen
-        `is_stopped`. That doesn't hold for jobs with a group or a limit.
+        `is_stopped`. That doesn't hold for jobs with a group, a limit or a rate.
 
         Args:
             function: is called with each job. If it returns, the job is done, and the result is stored. If it
                 raises an exception, the job runs again later, and is dead after its last try.
-            tasks: how many jobs run at once.
+            tasks: in asyncio, how many jobs run at once; 8 by default.
             processes: run the jobs in so many child processes instead, one in each. A timeout or a cancel
                 kills the child, and a crash fails its job alone. The children import the function and the
                 hooks, so define them at the top of a module.

@@ -32,7 +32,8 @@ class QueueStats(msgspec.Struct, frozen=True):
 
     Attributes:
         waiting: jobs that wait for a worker, or for their turn in a group.
-        delayed: jobs that are not due yet, including retries.
+        delayed: jobs that are not due yet, including retries, and those that sleep or wait for a message or
+            for children.
         running: jobs that a worker has claimed.
         done, dead, cancelled: ended jobs that are still kept.
         schedules: the queue's schedules.

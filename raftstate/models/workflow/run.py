@@ -54,7 +54,7 @@ from raftstate.protocol.operations import Put
 
 
 class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
-    """A workflow that only this worker may change. `AsyncWorkflow.claim` makes it.
+    """A workflow that this worker has claimed. `AsyncWorkflow.claim` makes it.
 
         async with store.workflow("ingest-42").claim() as run:
             files = await run.step("list", list_files)
@@ -63,7 +63,8 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
             await run.checkpoint({"files": files})
 
     Entering waits until no other worker has the workflow. If this worker is paused for so long that another
-    one takes over, all its further writes raise `ConflictError`.
+    one takes over, all its further writes raise `ConflictError`. A claim keeps out only other claims: a
+    program without one can still save checkpoints, add events or delete the workflow.
 
     Args:
         store: the store that holds the workflow.
@@ -110,9 +111,7 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
 
     @property
     def token(self) -> int:
-        """The fencing token, which grows from owner to owner. Pass it to other systems that the steps write
-        to.
-        """
+        """The fencing token. It grows with each claim. Pass it to other systems that the steps write to."""
         return self._claim.token
 
     async def __aenter__(self) -> Self:
@@ -214,8 +213,9 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
             wait: seconds before the first retry. Each further wait is twice as long, up to a minute; a longer
                 first wait stays the same. Or a function that gets the error and the attempt's number, from 1,
                 and returns the wait; if it returns None, the default applies.
-            timeout: seconds for each attempt. A longer one is cancelled and fails with `StepTimeoutError`. A
-                plain function can't be stopped, so call it with `asyncio.to_thread`.
+            timeout: seconds for each attempt. A longer one is cancelled and fails with `StepTimeoutError`. In
+                asyncio, call a plain function with `asyncio.to_thread`, or it has no timeout. A thread can't
+                be stopped, so a step on a thread is not retried after a timeout.
             keep_errors: exceptions that count as the step's final result. They are stored, and the step is
                 never repeated: from then on it raises `StepFailedError`, in every run.
             with_checkpoint: store results together with the next `checkpoint`, in one transaction, instead of

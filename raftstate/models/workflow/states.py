@@ -44,9 +44,9 @@ class Restored(msgspec.Struct, Generic[T], frozen=True):
     """A restored state and its checkpoint.
 
     With `restore(type=)`, the state is an instance of your class. Annotations must tell the class of each
-    part: `checkpoint` refuses a `Payment(Task)` in a `list[Task]`, so write `list[Task | Payment]`. A tuple
-    comes back as a list unless it is annotated as `tuple`. After a `restore()` without `type`, the same
-    workflow object skips this check, because your program reads plain data.
+    part: `checkpoint` refuses a `Payment(Task)` in a `list[Task]`, so write `list[Task | Payment]`. After a
+    `restore()` without `type`, the same workflow object skips this check, because your program reads plain
+    data. A tuple comes back as a list unless it is annotated as `tuple`.
 
     `restore(type=)` refuses a state with a field that your class lacks, since the next checkpoint would lose
     it. If you have removed the field, drop it in a migration. To read only some fields, use `keys`.

@@ -116,9 +116,8 @@ class WorkflowRun(SyncBlock[AsyncWorkflowRun], Workflow):
     def with_options(self, **options: Any) -> WorkflowRun:
         """Return this run with other options for its steps; see `AsyncWorkflowRun.with_options`.
 
-        With a timeout, each function runs on a thread of its own. A function that takes longer can't be
-        stopped. So `StepTimeoutError` is raised at once, and the function is not called again while the old
-        call may still be running.
+        A step with a timeout runs on a thread of its own. If it takes longer, it raises `StepTimeoutError`,
+        but its function keeps running.
         """
         return WorkflowRun(self._async.with_options(**options), self._run)
 

@@ -338,7 +338,7 @@ class AsyncWorkflow(StateCalls):
         strict: bool = False,
         record: bool = True,
     ) -> models.AsyncWorkflowRun:
-        """Claim this workflow for one worker at a time. Use the result in `async with`.
+        """Claim this workflow for one worker at a time. Use the result in a `with` block.
 
         Args:
             ttl: how long the claim survives a worker that has died or lost its connection, in seconds.
@@ -351,7 +351,7 @@ class AsyncWorkflow(StateCalls):
                 one then stays failed.
 
         Returns:
-            A `raftstate.models.AsyncWorkflowRun`, whose steps run only once.
+            A `raftstate.models.AsyncWorkflowRun`, which runs steps and stores their results.
 
         Raises:
             WaitTimeoutError: at the beginning of the block: another worker still has the workflow.

@@ -29,6 +29,7 @@ class AgentCalls:
         """Return an agent: a state that follows a table, with data and a history. Nothing is sent yet.
 
         The first event stores the agent with its table, so that other programs need only its name.
+        `timeouts`, `starts` and `wakes` need `states`, and are stored with them. None keeps the stored ones.
 
         Each timeout fires once, and its entry has `by="timeout"`. A worker fires timeouts only if its role
         may write agents. `agents` fires them, too, but `follow` does not. A job of `starts` has the agent's
@@ -50,8 +51,7 @@ class AgentCalls:
             starts: for some events, a queue. The commit of the transition adds a job there, whose data is a
                 dict with "agent", "event", "state" and "data".
             wakes: for some events, a queue, the id of a job, and a topic. The commit of the transition sends
-                that job such a dict, unless it has ended. These three need `states`, and are stored with
-                them. None: as stored.
+                that job such a dict, unless it has ended.
 
         Returns:
             See `raftstate.models.AsyncAgent`.
@@ -75,15 +75,16 @@ class AgentCalls:
         newest_first: bool = False,
         timeout: Timeout = None,
     ) -> AsyncIterator[models.AsyncAgent]:
-        """Return agents as an async iterator, sorted by how long they have been idle, the longest first. This
-        reads only what it returns. `listed` of each has its state and data.
+        """Return agents as an async iterator, sorted by how long they have been idle, the longest first.
+        `listed` of each has its state and data.
 
         Args:
             state: only those in this state.
             idle: only those that have accepted no event for so long, in seconds or as a timedelta.
             owner: only this owner's.
-            since, until: only those whose last accepted event is from `since` on, and before `until`.
-            newest_first: sort them by that time. This reads all of them first.
+            since, until: only those whose last accepted event is from `since` on, and before `until`. The
+                others are read, too.
+            newest_first: reverse the order. This reads all of them first.
             timeout: seconds for each request to the store.
         """
         from raftstate.models.agent.agent import agents

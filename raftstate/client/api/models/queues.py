@@ -20,7 +20,7 @@ class QueueCalls:
     """A client's access to queues, which are imported on first use."""
 
     def queues(self: models.Store) -> AsyncIterator[str]:
-        """Return the names of all queues that have jobs or workers, as an async iterator."""
+        """Return the names of all queues with jobs, workers, limits or a pause, as an async iterator."""
         from raftstate.models.queue.all_queues import queues
 
         return queues(self)
@@ -33,7 +33,7 @@ class QueueCalls:
         status: str | None = None,
         timeout: Timeout = None,
     ) -> AsyncIterator[models.AsyncJob]:
-        """Return the jobs of all queues, queue by queue, as an async iterator; see `AsyncQueue.jobs`.
+        """Return an iterator over the jobs of all queues, queue by queue; see `AsyncQueue.jobs`.
 
         Their data and results come as plain data. For the types, open `queue(definition).job(job.id)`.
         """
@@ -98,7 +98,8 @@ class QueueCalls:
         Args:
             name: the queue's name, 1 to 70 bytes. Or a definition of `raftstate.job`, which has all the
                 settings; then the data and the results of its jobs have types.
-            retries: how often a job runs again after it has failed, or its worker has died.
+            retries: how often a job runs again after it has failed, or its worker has died. Unless this is 0,
+                the first two deaths of a worker that runs several jobs at once don't count.
             wait: seconds before the first retry. The wait doubles each time, up to an hour.
             timeout: seconds after which a try counts as failed; None: no limit.
             keep: seconds for which a job that is done or cancelled stays, with its id and its result.

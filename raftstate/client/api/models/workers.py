@@ -44,7 +44,7 @@ class WorkerCalls:
 
         Args:
             definitions: what `raftstate.job` has made. Plain functions run on threads.
-            tasks: how many jobs run at once, of all definitions together.
+            tasks: in asyncio, how many jobs run at once, of all definitions together; 8 by default.
             processes, renew_after, ttl, grace, until_empty, on_start, on_stop, on_end: see `AsyncQueue.work`.
 
         Raises:

@@ -137,8 +137,8 @@ class StepRunner:
 
         Args:
             name: the step's name, unique within the workflow or job.
-            function: a plain or a coroutine function. A plain one blocks the event loop; if it is slow, call
-                it with `asyncio.to_thread`.
+            function: a plain function, or in asyncio also a coroutine function. A plain one blocks the event
+                loop there; if it is slow, call it with `asyncio.to_thread`.
 
         Returns:
             The result as restored from the store, as plain data; see "Plain data" in the manual. So a

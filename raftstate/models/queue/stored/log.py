@@ -12,7 +12,7 @@ from raftstate.models.codec import codec
 
 
 class LogLine(msgspec.Struct, frozen=True):
-    """A line of a job's log. `attempt`: the try that wrote it, from 1."""
+    """A line of a job's log. `attempt`: the job's `tries` when it wrote the line."""
 
     message: str
     level: str

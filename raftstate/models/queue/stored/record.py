@@ -83,9 +83,9 @@ class Rules(NamedTuple):
 class Attempt(msgspec.Struct, frozen=True):
     """A try of a job.
 
-    `number`: counts from 1, and begins again after a retry by hand. `worker`: its process and machine.
-    `outcome`: "running", "done", "failed", "cancelled", or "lost" if its worker died. `error`: the first 300
-    characters of the reason.
+    `number`: counts from 1, and begins again after a wait or a retry by hand. `worker`: its process and
+    machine. `outcome`: "running", "done", "failed", "cancelled", or "lost" if its worker died. `error`: the
+    first 300 characters of the reason.
     """
 
     number: int

@@ -37,10 +37,11 @@ class StreamEvent(Update, frozen=True):
     Attributes:
         id: the position behind this event. Pass it as `after=` to go on from there, also in another process.
         kind: what has happened.
-        data: the text of a "token", or the value of a "progress". A "question" has `name`, `topic` and
-            `question`. "answered" ends that wait, and has `name` and `timed_out`. "retried" has `from_step`.
-            "end" has `status`, `tries`, `error` and `result`. "reset" has none. Nor has "deleted", which
-            says that the job was deleted or replaced, or has expired.
+        data: what `emit` was given, the text of a "token", or the value of a "progress". A "question" has
+            `name`, `topic` and `question`. "answered" ends that wait, and has `name` and `timed_out`.
+            "retried" has `from_step`. "end" has `status`, `tries`, `error` and `result`. "reset" and
+            "trimmed" have none. Nor has "deleted", which says that the job was deleted or replaced, or has
+            expired.
         source: the names of the children that lead to its job, and for tokens then the step's, joined by
             "/". It is empty for the job's own events, and "plan/answer" for the step "answer" of the child
             "plan".

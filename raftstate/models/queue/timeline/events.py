@@ -48,10 +48,10 @@ class JobEvent(msgspec.Struct, frozen=True):
     Attributes:
         id: give it as `after` for the next page.
         kind: "try", "step", "attempt" (a failed call of a step's function), "wait", "child", "cancel" (the
-            call that has raised `JobCancelledError`), "message" (the job has ended without reading it),
-            "retry" (from the step that it names), "changed" (a replay has not come to the call that it
-            names, so the code has changed), "held" (the job was put on hold before that call), or "warning"
-            (a cancel that began in that call may not have undone all steps).
+            call that has raised a tidy cancel), "message" (the job has ended without reading it), "retry"
+            (from the step that it names), "changed" (a replay has not come to the call that it names, so the
+            code has changed), "held" (the job was put on hold before that call), or "warning" (a cancel that
+            began in that call may not have undone all steps).
         name: that of the call; for a try, its worker; for a message, its topic.
         status: "done" or "failed". A try or a child can also be "running" or "cancelled", a try "lost", a
             child "dead", "deleted" or "replaced", and a wait "waiting", "timed out" or "cancelled". A message

@@ -227,7 +227,7 @@ class BaseContext:
 
     @property
     def parent(self) -> JobLink | None:
-        """The job that has started this one; None: `add` has."""
+        """The job that has started this one; None: it is no child."""
         return self._job.parent
 
     @property

@@ -106,8 +106,7 @@ def job(
     - Without an annotation, as for a lambda, the value must be plain data. An enum then comes back as its
       value.
     - A type variable must be known: from the class of a method, as in `Table[Hit]`, or from a class that you
-      pass by position for `kind: type[T]`. Its bound and its default don't count, so write `Page[Hit]`, not
-      `Page`.
+      pass for `kind: type[T]`. Its bound and its default don't count, so write `Page[Hit]`, not `Page`.
 
     Args:
         name: the queue's name; None: the function's. Stored jobs know only this name.
@@ -117,8 +116,8 @@ def job(
         schedule: when to add a job: a text for `cron`, such as "0 3 * * *", or a `Schedule` with data.
         show_arguments: store the arguments of a step's failed attempts, for the timeline and the web UI.
         keep_rounds: how many earlier rounds of a loop keep their timelines, events and logs; see
-            `JobContext.again`. None: no timeline stays, and all events and logs do. Only workers from 0.4.0
-            on take such jobs.
+            `JobContext.again`. Only workers from 0.4.0 on take such jobs. None: no timeline stays, and all
+            events and logs do.
         keep_message_ids: the minimum time for which a job remembers the id of a message. Older ids go when a
             round begins. An ended job is kept at least this long, too. None: a day with `keep_rounds`, and
             else as long as the job is kept.

@@ -89,7 +89,7 @@ class Runners:
 
 
 class AsyncWorker:
-    """Runs jobs in the background, within `async with`. `AsyncQueue.worker` and `AsyncClient.worker` make it.
+    """Runs jobs in the background, in a `with` block. `AsyncQueue.worker` and `AsyncClient.worker` make it.
 
     It outlasts outages of the store. Leaving the block ends it tidily: it takes no more jobs, gives those
     that run some time, and puts the rest back without counting their try. SIGTERM, Ctrl-C and a cancel also
@@ -152,7 +152,8 @@ class AsyncWorker:
         """Take no more jobs, and let no new step begin. Steps that run have `grace` seconds to finish.
 
         `wait` then returns; leave the block to end the worker. SIGTERM does this to all workers of a process.
-        Call it yourself if your program has its own handler. Any thread or signal handler may call it.
+        Call it yourself if your program has its own handler, or enters no worker on the main thread. Any
+        thread or signal handler may call it.
         """
         if self._stopped_s is None:
             self._stopped_s, self._pool.is_stopping = time.monotonic(), True
