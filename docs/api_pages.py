@@ -146,8 +146,8 @@ def api_pages() -> dict[str, str]:
         **model_pages,
         "integrations": (
             "API: raftstate.integrations",
-            "Each module needs its framework's [extra](../../quickstart.md#install). The classes implement"
-            " their frameworks' interfaces, so inherited calls are left out.",
+            "Each module but `asgi` needs its framework's [extra](../../quickstart.md#install). The classes"
+            " implement their frameworks' interfaces, so inherited calls are left out.",
             [entry for module, names in INTEGRATIONS.items() for entry in _integration(module, names)],
         ),
         "testing": (

@@ -48,11 +48,11 @@ class RaftSessionStore:
     """A store for `ClaudeAgentOptions(session_store=...)`.
 
     An entry with a `uuid` is stored only once, even if it is appended again. Calls raise the client's
-    `RaftstateError`s, after which the SDK tries again.
+    `RaftstateError`s.
 
-    After three attempts the SDK drops the entries, and you receive a `MirrorErrorMessage`. To fill the gap,
-    call its `import_session_to_store(session_id, sessions, directory=cwd)` on the machine where the agent
-    ran. That also imports older sessions.
+    The SDK tries an `append` up to three times, but not again after a timeout. Then it drops the entries, and
+    you receive a `MirrorErrorMessage`. To fill the gap, call its `import_session_to_store(session_id,
+    sessions, directory=cwd)` on the machine where the agent ran. That also imports older sessions.
 
     Args:
         store: an asyncio client, as `raftstate.connect_async` returns it.
@@ -134,7 +134,8 @@ class RaftSessionStore:
     async def load(self, key: Mapping[str, Any]) -> list[Any] | None:
         """Return the entries of a transcript in their order; None: there is none.
 
-        A run begins with this call. Later appends use the owner's key that it finds, or may start over.
+        A resumed run begins with this call. If the session's owner was forgotten, appends after this call
+        start it anew.
         """
         store = self._store if key.get("subpath") else self._sessions.keep(_session(key), self._owner)
         while True:

@@ -43,9 +43,9 @@ def copy_threads(
 
     You can repeat this: a thread then gets only what is missing. Don't run graphs on the threads meanwhile.
 
-    If the old agents keep running, copy again: threads get their new checkpoints, and deleted threads come
-    back. For a thread that has advanced in both savers, call `target.delete_thread` and copy again to take
-    the source's version.
+    If the old agents keep running, copy again: threads get their new checkpoints, and threads that you
+    deleted from the target come back. For a thread that has advanced in both savers, call
+    `target.delete_thread` and copy again to take the source's version.
 
     Args:
         source: a LangGraph saver with sync calls, such as `RaftSaver`, SqliteSaver and PostgresSaver. These
@@ -55,8 +55,9 @@ def copy_threads(
             far. None: nothing is called or printed.
 
     Raises:
-        ConflictError: some threads can't be copied: graphs have gone on with them in both savers, or they are
-            too large. The message names them. All others are copied.
+        ConflictError: some threads can't be copied: graphs have gone on with them in both savers, or the
+            target can't store them, for example because they are too large. The message names them. All
+            others are copied.
     """
     threads: dict[Any, list[_Checkpoint]] = {}
     done = found = 0

@@ -133,7 +133,7 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
 
     @classmethod
     def from_conn_string(cls, conn_string: str, *, serde: Any = None, keep: Keep = None) -> Self:
-        """Return a saver for a URL, to be entered by `with`, as LangGraph's own savers are made."""
+        """Return a saver for a URL, as LangGraph's own savers do."""
         return cls(conn_string, serde=serde, keep=keep)
 
     async def __aenter__(self) -> Self:
@@ -302,7 +302,7 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
         await self._do(removal.prune(self._threads, thread_ids, strategy, self.serde))
 
     def get_next_version(self, current: Any, channel: None) -> Any:
-        """Return the version of a channel after `current`: text, as in other savers, which can then go on.
+        """Return the version of a channel after `current`. It is text, so other savers can continue a copy.
 
         PostgresSaver stores one value for each version, so random digits tell forks apart. Threads of older
         releases have numbers, and keep them.
@@ -450,7 +450,7 @@ class RaftSaver(WithClient, AsyncRaftSaver):
         """Do nothing: there are no tables to create. Programs that used PostgresSaver call this."""
 
     async def aclose(self) -> None:
-        """See `close`."""
+        """Close the client, if this saver has opened it. Sync code calls `close`."""
         await asyncio.to_thread(self.close)
 
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:

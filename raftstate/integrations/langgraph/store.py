@@ -55,14 +55,14 @@ class RaftStore(WithClient, BaseStore):
             store.search(("ann",), filter={"likes": "pizza"})
 
     Expired items are not returned. They take space, and `list_namespaces` names their namespaces, until
-    `sweep_ttl` is called, or `start_ttl_sweeper` once.
+    `sweep_ttl` deletes them. `start_ttl_sweeper` calls that regularly.
 
     `index={"dims": 1536, "embed": embed, "fields": ["text"]}` compares a `query` with these fields.
     `filter={"user.name": "ann"}` looks for the key `user.name`, and if an item has none, for `name` in
     `user`.
 
-    A `query` ranks as `Memory.search` does, and numpy speeds it up. A namespace and an item's key can have
-    some 450 bytes together.
+    A `query` ranks by cosine similarity, and numpy speeds it up. A namespace and an item's key can have some
+    450 bytes together.
 
     To copy the items of a `PostgresStore` or `SqliteStore`, so that the newest stay the newest:
 

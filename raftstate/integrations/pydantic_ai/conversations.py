@@ -66,13 +66,14 @@ _ENTRY = TypeAdapter(list[_Entry], config=_BYTES)
 class RaftConversationStore(ConversationStore):
     """Stores conversations for all workers; see `ConversationStore` of Pydantic AI.
 
-    A save stores all new messages or none. Each can have 8 MB. It raises `ConversationConflict` if another
-    worker has saved the conversation since it was loaded. Deleting a conversation deletes its messages,
-    except those that forks share.
+    A save stores all new messages or none. Each can have 8 MB, or 1.5 MB on etcd. A save raises
+    `ConversationConflict` if another worker has saved the conversation since it was loaded. Deleting a
+    conversation deletes its messages, except those that forks share.
 
     A workflow may load a conversation that has the run already, if a worker died after the save. So give the
     run an id, and look for it:
 
+        conversation = await conversations.load("chat 1") or Conversation(conversation_id="chat 1")
         if all(message.run_id != "turn 7" for message in conversation.messages):
             result = await agent.run(prompt, conversation=conversation, run_id="turn 7")
             await conversations.save(result)
@@ -103,7 +104,7 @@ class RaftConversationStore(ConversationStore):
         return _public_entry(await self._read_entry(entry_id))
 
     async def read_history(self, head_id: str | None, *, limit: int | None = None) -> list[Any]:
-        """Return the entries up to this one, or the last of them. Raises `LookupError` if one is missing."""
+        """Return the entries up to this one, or the last `limit`. Raises `LookupError` if one is missing."""
         entries: list[_Entry] = []
         ids: tuple[str, ...] = () if head_id is None else (head_id,)
         while ids and (limit is None or len(entries) < limit):

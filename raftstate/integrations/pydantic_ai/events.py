@@ -54,6 +54,7 @@ async def resolve_external_event(store: raftstate.AsyncClient, token: str, paylo
 
     Raises:
         FailedPreconditionError: no workflow or job waits with this token, or it was deleted.
+        InvalidArgumentError: the token is malformed.
     """
     await _answer(store, token, {"payload": to_jsonable_python(payload, by_alias=True)})
 

@@ -110,7 +110,7 @@ async def run_agent(
         stream: ask the model for a stream. With False, its text comes all at once.
         approval_timeout: how long to wait for an approval, as for `sleep`. Then the call is denied. None: for
             ever.
-        model_retries: how often to ask the model again after a passing error.
+        model_retries: how often to ask the model again after a transient error, such as a rate limit.
         options: further arguments of `agent.run`, such as `deps` and `output_type`.
     """
     run = AgentRun(

@@ -65,7 +65,7 @@ def _lost_error(what: str, question: str) -> ConflictError:
 
 
 class AsyncAnswer:
-    """An answer that others see grow, within `async with`. `AsyncConversation.answer` makes it."""
+    """An answer that others see grow. `AsyncConversation.answer` makes it, for use as a context manager."""
 
     def __init__(
         self, chat: models.AsyncConversation, question: str, by: str | None, ttl_s: float, timeout: Timeout
@@ -121,7 +121,7 @@ class AsyncAnswer:
                     await self._cut_off()
 
     async def write(self, part: object) -> None:
-        """Add text. Others see it within a quarter of a second; this call does not wait for that.
+        """Add text. It is stored for readers about four times a second; this call does not wait for that.
 
         The stored message depends on the stream:
 
@@ -135,11 +135,11 @@ class AsyncAnswer:
         - LangGraph's `stream_mode="messages"`: the text of all models in the graph, which has run its tools
           itself.
 
-        Unknown events are passed over. A stream that ends before its last event, or within a tool call,
-        raises `InvalidArgumentError` at the end of the block. A text that ends at the model's limit of tokens
-        is stored. Write all chunks: if you write only those with text, a missing end can't be noticed. To
-        leave a stream early and keep its text, call `answer.finish({"role": "assistant", "content":
-        answer.text})`.
+        Unknown events are passed over. The end of the block raises `InvalidArgumentError` if a stream ended
+        within a tool call, or if a stream of OpenAI or Anthropic ended before its last event. A text that
+        ends at the model's limit of tokens is stored. Write all chunks: if you write only those with text, a
+        missing end can't be noticed. To leave a stream early and keep its text, call `answer.finish({"role":
+        "assistant", "content": answer.text})`.
 
         Args:
             part: a str, or a chunk of a stream of OpenAI, Anthropic, LangChain or LangGraph. Tool calls in

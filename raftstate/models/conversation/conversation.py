@@ -92,7 +92,7 @@ class AsyncConversation(ConversationQuestions):
 
         Raises:
             ConflictError: there are already messages after `after`, a message in `answers` is no longer
-                pending or is claimed by `answer`, or the list is empty. Nothing was stored.
+                pending or is claimed by `answer`, or `answers` is an empty list. Nothing was stored.
             InvalidArgumentError: the message contains something that can't be saved.
         """
         if after is not None:
@@ -244,8 +244,8 @@ class AsyncConversation(ConversationQuestions):
     async def migrate(self, *, timeout: Timeout = None) -> int:
         """Store all messages as the migrations give them, and return how many were behind.
 
-        Each keeps its old content in `Message.edits`, with the time, and `by="migration 2"` for the second
-        migration. Others may write meanwhile. If this is interrupted, repeat it.
+        Each keeps its old content in `Message.edits`, with the time, and `by="migration 2"` if there are two
+        migrations. Others may write meanwhile. If this is interrupted, repeat it.
         """
         count = len(self._migrations or ())
         position = migrated = 0
@@ -269,7 +269,7 @@ class AsyncConversation(ConversationQuestions):
         return migrated
 
     async def summarize(self, text: str, *, upto: str | int, timeout: Timeout = None) -> None:
-        """Let a text stand in `context` for the messages up to one. The messages stay.
+        """Let `context` return a summary in place of the messages up to `upto`. The messages stay.
 
         The summary is a user message after the system messages. Pending questions stay in the context, even
         if it covers them. Of several summaries, the one that covers most counts. Edits don't change a
@@ -467,13 +467,14 @@ class AsyncConversation(ConversationQuestions):
         return fork
 
     async def erase(self, *, forks: bool = False, timeout: Timeout = None) -> list[str]:
-        """Delete all messages and their history. They become unreadable at once, and their bytes leave the
-        disks of all nodes within minutes. The next message begins a new conversation.
+        """Delete all messages and their history. They become unreadable at once. On raftstate's own nodes,
+        their bytes leave the disks within minutes. `AsyncClient.erase` says what other engines keep, and what
+        happens to the history of other keys. The next message begins a new conversation.
 
         Messages shared with another conversation stay until that one is erased, too. If this call is
         interrupted, repeat it.
 
-        After an interruption the conversation is empty, but still listed. A message that comes during the
+        After an interruption the conversation may be empty, but still listed. A message that comes during the
         call begins a new conversation.
 
         Args:

@@ -255,16 +255,16 @@ class AsyncFileReader(_OpenFile, AsyncClosing):
 
 
 class AsyncFileWriter(_OpenFile):
-    """Writes a file, or appends to it. `AsyncClient.file` makes it. It holds about two chunks in memory.
+    """Writes a file, or appends to it. `AsyncClient.file` makes it. It holds about 2 MiB in memory.
 
-    With "w" and "x", the file changes at `close`, in one step. If a call or the `async with` block raises an
-    error before, it stays as it was.
+    With "w" and "x", the file changes at `close`, in one step. It stays as it was if the `async with` block
+    raises an error, or a request to the store has failed. In the second case, `close` raises an error, too.
 
     With "a", `flush` adds what was written, in one step if that is at most 1 MiB. More is added in parts that
-    end at the ends of lines. If a call raises an error, what was not added yet is dropped.
+    end at the ends of lines. If a request to the store fails, what was not added yet is dropped.
 
-    If a write fails with "w", `close` raises an error, too. After an `IndefiniteError` of `flush`, the data
-    is there once, or not at all. A dead writer's chunks are deleted after a minute, like expired files.
+    After an `IndefiniteError` of `flush`, the data is there once, or not at all. When a writer has been dead
+    for a minute, `upkeep` or the next new file deletes its unfinished data.
     """
 
     def __init__(self, files: Files, name: str, mode: str, text: Text | None, keep_ms: int) -> None:
@@ -365,7 +365,7 @@ class AsyncFileWriter(_OpenFile):
                 await self._end()
 
     async def discard(self) -> None:
-        """Close the file, and drop what it does not have yet."""
+        """Close the file, and drop what was written. With "a", what was added already stays."""
         async with self._lock:
             if not self.closed:
                 self.closed = True

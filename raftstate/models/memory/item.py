@@ -144,7 +144,7 @@ class MemoryFields:
 class AsyncRemembered(MemoryFields):
     """One memory. The methods of `AsyncMemory` return these. Two are equal if they have the same id.
 
-    Its methods raise `NotFoundError` if the memory has been forgotten or has expired.
+    `update`, `outcome` and `history` raise `NotFoundError` if the memory has been forgotten or has expired.
     """
 
     def __init__(

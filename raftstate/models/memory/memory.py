@@ -57,18 +57,18 @@ class AsyncMemory:
 
     Any number of programs may use them at once. Each read sees all writes that were acknowledged before it.
 
-    A process keeps an index of each owner that it searches. It reads all memories again after more than 1,000
-    commits; `recent`, `get` and `add` need no index. An index takes about 1.5 KB for each short memory, and 4
-    bytes for each number of its embedding. The one that was used last always stays. If several large owners
-    don't fit, raise `KEPT_BYTES_MAX` in `raftstate.models.memory.index`.
+    A process keeps an index of each owner that it searches. It reads all memories again if the index has
+    missed more than 1,000 commits; `recent`, `get` and `add` need no index. An index takes about 1.5 KB for
+    each short memory, and 4 bytes for each number of its embedding. All indexes share 256 MiB, but the one
+    that was used last always stays. For more, raise `KEPT_BYTES_MAX` in `raftstate.models.memory.index`.
 
     A process drops a forgotten text from its index at its next search for that owner. But if another process
     has deleted all of the owner's memories and added new ones, the old index stays in RAM, unused, until it
     is evicted.
 
     A use renews `keep` only if it extends the memory's life by at least 1 %. A search by a user who may not
-    write, or on a full store, renews nothing, and logs a warning. Writes to one owner take turns, and
-    `timeout` does not limit the wait for a turn.
+    write renews nothing. Neither does one on a full store, which logs a warning. Writes to one owner take
+    turns, and `timeout` does not limit the wait for a turn.
 
     Within `together`, any other change to the owner's memories causes a retry, which calls `embed` again. A
     search there sees the function's own writes and stores no embeddings, and only its first ten results count
@@ -120,8 +120,8 @@ class AsyncMemory:
         end don't count. That memory is returned then, with `new` False, `times` one higher, and the new
         metadata laid over its own. Values that this replaces stay in its `history`.
 
-        Pass `merge=False` each time: a plain `add` doesn't find such memories, and adds another. If you
-        repeat a call after `IndefiniteError`, `times` may be one too high.
+        A plain `add` doesn't find a memory that was added with `merge=False`, and adds another. So pass that
+        each time. If you repeat a call after `IndefiniteError`, `times` may be one too high.
 
         Args:
             text: what to remember.
@@ -224,8 +224,8 @@ class AsyncMemory:
         merge=False`, or a second "Yes." merges with the first.
 
         `embed` gets up to 100 texts, each cut to 8,000 characters. If it fails for the query, this raises its
-        error. If it fails for a stored text, this logs a warning, and finds that memory by words. Embeddings
-        of another model with the same length go unnoticed, and rank badly.
+        error. If it fails for stored texts, this logs a warning, and finds their memories by words.
+        Embeddings of another model with the same length go unnoticed, and rank badly.
 
         Args:
             query: a question, or some words. Its first 8,000 characters count.
@@ -329,12 +329,12 @@ class AsyncMemory:
         over. Half a list, two lists, or only the prompt's example are refused.
 
         The facts are committed together with the position in the conversation, so they count once. Only an
-        answer with more than a dozen facts can take several commits. An answer that arrives after `delete` or
+        answer with more than ten facts can take several commits. An answer that arrives after `delete` or
         `store.forget` is dropped. So is a fact that repeats or replaces a memory which was forgotten while
         the model ran.
 
         To read no message twice, the store keeps the conversation's name and a hash of each message's id and
-        time until `store.forget`. Give the conversation an `owner`, so that this deletes it, too.
+        time until `store.forget`. Give the conversation an `owner`, so that `store.forget` deletes it, too.
 
         Args:
             chat: a conversation.
@@ -377,8 +377,9 @@ class AsyncMemory:
         return await self._opened.caller.step(write(self._rows, lambda draft: draft.forget(id)))
 
     async def erase(self) -> int:
-        """Delete all memories of the owner, and return their number. Their bytes leave the disks of all nodes
-        within minutes; see `AsyncClient.erase`. If this is interrupted, repeat it.
+        """Delete all memories of the owner, and return their number. On raftstate's own nodes, their bytes
+        leave the disks within minutes. `AsyncClient.erase` says what other engines keep, and what happens to
+        the history of other keys. If this is interrupted, repeat it.
 
         `learn_from` still knows which messages it has read, so it does not bring the memories back.
 

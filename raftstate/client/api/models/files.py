@@ -54,7 +54,7 @@ class FileCalls:
         newline: str | None = None,
         timeout: Timeout = None,
     ) -> models.AsyncFileReader | models.AsyncFileWriter:
-        """Return a file of any size, to use in `async with`. Nothing is sent yet.
+        """Return a file of any size. In asyncio, use it in `async with`; nothing is sent before that.
 
         Args:
             name: the file's name, not empty.
@@ -125,7 +125,8 @@ class FileCalls:
     async def delete_file(
         self: models.Store, name: str, *, owner: str | None = None, timeout: Timeout = None
     ) -> bool:
-        """Delete a file. Return whether there was one. Readers that have it open can read on.
+        """Delete a file. Return whether there was one. Readers that have it open can read on while the
+        store's history has it.
 
         `owner` is as for `file`.
         """

@@ -31,8 +31,8 @@ class MemoryCalls:
             embed: takes a list of texts, and returns a list of numbers for each. A `Client` calls it on the
                 calling thread. For asyncio it may be a coroutine function. None: search by words.
             hybrid: search by words and by meaning together, which finds more. This needs `embed`.
-            neighbors: a match also raises the rank of the two memories added before and after it. Use it for
-                the turns of a dialogue. With `embed`, this needs `hybrid`.
+            neighbors: a match also raises the rank of the two memories added before it, and the two after it.
+                Use it for the turns of a dialogue. With `embed`, this needs `hybrid`.
             keep: how long a memory that you add lives after its last use, in seconds or as a timedelta.
                 `math.inf`: for ever. None: for ever, but a fact that is known already keeps its own.
             timeout: seconds for each request to the store; None: the client's.

@@ -238,15 +238,15 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls, QueueCalls):
             title: the title of a new conversation, which the first message stores. `set_title` changes it.
             metadata: the same for its metadata: a dict of up to 4 KiB. `update_metadata` changes it.
             migrations: functions that bring the contents of old messages up to date, as for `workflow`.
-            keep: how long the conversation lives after its last message, edit or new title, in seconds or as
-                a timedelta. The next of these stores it for all programs. `math.inf`: for ever. None: as it
-                is stored, or else for ever.
+            keep: how long the conversation lives after its last change, such as a message, an edit or new
+                metadata, in seconds or as a timedelta. The next change stores it for all programs.
+                `math.inf`: for ever. None: as it is stored, or else for ever.
 
         Returns:
             See `raftstate.models.AsyncConversation`.
 
         Raises:
-            InvalidArgumentError: the name is empty or not a str.
+            InvalidArgumentError: an argument is malformed.
         """
         return models.AsyncConversation(
             self, name, owner, title=title, metadata=metadata, keep=keep, migrations=migrations
