@@ -27,7 +27,7 @@ WIDTH = 84
 """Longer signatures get a line for each parameter."""
 CONSTRUCTED = {"Delete", "Get", "Keyring", "LocalCluster", "Put", "Range", "Schedule", "Topic"}
 """Programs call these classes. They get all others from a call, so the constructors are left out."""
-INTERNAL = {"done", "fill", "holds_for", "response", "result", "size_bytes"}
+INTERNAL = {"done", "fill", "holds_for", "response", "result", "size_bytes", "query", "weight"}
 """Members of operations and compares that only the library uses, although they have no underscore."""
 HIDDEN = dict.fromkeys(("Compare", "Delete", "Get", "Put", "Range"), INTERNAL) | {
     "AsyncFileWriter": {"fill", "spill"},
@@ -362,7 +362,8 @@ def _annotation(sign: str, annotation: Any) -> str:
         return ""
     if isinstance(annotation, str):
         return sign + re.sub(r"\b(?:models|raftstate)\.", "", annotation)
-    return sign + re.sub(r"[\w.]+\.", "", inspect.formatannotation(annotation))  # without modules
+    text = re.sub(r"ForwardRef\('(.*?)'\)", r"\1", inspect.formatannotation(annotation))
+    return sign + re.sub(r"[\w.]+\.", "", text)  # without modules
 
 
 def _laid_out(name: str, parameters: list[str], returned: str) -> str:

@@ -381,7 +381,7 @@ class AsyncJobContext(BaseContext):
         An `emit` within a step comes once for each attempt.
 
         Args:
-            kind: yours to choose, except those that the stream has by itself.
+            kind: yours to choose. Don't use one that the stream has by itself.
             data: up to 500 kB. Readers get them as plain data.
         """
         await self._emit(kind, data)
