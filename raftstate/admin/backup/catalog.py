@@ -331,11 +331,15 @@ class Catalog:
         return next((each for each in self.chains() if each.folder == chain.folder), None)
 
     def begun(self) -> Chain | None:
-        """Return the newest unfinished copy that can be continued, because all its stored parts are there."""
-        finished = set(map(_folder_of, _newest_files(self.files.list(), "chain")))
+        """Return the newest unfinished copy that can be continued, because all its stored parts are there.
+
+        A copy that began before a finished one was given up. It is still here if a reader kept it from being
+        removed, and it may hold an erased value.
+        """
+        finished = max(map(_folder_of, _newest_files(self.files.list(), "chain")), default="")
         for path in reversed(_newest_files(self.files.list(), "begun")):
             with suppress(DataLossError):  # a damaged one can't be continued
-                chain = None if _folder_of(path) in finished else self._read_list(path)
+                chain = None if _folder_of(path) <= finished else self._read_list(path)
                 if chain is not None and not self.incomplete_parts(chain):
                     return chain
         return None

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import shutil
 import subprocess
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -74,9 +75,15 @@ async def test_after_an_erase_and_one_more_run_no_file_gives_the_key_back(
     assert await values(files, tmp_path / "then", first.last) == {BOB: BOBS, b"words": b"sealed by ann"}
 
 
+@pytest.mark.parametrize("has_reader", [False, True])
 @pytest.mark.parametrize("is_in_base", [True, False])
 async def test_an_unfinished_copy_does_not_carry_an_erased_value_into_the_next_full_backup(
-    client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_in_base: bool
+    client: AsyncClient,
+    files: Files,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_in_base: bool,
+    has_reader: bool,
 ) -> None:
     take_base = ChainWriter.take_base
 
@@ -100,7 +107,10 @@ async def test_an_unfinished_copy_does_not_carry_an_erased_value_into_the_next_f
     await client.erase("card", keep_other_history=True)
     await client.erase("other", keep_other_history=True)
     async with begin_backup(client, files) as backup:
-        chain = await backup.take(full=True)
+        with Catalog(files).reading() if has_reader else nullcontext():
+            chain = await backup.take(full=True)
+        if has_reader:  # nothing was removed, so the next run must do that
+            await backup.take()
         await backup.prune(1)
     assert holding(files, ANNS) == []
     assert (chain.base == begun.base) is not is_in_base  # a clean base is not copied again
