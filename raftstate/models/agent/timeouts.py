@@ -37,15 +37,15 @@ _PAUSE_S_MIN = 0.05
 async def fire_timeouts(store: Store, timeout: Timeout) -> None:
     """Send each agent whose timeout is due its event. Any number of programs may do this at once.
 
-    If the client lacks a right for some timeouts, this fires the others, and then raises the refusal.
+    If the client lacks a right or a key for some timeouts, this fires the others, and then raises the error.
     """
-    rows, refusals = AgentRows(store), list[PermissionDeniedError]()
+    rows, refusals = AgentRows(store), list[RaftstateError]()
 
     async def fire(row: Row) -> None:
         _, due_ms, id = rows.elements(row.key)
         key = rows.key("record", id)
-        stored = await store.get(key, timeout=timeout)
         try:
+            stored = await store.get(key, timeout=timeout)
             record = None if stored is None else rows.decode(stored.value, stored.mod_revision)
             if record is not None and record.timeout_ms == due_ms:
                 await AsyncAgent(store, record.id)._find(timeout)
@@ -53,7 +53,7 @@ async def fire_timeouts(store: Store, timeout: Timeout) -> None:
                 await send(store, Change((unmoved(key, stored),), (Delete(row.key),)), timeout)
         except (ConflictError, DataLossError, FailedPreconditionError, InvalidArgumentError) as error:
             log.warning("the timeout of agent %r can't fire: %s", id, error)
-        except PermissionDeniedError as error:  # it may concern only the queue of this agent's job
+        except (PermissionDeniedError, ConfigError) as error:  # it may concern only this agent, or its job
             refusals.append(error)
 
     due = scan(store, rows.key(TIMEOUT), rows.key(TIMEOUT, records.now_ms() + 1), timeout=timeout)
@@ -75,11 +75,11 @@ async def after_timeouts(
 
 
 async def keep_firing(store: Store) -> None:
-    """Fire timeouts as they become due. This ends if the client may not read agents, or lacks the keys."""
+    """Fire timeouts as they become due. This ends if the client may not read agents."""
     while True:
         try:
             left_s = await _fire_until_next(store)
-        except (PermissionDeniedError, ConfigError):  # a worker's role often has only its queue
+        except PermissionDeniedError:  # a worker's role often has only its queue
             return
         except RaftstateError as error:  # no agent may end a worker
             log.debug("timeouts are not fired now: %s", error)
@@ -94,8 +94,9 @@ async def _fire_until_next(store: Store) -> float:
     if first is not None and first <= now_ms:
         try:
             await fire_timeouts(store, None)
-        except PermissionDeniedError as error:
+        except (PermissionDeniedError, ConfigError) as error:
             log.warning("this worker can't fire the timeout of an agent: %s", error)
+            return LOOK_S  # each look tries it again, so don't look at every other timeout
         first = await _first_ms(store, rows, now_ms + 1)
     return LOOK_S if first is None else (first - records.now_ms()) / 1_000
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 import raftstate
 from raftstate.client.api.models.models import ModelCalls
-from raftstate.errors import ConflictError, InvalidArgumentError, PermissionDeniedError
+from raftstate.errors import ConfigError, ConflictError, InvalidArgumentError, PermissionDeniedError
 from raftstate.models.agent.rows import AgentRows
 from raftstate.models.agent.timeouts import fire_timeouts, keep_firing
 from raftstate.models.base.middleware import MiddlewareStore, send
@@ -73,14 +73,15 @@ async def test_a_worker_fires_a_timeout_and_gets_its_job(store: raftstate.AsyncC
         )
 
 
+@pytest.mark.parametrize("error", [PermissionDeniedError, ConfigError])
 async def test_a_timeout_that_a_worker_may_not_fire_is_logged_and_stops_no_other(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, error: type[Exception]
 ) -> None:
     store, clock = Store(), Clock(monkeypatch)
 
     async def refuse_payroll(change: Any, otherwise: Any, timeout: Any) -> Any:
         if any(b"payroll" in each.key for each in change.operations):
-            raise PermissionDeniedError("no right to the queue payroll")
+            raise error("no right or key for payroll")
         return await send(store, change, timeout, otherwise)
 
     monkeypatch.setattr("raftstate.models.agent.timeouts.LOOK_S", 0.01)
@@ -91,7 +92,7 @@ async def test_a_timeout_that_a_worker_may_not_fire_is_logged_and_stops_no_other
     )
     clock.tick(60)
     firing = asyncio.create_task(keep_firing(MiddlewareStore(store, refuse_payroll)))
-    await until_async(lambda: firing.done() or "no right to the queue payroll" in caplog.text)
+    await until_async(lambda: firing.done() or "no right or key for payroll" in caplog.text)
     assert not firing.done()
     clock.tick(30)
     while not [job async for job in store.queue("mail").jobs()]:  # noqa: ASYNC110 - it has no event
