@@ -24,6 +24,7 @@ from chaos.models.keeper import ARCHIVE
 from chaos.models.member import GO, KEYS, NOTES, TIMEOUT_S, TTL_S, Effect, Member, Note
 from chaos.models.verdict import Jump, Person, Run, StoredJob
 from cluster.shifted import CLOCK, shift
+from raftstate.models import AsyncConversation, Message
 from raftstate.protocol.clocks import OFFSET_VARIABLE
 from raftstate.supervisor import LocalCluster
 
@@ -145,6 +146,14 @@ def logs(folder: Path) -> dict[str, str]:
     return {name: file.read_text("utf-8", errors="replace") for name, file in files.items()}
 
 
+async def contents(chat: AsyncConversation) -> list[str]:
+    """Return the contents of all messages. One call of `messages` returns only a page."""
+    found: list[Message] = []
+    while page := await chat.messages(after=found[-1].position if found else 0):
+        found += page
+    return [str(each.content) for each in found]
+
+
 def _notes(folder: Path, kind: type[T]) -> list[T]:
     # The part after the last newline is empty, or was being written at a kill.
     lines = (line for file in folder.glob(f"*/{NOTES}") for line in file.read_bytes().split(b"\n")[:-1])
@@ -176,10 +185,10 @@ async def _read_store(url: str, folder: Path, run: Run) -> None:
                 await work_off()
         run.notes = _notes(folder, Note)
         run.effects += _notes(folder, Effect)
-        run.archive = [str(each.content) for each in await store.conversation(ARCHIVE).messages()]
+        run.archive = await contents(store.conversation(ARCHIVE))
         run.archived_jobs = {job.id: job.data async for job in store.queue(ARCHIVE).jobs()}
         for name in {note.person for note in run.notes if note.kind != "kept"}:
-            messages = await store.conversation(name).messages()
+            messages = await contents(store.conversation(name))
             jobs = [
                 StoredJob(
                     job.data, await job.result() if job.status == "done" else None, len(await job.attempts())
@@ -188,4 +197,4 @@ async def _read_store(url: str, folder: Path, run: Run) -> None:
                 if job.parent is None
             ]
             sessions = [str(session.get("name")) async for session in store.sessions(owner=name)]
-            run.stored[name] = Person([str(each.content) for each in messages], jobs, sessions)
+            run.stored[name] = Person(messages, jobs, sessions)

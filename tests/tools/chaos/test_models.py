@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import raftstate
 from chaos.models import command
 from chaos.models.member import Effect, Note, sleep_s
+from chaos.models.play import contents
 from chaos.models.verdict import Jump, Person, Run, StoredJob, judge
 
 NOTES = [
@@ -117,3 +120,9 @@ def test_the_summary_counts_the_jumps() -> None:
 def test_a_short_run_finds_nothing(tmp_path: Path) -> None:
     assert command.run(tmp_path, seed=1, seconds=10, tell=print) != 1
     assert "0 lost, 0 duplicated" in (tmp_path / "report.html").read_text()
+
+
+async def test_an_archive_of_more_than_one_page_is_read_whole(store: raftstate.AsyncClient) -> None:
+    chat, texts = store.conversation("archive"), [str(number) for number in range(101)]
+    await asyncio.gather(*map(chat.append, texts))
+    assert sorted(await contents(chat), key=int) == texts
