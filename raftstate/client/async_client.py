@@ -326,8 +326,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             What the function has returned. If it raises an error, nothing is written.
 
         Raises:
-            InvalidArgumentError: it has more than about 1,000 reads and writes in all, or 8 MiB; on an etcd,
-                more than 120 keys or 1.5 MB. Nothing was written.
+            InvalidArgumentError: it has more than about 1,000 reads and writes of keys, or 8 MiB; on an etcd,
+                more than 120 keys or 1.5 MB. A model's call uses several keys. Nothing was written.
             ConflictError: the function ran 200 times, and each commit met a conflict.
             IndefiniteError: the answer to the commit was lost, and its outcome could not be found out.
             RaftstateError: otherwise as `put`.

@@ -42,6 +42,8 @@ def copy_threads(
     """Copy all threads with their history, and return how many there were.
 
     You can repeat this: a thread then gets only what is missing. Don't run graphs on the threads meanwhile.
+    Only a `RaftSaver` can replace what tasks wrote after a checkpoint. So if those writes have changed, and
+    the target is another saver, the thread is deleted there, and copied again.
 
     If the old agents keep running, copy again: threads get their new checkpoints, and threads that you
     deleted from the target come back. For a thread that has advanced in both savers, call

@@ -175,7 +175,8 @@ class AsyncAgent:
 
         Raises:
             ConflictError: the state does not allow the event, or see `after`. The history notes this.
-            InvalidArgumentError: the data does not fit the type. The history notes this, too.
+            InvalidArgumentError: the data does not fit the type. The history notes this, too, unless the data
+                can't be encoded at all.
             NotFoundError: there is no such agent, and this program declares no states.
             FailedPreconditionError: the agent is in a state that this program's table lacks. Or a hand-over
                 has stored it, and no program has declared its states yet.

@@ -377,10 +377,11 @@ class AsyncConversation(ConversationQuestions):
             timeout: seconds for each request to the store.
 
         Returns:
-            The contents. If not even the last message fits, the list is empty, and a warning is logged.
+            The contents. If neither the last message nor a summary in its place fits, the list is empty, and
+            a warning is logged.
 
         Raises:
-            OutOfRangeError: with `strict`, not even the last message fits.
+            OutOfRangeError: with `strict`, neither the last message nor a summary in its place fits.
         """
         check_whole(max_tokens, "max_tokens", 0)
         questions = [answers] if isinstance(answers, str) else answers
@@ -425,7 +426,8 @@ class AsyncConversation(ConversationQuestions):
         """Return a new conversation that begins with messages of this one and then continues on its own.
 
         The messages are shared, not copied. Repeating a fork at the same message has no effect. The fork has
-        the same `keep` and the summary that fits, but no title or metadata.
+        the same `keep` and the summary that fits, but no title or metadata. No shared message is pending in
+        the fork.
 
         Args:
             name: the new conversation's name.
@@ -468,8 +470,11 @@ class AsyncConversation(ConversationQuestions):
 
     async def erase(self, *, forks: bool = False, timeout: Timeout = None) -> list[str]:
         """Delete all messages and their history. They become unreadable at once. On raftstate's own nodes,
-        their bytes leave the disks within minutes. `AsyncClient.erase` says what other engines keep, and what
-        happens to the history of other keys. The next message begins a new conversation.
+        their bytes leave the disks within minutes. `AsyncClient.erase` says what other engines keep. The next
+        message begins a new conversation.
+
+        This also compacts the history of the whole store, except on an etcd. Reads of earlier revisions, and
+        scans that are under way, then raise `OutOfRangeError` for any key. `delete` leaves the history alone.
 
         Messages shared with another conversation stay until that one is erased, too. If this call is
         interrupted, repeat it.

@@ -33,7 +33,7 @@ class ConversationSummary(msgspec.Struct, frozen=True):
         name: its name.
         title: see `AsyncConversation.set_title`; None: it has none.
         updated_at: when it last got a message, or was forked from another, on the writer's clock.
-        last: its last message as it was saved. Its position is the number of messages.
+        last: its last message, as last edited, without migrations. Its position is the number of messages.
         metadata: see `AsyncConversation.update_metadata`.
         assigned: see `AsyncConversation.assign`.
     """

@@ -378,8 +378,11 @@ class AsyncMemory:
 
     async def erase(self) -> int:
         """Delete all memories of the owner, and return their number. On raftstate's own nodes, their bytes
-        leave the disks within minutes. `AsyncClient.erase` says what other engines keep, and what happens to
-        the history of other keys. If this is interrupted, repeat it.
+        leave the disks within minutes. `AsyncClient.erase` says what other engines keep. If this is
+        interrupted, repeat it.
+
+        This also compacts the history of the whole store, except on an etcd. Reads of earlier revisions, and
+        scans that are under way, then raise `OutOfRangeError` for any key. `delete` leaves the history alone.
 
         `learn_from` still knows which messages it has read, so it does not bring the memories back.
 

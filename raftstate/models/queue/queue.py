@@ -194,7 +194,7 @@ class AsyncQueue(Generic[In, Out]):
             message_id: the job takes one message with this id. So you can repeat the call after any error.
                 The ids go when the job expires; see also `keep_message_ids` of `raftstate.job`.
             owner: see `add`. A job of another owner is refused.
-            labels: see `add`. They are set if the job is added, or was done.
+            labels: see `add`. They are set if the job is added, and merged into its labels if it was done.
             priority, key: see `add`. They count only if the job is added.
             timeout: seconds for each request to the store.
 
