@@ -500,11 +500,12 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         return await read_labels(self._rows, self.id, timeout)
 
     async def children(self, *, timeout: Timeout = None) -> list[JobLink]:
-        """Return the jobs that it has started in this round, in that order."""
+        """Return the jobs that it has started in this round, in that order. The items of one `map` may come
+        in another order.
+        """
         span = below(self._rows.keys_of(await self._read(timeout)).of_run(StepRow.CHILD))
         rows = [row async for row in scan(self._rows.store, *span, timeout=timeout)]
-        # `map` starts many in one commit. Their names end in their numbers, so the shorter key comes first.
-        return [link_in(row) for row in sorted(rows, key=lambda row: (row.create_revision, len(row.key)))]
+        return [link_in(row) for row in sorted(rows, key=lambda row: row.create_revision)]
 
     async def delete(self, *, timeout: Timeout = None) -> None:
         """Delete the job, whatever its status. Its id is free again. Its children stay, and go on."""

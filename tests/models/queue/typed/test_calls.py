@@ -47,7 +47,6 @@ async def test_map_keeps_the_order_and_its_limit(store, at_once):
     await run(store, squares, square)
     assert await job.result(0) == [number**2 for number in range(40)]
     assert (len(most), max(most) <= (at_once or 8)) == (40, True)
-    assert [link.name for link in await job.children()] == [f"all[{number}]" for number in range(40)]
     assert {each.owner async for each in store.queue(square).jobs()} == {"ann"}
 
 
