@@ -93,6 +93,7 @@ class Backup:
             self._client, self._catalog, self._lock, self._place, self._warn, self._progress
         )
         self._marks, self._keys = self._chains.marks, self._chains.keys
+        self._has_taken_over = False
 
     async def take(
         self, *, full: bool = False, store_s: float = STORE_S, base_age_s_max: float = inf
@@ -186,9 +187,13 @@ class Backup:
                     probe_at = loop.time() + PROBE_S
 
     async def prune(self, keep: int) -> list[Chain]:
-        """See `Catalog.prune`."""
+        """See `Catalog.prune`. This also removes the files that an earlier reader has kept in place."""
         self._lock.check()
-        return await run_to_end(self._catalog.prune, keep, self._warn)
+        removed = await run_to_end(self._catalog.prune, keep, self._warn)
+        if self._has_taken_over:  # until then, the lock's previous holder might still list these files
+            begun = await to_thread(self._catalog.begun)
+            await self._chains.remove(await to_thread(self._catalog.unreferenced, begun))
+        return removed
 
     async def _update_newest(self, target: Target) -> Chain | None:
         """Replace the key file. Then add all changes up to the target to the newest chain, and return it.
@@ -256,6 +261,7 @@ class Backup:
         if begun is not None and begun.writer != writer:
             begun = replace(begun, writer=writer)
             await self._chains.save_begun(begun)
+        self._has_taken_over = True
         await self._chains.remove(await to_thread(self._catalog.unreferenced, begun))
         lost = await to_thread(self._catalog.incomplete_parts, chain) if chain is not None else []
         if lost:

@@ -109,8 +109,6 @@ async def test_an_unfinished_copy_does_not_carry_an_erased_value_into_the_next_f
     async with begin_backup(client, files) as backup:
         with Catalog(files).reading() if has_reader else nullcontext():
             chain = await backup.take(full=True)
-        if has_reader:  # nothing was removed, so the next run must do that
-            await backup.take()
         await backup.prune(1)
     assert holding(files, ANNS) == []
     assert (chain.base == begun.base) is not is_in_base  # a clean base is not copied again
