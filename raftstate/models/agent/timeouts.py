@@ -30,7 +30,9 @@ from raftstate.protocol.operations import Delete
 log = hiding_logger("raftstate.models.agents")
 
 LOOK_S = 10.0
-"""How often a worker looks for new timeouts. It fires those that it has seen on time."""
+"""How often a worker looks for new timeouts. It fires those that it has seen on time, unless another one
+is refused.
+"""
 _PAUSE_S_MIN = 0.05
 
 
@@ -56,7 +58,8 @@ async def fire_timeouts(store: Store, timeout: Timeout) -> None:
         except (PermissionDeniedError, ConfigError) as error:  # it may concern only this agent, or its job
             refusals.append(error)
 
-    due = scan(store, rows.key(TIMEOUT), rows.key(TIMEOUT, records.now_ms() + 1), timeout=timeout)
+    end = rows.key(TIMEOUT, records.now_ms() + 1)
+    due = scan(store, rows.key(TIMEOUT), end, keys_only=True, timeout=timeout)  # values need the owners' keys
     async for _ in map_in_batches(due, fire):
         pass
     if refusals:
@@ -68,7 +71,7 @@ async def after_timeouts(
 ) -> AsyncIterator[AsyncAgent]:
     """Yield the agents of a list, once the timeouts that are due have fired."""
     if not store.is_one_commit:  # other agents have no place in that commit
-        with suppress(PermissionDeniedError):
+        with suppress(PermissionDeniedError, ConfigError):
             await fire_timeouts(store, timeout)
     async for agent in listed:
         yield agent

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 
 import raftstate
 from raftstate.client.api.models.models import ModelCalls
+from raftstate.encryption import key_rows, managing
 from raftstate.errors import ConfigError, ConflictError, InvalidArgumentError, PermissionDeniedError
 from raftstate.models.agent.rows import AgentRows
 from raftstate.models.agent.timeouts import fire_timeouts, keep_firing
@@ -99,6 +101,29 @@ async def test_a_timeout_that_a_worker_may_not_fire_is_logged_and_stops_no_other
         await asyncio.sleep(0.01)
     firing.cancel()
     assert [job async for job in store.queue("payroll").jobs()] == []
+
+
+async def test_an_owners_missing_key_keeps_no_other_agent_from_its_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url, masters = f"sqlite:///{tmp_path}/state.db", {"old": b"o" * 32, "new": b"n" * 32}
+    both, renew, clock = raftstate.Keyring(masters.get, "old"), managing._renew, Clock(monkeypatch)
+
+    async def renew_all_but_anns(keys: Any, row: Any, master: Any) -> bool:
+        stored, *_ = await key_rows.unwrap(both, row, key_rows.StoredKey)
+        return stored.owner != "ann" and await renew(keys, row, master)
+
+    monkeypatch.setattr(managing, "_renew", renew_all_but_anns)
+    async with raftstate.connect_async(url, keys=both) as store:
+        for name in ("ann", "bob"):
+            await store.agent(name, states=STATES, timeouts={"asking": (60, "late")}, owner=name).send("ask")
+        await managing.rotate(store.encryption, "new", lambda done: None)
+    clock.tick(61)
+    del masters["old"]
+    async with raftstate.connect_async(url, keys=raftstate.Keyring(masters.get, "new")) as store:
+        with pytest.raises(ConfigError):
+            await fire_timeouts(store, None)
+        assert [agent.name async for agent in store.agents(owner="bob", state="done")] == ["bob"]
 
 
 @pytest.mark.gate
