@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable
 from itertools import pairwise
 from secrets import token_hex
-from typing import Any
 
 import msgspec
 
@@ -80,6 +79,9 @@ class MessageLine(Part, frozen=True, kw_only=True, tag="message"):
 
     def encoded(self) -> bytes:
         """Return the message as its log stores it."""
+        # An edit has the content from before it, but its own time and author. So the two lists are shifted by
+        # one: the first content goes with the message's time and author, the second with the first edit's,
+        # and the current content with the last edit's.
         contents = [*((each.content, each.schema) for each in self.edits), (self.content, self.schema)]
         written = [(self.at or at_ms(records.now_ms()), self.by)]
         written += [(each.edited_at, each.by) for each in self.edits]
@@ -138,15 +140,20 @@ class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
 
     def check(self, parts: Iterable[MessageLine], store: Store) -> None:
         """See `Thing.check`."""
-        metadata = None if self.metadata is None else codec.decode(self.metadata.raw)
-        AsyncConversation(store, self.name, self.owner, title=self.title, metadata=metadata)
+        self._check_constructor_arguments(store)
         require_length(self.assigned, TITLE_CHARACTERS_MAX, '"assigned"')
         ids: set[object] = set()
         for message in parts:
-            require_new(ids, message.id or object(), f"the message id {message.id!r:.80}")
+            id_or_placeholder = message.id or object()  # a message without an id counts, but equals no other
+            require_new(ids, id_or_placeholder, f"the message id {message.id!r:.80}")
             require_size(message.size_bytes(message.encoded()), ENTRY_BYTES_MAX, "this message")
         if not ids:
             raise InvalidArgumentError("it has no message; add one, or remove this line")
+
+    def _check_constructor_arguments(self, store: Store) -> None:
+        """Validate the name, owner, title and metadata by building a conversation. That sends no request."""
+        metadata = None if self.metadata is None else codec.decode(self.metadata.raw)
+        AsyncConversation(store, self.name, self.owner, title=self.title, metadata=metadata)
 
     async def find(self, store: Store) -> Found | None:
         """See `Thing.find`."""
@@ -155,20 +162,29 @@ class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
         return None if head is None else Found(decode_row(head.label, Label, self.label).owner)
 
     async def write(self, parts: Iterable[MessageLine], store: Store, *, replaces: bool) -> bool:
-        """See `Thing.write`."""
+        """See `Thing.write`. Nobody sees half a conversation; `staging` describes the idea.
+
+        Each batch of messages is one transaction, which also updates the index row. Until the last batch,
+        that row says that the conversation expired long ago, so readers take it for deleted. The last batch
+        makes it visible: it stores the real index row, or none if there is no owner and no `keep`.
+
+        The first batch requires that the log does not exist, and each later one that its head is unchanged.
+        Otherwise `apply` raises ConflictError.
+        """
         if replaces:
             await AsyncConversation(store, self.name).delete()
         index = ConversationIndex(store, self.name)
         owner_store = owned_conversation(store, self.name, self.owner)
-        await index.clear(None)
+        await index.clear(None)  # deletes it if it has expired, as after an interrupted import
         label = Titled(self.name, self.owner, self.title, raw_of(self.metadata), self.assigned)
         log = Log(owner_store, ("conversation", index.component), label=_encode(label))
+        no_log_yet = Seen(head=None, revision=0)  # for the first batch; later ones use the head in `log`
         encoded = ((each, each.encoded()) for each in parts)
         for batch, is_last in batches_with_last(
             encoded, _MESSAGES_AT_ONCE, BATCH_BYTES, lambda pair: MessageLine.size_bytes(*pair)
         ):
             items = [(message.id or token_hex(8), raw) for message, raw in batch]
-            append = await log.prepare_append(items, fresh=Seen(None, 0), are_new=True)
+            append = await log.prepare_append(items, fresh=no_log_yet, are_new=True)
             notes = Notes(owner_store, index.component, append.head)
             puts: list[Put] = []
             for (message, _), entry in zip(batch, append.entries, strict=True):
@@ -185,14 +201,21 @@ class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
         if self.owner is None and not keep_ms:
             return None
         at_us = microseconds(self.updated_at or versions_of(last)[0].at)
-        return IndexRow(self.name, keep_ms, until_ms - keep_ms, self.owner, head.branch, at_us)
+        return IndexRow(
+            name=self.name,
+            keep_ms=keep_ms,
+            written_ms=until_ms - keep_ms,
+            owner=self.owner,
+            branch=head.branch,
+            at_us=at_us,
+        )
 
     def _note_puts(self, notes: Notes, message: MessageLine, entry: LogEntry) -> Iterable[Put]:
         if message.pending:
             key = pending_key(component(self.name, "conversation"), entry.id)
             yield Put(key, _encode(Pending(self.name, self.owner, entry.id)))
         if message.pending and message.unfinished is not None:
-            yield Put(notes.key("answer", entry.id), _encode(Begun(entry.id, 1)))
+            yield Put(notes.key("answer", entry.id), _encode(Begun(question=entry.id, attempt=1)))
             yield notes.put_text(entry.id, 0, message.unfinished)
         if message.summary is not None:
             yield notes.put_summary(Summary(message.summary.text, entry.position, message.summary.at))
@@ -201,17 +224,18 @@ class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
 async def _messages(
     store: Store, index: ConversationIndex, head: LogHead, name: str
 ) -> AsyncIterator[MessageLine]:
-    # Further fields of messages, by their ids or their positions.
-    extra_fields: dict[Any, dict[str, Any]] = {}
     notes = Notes(store, index.component, head)
+    pending_ids: set[str] = set()
     async for row in scan(store, *pending_span(index.component)):
-        extra_fields[decode_row(row.value, Pending, "a pending message").id] = {"pending": True}
-    unfinished = await notes.unfinished(None, None) if extra_fields else {}
-    for question in extra_fields.keys() & unfinished.keys():
-        extra_fields[question]["unfinished"] = await notes.text(question, 0, None, None)
+        pending_ids.add(decode_row(row.value, Pending, "a pending message").id)
+    unfinished = await notes.unfinished(None, None) if pending_ids else {}
+    unfinished_text_by_id: dict[str, str] = {}
+    for question in unfinished.keys() & pending_ids:
+        unfinished_text_by_id[question] = await notes.text(question, 0, None, None)
+    summary_by_position: dict[int, SummaryFields] = {}
     position = head.length
     while position and (summary := await notes.summary(position, None)) is not None:
-        extra_fields[summary.upto] = {"summary": SummaryFields(text=summary.text, at=summary.created_at)}
+        summary_by_position[summary.upto] = SummaryFields(text=summary.text, at=summary.created_at)
         position = summary.upto - 1
     for first in range(head.first, head.length + 1, _PAGE):
         for entry in await index.log().read(head, first, min(first + _PAGE - 1, head.length), None):
@@ -230,6 +254,7 @@ async def _messages(
                 answers=versions[0].answers,
                 edits=tuple(edits),
                 native=versions[0].native,
-                **extra_fields.get(entry.id, {}),
-                **extra_fields.get(entry.position, {}),
+                pending=entry.id in pending_ids,
+                unfinished=unfinished_text_by_id.get(entry.id),
+                summary=summary_by_position.get(entry.position),
             )

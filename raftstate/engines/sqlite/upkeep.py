@@ -1,6 +1,28 @@
 """Background work on a SQLite store: ends leases, deletes old history, and cleans the file after an erase.
 
 There is no daemon, so every writer does it, under the writers' lock.
+
+The table `log` has a row for each change. Its *log id* is `revision << POSITION_BITS | position`, where the
+position counts the changes within the revision. `prev` is the log id of the put that the change replaced, or
+0. A row with `version = 0` is a *tombstone*: a deletion or, if its key is empty, a revision without changes.
+
+Six marks in the table `meta` say how far the work has got. `unindexed` is a log id; the others are revisions.
+
+    compacted    Revisions below it can't be read.
+    swept        The rows that only revisions below it needed are deleted.
+    unindexed    The changes from here on are not yet in `replaced`, the index of old changes by key.
+    erased       The last erase, or the last deletion of an encryption key. Old values may still be on disk.
+    cleaned      The values that were erased up to here have left the database file and its WAL.
+    rewrite_at   An erase needs a VACUUM once `swept` has reached this. 0: at once. -1: none is needed.
+
+Their order, where `revision` is the newest one:
+
+    swept <= compacted <= revision
+    rewrite_at <= compacted
+    cleaned <= erased <= revision
+
+`sweep` indexes the history before it deletes any, so it only deletes rows below `unindexed`. `clean` raises
+`cleaned` to `erased` only when `rewrite_at` is -1 and the WAL has been truncated.
 """
 
 from __future__ import annotations
@@ -47,6 +69,12 @@ def _boot() -> int:
 
 
 def _is_rebooted(state: Snapshot) -> bool:
+    """Return whether the leases' times belong to another boot. They are on the monotonic clock, so they
+    would mean nothing in this one.
+
+    A boot time is computed from two clocks and varies a little, hence the tolerance. Boot ids are random, so
+    the same comparison works for them. A new store and an interrupted `rewrite` also look like a reboot.
+    """
     return abs(state.boot - _boot()) > _BOOT_S_APART
 
 
@@ -88,40 +116,77 @@ def end_leases(machine: Machine, was_stalled: bool) -> None:
 
 def sweep(machine: Machine, rows_max: int) -> bool:
     """Index and compact the history, and delete about `rows_max` old changes. Return whether more wait."""
+    _index_if_behind(machine)
+    _compact_expired(machine)
+    target = _sweep_target(machine)
+    if target == machine.swept:
+        return False
+    machine.index_history()
+    upto = _batch_end(machine, target, rows_max)
+    _delete_history(machine, upto)
+    machine.db.execute("update meta set swept = ?", (upto,))
+    return upto < target
+
+
+def _first_id(revision: int) -> int:
+    """Return the log id of a revision's first change."""
+    return revision << POSITION_BITS
+
+
+def _revision_of(log_id: int) -> int:
+    return log_id >> POSITION_BITS
+
+
+def _index_if_behind(machine: Machine) -> None:
+    """Index the history if more than `UNINDEXED_ROWS_MAX` changes wait for that."""
     unindexed = "select id from log where id >= (select unindexed from meta) limit 1 offset ?"
     if machine.one(unindexed, UNINDEXED_ROWS_MAX):
         machine.index_history()
+
+
+def _compact_expired(machine: Machine) -> None:
+    """Compact up to the last revision that is at least `retention_s` old."""
     kept_ms = 1_000 * machine.one("select retention_s from meta")
     expired_revision = machine.revision_at(machine.time_ms - kept_ms, machine.compacted + 1, machine.revision)
     if expired_revision > machine.compacted:
         machine.compact(expired_revision)
+
+
+def _sweep_target(machine: Machine) -> int:
+    """Return how far `swept` may advance: to `compacted`, but not into the last `SWEEP_DELAY_MS`."""
     target = machine.revision_at(machine.time_ms - SWEEP_DELAY_MS, machine.swept + 1, machine.compacted)
     if abs(machine.time_ms - machine.time_ms_of(machine.compacted)) > SWEEP_DELAY_MS:
         target = machine.compacted  # times are out of order if the clock was set back
-    if target == machine.swept:
-        return False
-    machine.index_history()
-    start = (machine.swept + 1) << POSITION_BITS
-    limit_id = machine.one("select id from log where id >= ? order by id limit 1 offset ?", start, rows_max)
-    upto = target if limit_id is None else min(target, limit_id >> POSITION_BITS)
-    machine.db.execute(
-        "delete from replaced where (key, id) in (select key, id from log where id >= ? and id < ?)",
-        (start, (upto + 1) << POSITION_BITS),
+    return target
+
+
+def _batch_end(machine: Machine, target: int, rows_max: int) -> int:
+    """Return the revision that is about `rows_max` changes after `swept`, but at most `target`."""
+    nth_change = "select id from log where id >= ? order by id limit 1 offset ?"
+    limit_id = machine.one(nth_change, _first_id(machine.swept + 1), rows_max)
+    return target if limit_id is None else min(target, _revision_of(limit_id))
+
+
+def _delete_history(machine: Machine, upto: int) -> None:
+    """Delete the rows that only the revisions from `swept` to `upto` - 1 need.
+
+    The log keeps the rows of revision `upto`, and the puts that were current then.
+    """
+    delete_index_rows = (
+        "delete from replaced where (key, id) in (select key, id from log where id >= ? and id < ?)"
     )
-    # The rows of revision `upto` stay, and so do the puts that were current then. A damaged `prev` must not
-    # delete another key's row.
-    machine.db.execute(
+    # The keys are compared, because a damaged `prev` must not delete another key's row.
+    delete_replaced_puts = (
         "delete from log where id in (select old.id from log later cross join log old"
         " on old.id = later.prev and old.key = later.key and old.id < later.id"
-        " where later.id >= ? and later.id < ?)",
-        (start, (upto + 1) << POSITION_BITS),
+        " where later.id >= ? and later.id < ?)"
     )
-    machine.db.execute(
-        "delete from log where id >= ? and id < ? and version = 0",
-        (machine.swept << POSITION_BITS, upto << POSITION_BITS),
-    )
-    machine.db.execute("update meta set swept = ?", (upto,))
-    return upto < target
+    delete_tombstones = "delete from log where id >= ? and id < ? and version = 0"
+    batch_ids = _first_id(machine.swept + 1), _first_id(upto + 1)
+    machine.db.execute(delete_index_rows, batch_ids)
+    machine.db.execute(delete_replaced_puts, batch_ids)
+    # Tombstones lag by one revision: those of `upto` stay until the next sweep.
+    machine.db.execute(delete_tombstones, (_first_id(machine.swept), _first_id(upto)))
 
 
 def clean(db: sqlite3.Connection, path: str) -> bool:
@@ -140,8 +205,13 @@ def clean(db: sqlite3.Connection, path: str) -> bool:
                 db.execute("update meta set rewrite_at = -1")
         finally:  # a VACUUM that fails may have filled the disk with its WAL
             db.execute("pragma temp_store = memory")
-            checkpoint = "pragma wal_checkpoint(truncate)"  # a reader stops it without an error
-            is_blocked = all(db.execute(checkpoint).fetchall()[0][0] for _ in range(_TRUNCATE_ATTEMPTS))
+            is_blocked = not any(_truncate_wal(db) for _ in range(_TRUNCATE_ATTEMPTS))
     if not is_blocked:
         db.execute("update meta set cleaned = erased where rewrite_at < 0 and cleaned < erased")
     return not is_blocked
+
+
+def _truncate_wal(db: sqlite3.Connection) -> bool:
+    """Try a checkpoint that empties the WAL. Return False if a reader has stopped it, which is no error."""
+    [(is_busy, _wal_pages, _copied_pages)] = db.execute("pragma wal_checkpoint(truncate)").fetchall()
+    return not is_busy

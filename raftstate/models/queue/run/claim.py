@@ -4,6 +4,29 @@ A worker *claims* a job by writing its record, and the revision of that write is
 job's writes compare it, so they are refused once the job was cancelled or taken from the worker.
 
 A *run* is one call of the job's function, under one claim.
+
+When a run may not write, `require_claim` raises. The first line that applies decides:
+
+    cause                                                       flag              exception
+    this process has not claimed the job                        token == 0        FailedPreconditionError
+    stopped, because this machine's clock is wrong              has_wrong_clock   Suspended
+    stopped, and the worker has lost its lease                  has_lost_lease    Suspended
+    stopped, and a request met an outage since the last write   _has_met_outage   Suspended
+    any other stop: cancelled, timed out, taken over, ended     is_stopped        ConflictError
+
+A lost lease or an outage changes the exception, but only `is_stopped` makes the run count as stopped.
+
+The ways to write, where *fenced* means that the transaction compares the token:
+
+    way                           fenced   retried in an outage       allowed after a stop
+    commit, write, write_report   yes      until the run is stopped   no; see above
+    commit_once                   yes      no                         while the fence holds
+    send_again                    yes      without end                while the fence holds
+    write_lasting                 yes (*)  without end                until the next try begins
+    directly through `rows`       no       until the run is stopped   yes
+
+(*) If that fence fails, it compares the record's current revision instead, provided that the job is waiting
+or dead and has not started again. Otherwise the rows are dropped, without an error.
 """
 
 from __future__ import annotations
@@ -31,7 +54,7 @@ from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.base.steps.stored import Shortcut, StoredRows
 from raftstate.models.base.store import Row, clocks_of
-from raftstate.models.base.tuples import unpack
+from raftstate.models.base.tuples import Element, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.codec.note_bytes import attach
 from raftstate.models.queue.run.kept_rows import Kept
@@ -136,13 +159,7 @@ class JobClaim:
     # ---- writing
 
     def require_claim(self) -> None:
-        """Raise unless this run may still write. This does not ask the store.
-
-        Raises:
-            FailedPreconditionError: this process has not claimed the job.
-            Suspended: the run was stopped after an outage, a lost lease, or a jump of the clock.
-            ConflictError: the run was stopped for another reason.
-        """
+        """Raise unless this run may still write; see the module's table. This does not ask the store."""
         if not self.token:
             raise FailedPreconditionError(f"only the worker that runs {self.what} can write to it")
         if self._clocks.is_over_limit:
@@ -210,26 +227,36 @@ class JobClaim:
         await self.commit(Change((), puts))
 
     async def write_report(self, row: Put) -> None:
-        """Store the progress, a line of the log, or a change of labels.
-
-        A line's key gets the number of this run. That is the token, unless earlier runs had higher ones:
-        tokens start anew in another store.
-        """
+        """Store the progress, a line of the log, or a change of labels."""
         if row.key.startswith(self._plain_rows.key_in(self.record.id, LABELS_ROW)):
             await self._change_labels(msgspec.msgpack.decode(row.value))
             return
-        key_in = partial(self._plain_rows.key_in, self.record.id, "log")
-        if row.key.startswith(key_in()):
-            async with self._numbering_log:  # it also keeps concurrent lines in their order
-                number, read = self.token, partial(self.rows.store.range, keys_only=True, skip_count=True)
-                while not self._log_number:
-                    later = (await read(key_in(number), key_in() + b"\xff", limit=_LOG_KEYS_AT_ONCE)).kvs
-                    if later:
-                        number = cast(int, unpack(later[-1].key)[-2]) + 1
-                    else:
-                        self._log_number = number
-            row = Put(key_in(self._log_number, unpack(row.key)[-1]), row.value)
+        if row.key.startswith(self._log_key()):
+            run_number = await self._find_log_number()
+            line_number = unpack(row.key)[-1]
+            row = Put(self._log_key(run_number, line_number), row.value)
         await self.write(row)
+
+    def _log_key(self, *numbers: Element) -> bytes:
+        """Return a log line's key for the numbers of its run and its line. Fewer numbers give a prefix."""
+        return self._plain_rows.key_in(self.record.id, "log", *numbers)
+
+    async def _find_log_number(self) -> int:
+        """Return the number that sorts this run's log lines after those of earlier runs.
+
+        That is the token, unless the log already has a number as high: tokens start anew in another store.
+        Then it is the log's highest number plus one. Once it is known, the store is not asked again.
+        """
+        async with self._numbering_log:  # it also keeps concurrent lines in their order
+            number = self.token
+            read = partial(self.rows.store.range, keys_only=True, skip_count=True, limit=_LOG_KEYS_AT_ONCE)
+            while not self._log_number:
+                later = (await read(self._log_key(number), self._log_key() + b"\xff")).kvs
+                if later:
+                    number = cast(int, unpack(later[-1].key)[-2]) + 1
+                else:
+                    self._log_number = number
+        return self._log_number
 
     async def _change_labels(self, changes: dict[str, str | None]) -> None:
         rows, job = self.rows, self.record
@@ -264,13 +291,17 @@ class JobClaim:
 
     async def _write_lasting(self, puts: tuple[Put | Delete, ...], hoping: tuple[Compare, ...]) -> bool:
         claimed, commit = self.record, self._lasting_rows.commit
-        has_held = bool(await commit(self._fenced(Change(hoping, puts))))
-        if not has_held and not (hoping and await commit(self._fenced(Change((), puts)))):
+        is_stored_as_hoped = bool(await commit(self._fenced(Change(hoping, puts))))
+        is_stored_anyway = False
+        if hoping and not is_stored_as_hoped:  # the fence may still hold, so try without `hoping`
+            is_stored_anyway = bool(await commit(self._fenced(Change((), puts))))
+        if is_stored_as_hoped or is_stored_anyway:
+            if not self.is_stopped:  # a stopped run keeps the flag, so `require_claim` raises `Suspended`
+                self._has_met_outage = False
+        else:  # refused with the fence as its only compare, so the claim counts as lost
             self.is_stopped = True
             await self._write_after_lost_claim(claimed, puts)
-        elif not self.is_stopped:  # a stopped run keeps the flag, so that `require_claim` raises `Suspended`
-            self._has_met_outage = False
-        return has_held
+        return is_stored_as_hoped
 
     async def _write_after_lost_claim(self, claimed: JobRecord, puts: tuple[Put | Delete, ...]) -> None:
         """Store rows if the job has not started again. The record's current revision is the fence."""
