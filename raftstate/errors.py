@@ -41,7 +41,7 @@ from __future__ import annotations
 
 
 class RaftstateError(Exception):
-    """The base class of all errors.
+    """The base class of raftstate's own errors.
 
     `field`: the invalid field of the request, or empty. `detail`: what the answering node reported (term,
     leader_id, ...).

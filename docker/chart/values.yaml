@@ -60,7 +60,7 @@ backup:
   claim: ""  # a PersistentVolumeClaim of yours
   # More often than once an hour, so that a backup needs to copy only the changes.
   schedule: "*/30 * * * *"
-  keep: 336  # a week
+  keep: 336  # at least a week
   # A backup that takes longer is ended, because no other begins while it runs.
   deadlineSeconds: 21600
   # A secret whose keys become environment variables: the bucket's credentials, and RAFTSTATE_TOKEN.

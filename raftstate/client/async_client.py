@@ -44,11 +44,12 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
     """A client for asyncio. Use it in `async with`, or call `close`. After `async with`, you can enter it
     again.
 
-    Most calls take a `timeout` in seconds, and every call can be cancelled safely. All errors are subclasses
-    of `RaftstateError`. `InvalidArgumentError`, `NoLeaderError`, `DeadlineError` and refusals by the cluster
-    mean that the request was not applied. A call that sends several writes may have applied the others.
-    `IndefiniteError` means that a write was sent and its outcome is unknown. `WrongClusterError` means that
-    the addresses belong to several clusters, or only to other ones. After `close`, calls raise `ClosedError`.
+    Most calls take a `timeout` in seconds, and every call can be cancelled safely. The store's errors are
+    subclasses of `RaftstateError`; files also raise Python's own. `InvalidArgumentError`, `NoLeaderError`,
+    `DeadlineError` and refusals by the cluster mean that the request was not applied. A call that sends
+    several writes may have applied the others. `IndefiniteError` means that a write was sent and its outcome
+    is unknown. `WrongClusterError` means that the addresses belong to several clusters, or only to other
+    ones. After `close`, calls raise `ClosedError`.
 
     Each write is applied exactly once, however often the client has to send it. Concurrent writes share
     batches and may be applied in any order. If the order matters, await one before you start the next. A
@@ -296,7 +297,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         The function uses its argument in place of this client. It reads the store as of one moment, with its
         own writes. If it writes, and something that it has read changes before the commit, it runs again. So
         it should do nothing else that can't be repeated. Revisions that it gets for its own writes are
-        placeholders.
+        placeholders. If it puts a key without a `get` before, it may see the `version` and `create_revision`
+        of a new key.
 
         With `connection`, these are the rare cases:
 
@@ -395,7 +397,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             sweep: also delete the owner's rows, which nobody can open any more. This reads the whole store.
                 False: leave that to the next `upkeep`. Until then, the store's clients are slower.
             plain: on a store without encryption, delete the owner's things instead. `rows` of the result is
-                their number. History and backups still have them, which a logged warning says.
+                their number. History and backups still have them, which a logged warning says. Your own keys
+                and the data of agent frameworks have no owner there, so they stay.
             copies_expire: needed for a store in PostgreSQL, whose WAL, backups and free pages keep the key.
                 True says that you expire those yourself.
             timeout: in seconds, for each request; None: the client's.

@@ -143,7 +143,8 @@ class AsyncTogether(ModelCalls):
     """The store as a function of `AsyncClient.together` sees it, during one attempt.
 
     It opens the same models as the client, and has its main calls for keys, with fewer arguments. After the
-    commit, it passes all calls on to the client. So the objects that the function returns stay usable.
+    commit, these calls go to the client, but `put` still refuses a `ttl`. So the objects that the function
+    returns stay usable.
     """
 
     def __init__(self, client: raftstate.AsyncClient, timeout: Timeout) -> None:

@@ -108,7 +108,7 @@ def backup(
         place: For `list` and `verify`: where the backup is.
         every: Keep running, with a backup every 30m, 1h, 1d, ...
         follow: Keep running, and store each change within seconds of its commit.
-        keep: Keep this many of the newest backups, and remove what they don't need.
+        keep: Keep at least this many of the newest backups, and remove what they don't need.
         full: Copy everything again, not only what has changed.
         full_every: Copy everything again once the last full copy is this old, such as 7d. For a bucket, give
             less than the age at which it archives or deletes files.

@@ -236,7 +236,8 @@ def forget(
         owner: The owner's name.
         no_sweep: Leave the owner's rows to the next upkeep. Deleting them reads the whole store.
         wait: Wait until every member has removed the key from its files, also those that are down.
-        plain: On a store without encryption, delete the owner's things. History and backups keep them.
+        plain: On a store without encryption, delete the owner's things. History and backups keep them. The
+            data of agent frameworks have no owner there, so they stay.
         copies_expire: Required on PostgreSQL, whose WAL, backups and free pages keep the key. It confirms
             that you will let those copies expire.
     """

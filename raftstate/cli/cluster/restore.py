@@ -88,8 +88,8 @@ def restore(
     The command prints the revision that it found, and its time. If that is much earlier, the backup lacks the
     changes in between.
 
-    --into leaves out data that exist already, keys with a lease, forgotten owners, indexes that the store
-    rebuilds, and leftovers of deletes. It prints their counts. The data pass through a file in TMPDIR.
+    --into leaves out data that exist already, keys with a lease or a TTL, forgotten owners, indexes that the
+    store rebuilds, and leftovers of deletes. It prints their counts. The data pass through a file in TMPDIR.
     Pydantic AI's conversations are copied key by key.
 
     If --into can't restore some things, it names them and exits with 1. Examples are a thing that is

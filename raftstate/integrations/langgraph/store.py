@@ -51,7 +51,7 @@ class RaftStore(WithClient, BaseStore):
     """A store for the memory of agents, for `compile(store=...)`. Threads and event loops may share it.
 
         with RaftStore("embedded:./state") as store:
-            store.put(("ann", "memories"), "food", {"likes": "pizza"}, ttl=60)
+            store.put(("ann", "memories"), "food", {"likes": "pizza"}, ttl=60)  # minutes
             store.search(("ann",), filter={"likes": "pizza"})
 
     Expired items are not returned. They take space, and `list_namespaces` names their namespaces, until
@@ -68,6 +68,8 @@ class RaftStore(WithClient, BaseStore):
 
         for item in reversed(old.search((), limit=1_000_000)):
             new.put(item.namespace, item.key, item.value)
+
+    This doesn't copy their TTLs. The copies get the new store's `default_ttl`, if it has one.
 
     Args:
         store: a URL as `raftstate.connect` takes it, or a client, which stays open when this is closed. None:

@@ -154,9 +154,10 @@ class AsyncAgent:
         state an event that leads to itself. If a refused event ends a function of `together`, not even the
         refusal is stored.
 
-        Each event with data validates all of the agent's data. It refuses an unknown field, and data that a
-        validator would change on every read. A dataclass accepts any number for an `int`; a Pydantic model or
-        a schema is stricter.
+        Each event with data validates all of the agent's data. A class refuses an unknown field, unless it is
+        a Pydantic model that sets `extra`. It also refuses data that a validator would change on every read.
+        Your own schema refuses an unknown field only if it says so, as with `"additionalProperties": false`.
+        A dataclass accepts any number for an `int`; a Pydantic model or a schema is stricter.
 
         Without the class, the stored schema checks the data. That needs the extra `schema`, or this raises
         `FailedPreconditionError`. Times, UUIDs and bytes may then be given as their JSON text. A `$ref` is
@@ -165,7 +166,8 @@ class AsyncAgent:
         Args:
             event: the event's name in the table.
             data: a dict, whose keys replace the same keys of the agent's data. Any other value, such as an
-                instance of the type, replaces all of it. None: the data stays.
+                instance of the type, replaces all of it. None: the data stays. The agent's data may take
+                256,000 bytes, encoded.
             id: makes it safe to send the event again. If the agent has accepted an event with this id,
                 nothing happens, and that one is returned with `new` False.
             by: who sends it, for the history.
@@ -212,13 +214,16 @@ class AsyncAgent:
         This agent gets the event "hand over", and the other one "take over". If a table has that event, the
         agent's state must allow it. If the table lacks it, the agent stays in its state.
 
+        If no program has declared the other agent yet, it is stored without a state, and accepts any event.
+        Without a `type`, it also accepts any data. Once it is declared, it gets only the last of these
+        events, and ignores that one if its first state doesn't allow it.
+
         To give the other agent all that this one has, pass `data=agent.data()`. A mistyped name shows in
         `raftstate agent list` as an agent without a state. A conversation stays assigned to a deleted or
         expired agent until `chat.assign(None)`.
 
         Args:
-            to: the other agent, or its name. If no program has declared it yet, it is stored without a state,
-                and gets the event once it is declared.
+            to: the other agent, or its name.
             context: a conversation, or its name. It must be assigned to this agent or to nobody. It keeps its
                 owner, and is then assigned to the other agent.
             data: for the other agent, as in `send`.
@@ -470,7 +475,7 @@ class AsyncAgent:
         return instance_of(data, kind) if data is not None and is_class(kind) else split(data)[0]
 
     async def allows(self, event: str, *, timeout: Timeout = None) -> bool:
-        """Return whether the state allows an event now. This sends nothing."""
+        """Return whether the state allows an event now, without sending it. A due timeout fires first."""
         record = self._rules.declared(await self._stored(timeout), records.now_ms())
         return record.state is not None and event in record.table[record.state]
 

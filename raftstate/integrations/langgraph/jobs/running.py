@@ -83,7 +83,7 @@ async def run_graph(
             checkpoints go to the job's store. If it has one, that one's `keep` and limit for outages apply.
         input: as for `ainvoke`, but no `Command`. The thread gets it once.
         config: as for `ainvoke`, but no `checkpoint_id`. Without a `thread_id`, the run has a private thread,
-            which is deleted at the end. In a `RaftSaver`, the thread belongs to the job's owner.
+            which is deleted at the end. In a `RaftSaver` with keys, a new thread gets the job's owner.
         context: as for `ainvoke`.
         name: begins the names of its calls. A job that runs several graphs gives each run its own.
         answer_type: the type of the answers, as for `Topic`. With `bool`, the web UI shows Yes and No.
