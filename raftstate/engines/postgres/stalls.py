@@ -1,7 +1,21 @@
-"""Notices that a write will never be answered, although its connection looks alive. Ends paused readers.
+"""`WritingConnection`: the connection for writes. It adds three jobs to `Connection`.
 
-A proxy answers TCP's keepalives even if it has lost the server, and so does the host of a frozen server. A
-plain timeout won't do: a write may rightly wait for a standby, and each retry would take another connection.
+1. A watchdog notices that a write will never be answered, although its connection looks alive. A proxy
+   answers TCP's keepalives even if it has lost the server, and so does the host of a frozen server. A plain
+   timeout won't do: a write may rightly wait for a standby, and each retry would take another connection.
+2. It ends the backends of *paused readers*. Those are other clients that have stopped in the middle of a
+   reply, as in a debugger. Their sockets fill up, so their backends block.
+3. When it connects, it checks that the role has all the rights that a write needs.
+
+The watchdog's cycle:
+
+1. `_send` starts the timer, unless it is set already.
+2. `_check` runs when the timer fires. If no statement runs, the cycle ends. If the statement is younger than
+   the silence limit, the timer is set for the rest of that time.
+3. Otherwise `_may_still_run` asks the server on a new connection whether it runs a slow write.
+4. If it runs none, and our statement is still silent, `_on_checked` disconnects, so that the call fails and
+   can be retried. It also doubles the silence limit, until the cycle ends. In any case, it sets the timer for
+   step 2 again.
 """
 
 from __future__ import annotations
@@ -23,6 +37,10 @@ from raftstate.errors import RaftstateError
 
 PATIENCE_S = 4.0
 """How long a write may be silent before the server is asked about it."""
+_SILENCE_LIMIT_S_MAX = 120
+"""The silence limit doubles up to this, because a large write may be on a slow line."""
+_INSUFFICIENT_PRIVILEGE = "42501"
+"""PostgreSQL's SQLSTATE for a missing right. `Database.error_of` chooses the error by it."""
 _SLOW_WRITES = """
     set local role none;
     select 1 from pg_stat_activity
@@ -37,8 +55,8 @@ _SLOW_WRITES = """
 An assumed role may not see the backends of the role that has logged in.
 """
 PAUSED_S = 10
-"""How long a backend on a Unix socket may send one reply. A network may just be slow, so it gets two
-minutes; there, `tcp_user_timeout` usually comes first.
+"""How long a backend on a Unix socket may send one reply. A network may just be slow, so it gets the 120
+seconds in `_END_PAUSED`; there, `tcp_user_timeout` usually comes first.
 """
 _END_PAUSED = """
     do $$ declare each text; begin
@@ -57,14 +75,26 @@ _END_PAUSED = """
     end $$
 """
 """A backend keeps its snapshot while it sends a reply, which stops vacuum in the whole database. No timeout
-of the server ends that on a Unix socket, or behind a pooler. `end_paused_listeners` ends idle backends.
+of the server ends that on a Unix socket, or behind a pooler.
+
+`client_port` is -1 for a Unix socket. The 120 is for all other connections, and has nothing to do with the
+watchdog's limit. The loop tries the role that has logged in ('none'), and then the assumed one. A backend
+belongs to the former, so the latter may not even see it. But the latter may have further rights.
+
+This ends only active backends. `end_paused_listeners` in `sql/writes.sql` ends idle ones, whose sockets are
+full of notifications.
 """
 
 log = get_logger("raftstate.client")
 
 
 class WritingConnection(Connection):
-    """Disconnects if a statement stays silent, and a new connection shows that the server doesn't run it."""
+    """Disconnects if a statement stays silent, and a new connection shows that the server doesn't run it.
+
+    It uses two attributes of `Connection`. `_turn` is the lock that lets one call at a time use the
+    connection. `_busy_since` is the loop's time when the running statement was sent; None: none runs. A
+    cancelled call releases `_turn`, although its statement still runs.
+    """
 
     def __init__(self, database: Database) -> None:
         super().__init__(database)
@@ -103,7 +133,9 @@ class WritingConnection(Connection):
 
     def _set_up(self, connection: Any) -> None:
         if right := missing_right(connection, self._database.url.schema, self._database.version):
-            raise StatementError("42501", f"nothing was written, because this role lacks {right}")
+            raise StatementError(
+                _INSUFFICIENT_PRIVILEGE, f"nothing was written, because this role lacks {right}"
+            )
         self._database.has_had_rights = True
 
     def _send(self, statement: bytes, *arguments: bytes) -> None:
@@ -136,6 +168,6 @@ class WritingConnection(Connection):
 
     def _on_checked(self, since: float, check: asyncio.Future[bool]) -> None:
         if not check.cancelled() and not check.result() and self._busy_since == since:
-            self._silence_limit_s = min(2 * self._silence_limit_s, 120)  # a large write may be on a slow line
+            self._silence_limit_s = min(2 * self._silence_limit_s, _SILENCE_LIMIT_S_MAX)
             self._disconnect()
         self._schedule_check(PATIENCE_S)

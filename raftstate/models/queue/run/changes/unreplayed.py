@@ -2,6 +2,16 @@
 
 A tidy cancel needs them, because the function can't undo a step whose code it has not reached. Calls that a
 deploy is known to have removed don't count.
+
+An example: the first run finished the steps "a", "b", "c" and "d", and crashed. A deploy removes "a". This
+run has replayed "b" so far. Then "c" and "d" are unreplayed. "a" is not: this run has got past it without
+making it, so it counts as removed.
+
+A call is known in three forms:
+
+- Its *name* is the one that the function gave it, such as "charge". The history has names.
+- Its *short name* is the same, except that a long name is cut and gets a hash. This module compares these.
+- Its *key* is a count and its short name, such as "0 charge". The stored order has keys; see `Entry`.
 """
 
 from __future__ import annotations
@@ -24,37 +34,49 @@ async def read_history(run: JobRun) -> History:
 
 
 def finished_calls(history: History) -> list[Call]:
-    """Return the steps that have results, and the children, in the order in which they began."""
+    """Return the steps that have results, and the children, in the order in which they began.
+
+    `call.last(kind)` is the call's last timeline entry of that kind, or None. A step gets a "step" entry with
+    its result or its stored error, and an "attempt" entry for each failed attempt. A child gets a "child"
+    entry when it is added.
+    """
     return [call for call in history.in_order() if call.last("step") or call.last("child")]
 
 
 async def unreplayed_calls(run: JobRun) -> list[str]:
-    """Return the names of the unreplayed calls. Long names may be shortened."""
+    """Return the short names of the unreplayed calls.
+
+    This merges two sources. The stored order knows which calls are still to come. But steps that follow each
+    other store no order until the first wait, so the history adds the calls that the order doesn't list.
+    """
     calls = run.calls
     record = calls.journal.record
-    asked = {short_name(name) for name in calls.order.began}
+    begun_in_this_run = {short_name(name) for name in calls.order.began}
     names = [name_in(key) for key in record.unreplayed()]
-    if not calls.tasks.is_shared:  # steps that follow each other store no order until the first wait
-        listed = {name_in(key) for key in record.listed}
-        steps = _outside_replayed_steps(await read_history(run), asked)
+    # `is_shared`: the function has made calls concurrently, or from another task. That stores an order.
+    if not calls.tasks.is_shared:
+        listed = {name_in(key) for key in record.listed}  # the stored order has decided about these
+        steps = _outside_replayed_steps(await read_history(run), begun_in_this_run)
         for _, of_run in groupby(steps, lambda each: each.began.run):
-            names += (name for name in _names_after_last_replayed(of_run, asked) if name not in listed)
-    return [name for name in dict.fromkeys(names) if name not in asked]
+            still_to_come = _names_after_last_replayed(of_run, begun_in_this_run)
+            names += (name for name in still_to_come if name not in listed)
+    return [name for name in dict.fromkeys(names) if name not in begun_in_this_run]
 
 
-def _names_after_last_replayed(steps: Iterable[Call], asked: Container[str]) -> list[str]:
+def _names_after_last_replayed(steps: Iterable[Call], begun_in_this_run: Container[str]) -> list[str]:
     """Return the steps that may still come. If this run has skipped an earlier one, that was removed."""
     names: list[str] = []
     for step in steps:
+        # The child "mail[3]" of a `map` has the `map_name` "mail", which is the call that the function makes.
         name = short_name(step.map_name or step.name)
-        if name in asked:
+        if name in begun_in_this_run:
             names.clear()
         else:
             names.append(name)
     return names
 
 
-def _outside_replayed_steps(history: History, asked: Container[str]) -> Iterator[Call]:
+def _outside_replayed_steps(history: History, begun_in_this_run: Container[str]) -> Iterator[Call]:
     """Yield the finished calls of the function itself.
 
     This leaves out the calls within steps. A call from a pool of threads has no `outer`, so a call also
@@ -63,10 +85,11 @@ def _outside_replayed_steps(history: History, asked: Container[str]) -> Iterator
     finished = {each.name for each in finished_calls(history)}
     until = None  # the latest end of a replayed step so far
     for call in history.in_order():
-        is_asked = short_name(call.name) in asked
-        is_within = call.outer is not None or (not is_asked and until is not None and call.began < until)
+        is_begun_in_this_run = short_name(call.name) in begun_in_this_run
+        began_during_replayed_step = not is_begun_in_this_run and until is not None and call.began < until
+        is_within = call.outer is not None or began_during_replayed_step
         if call.name in finished and not is_within:
             yield call
         end = call.last("step") or call.last("attempt")
-        if is_asked and end is not None:
+        if is_begun_in_this_run and end is not None:
             until = end.moment if until is None else max(until, end.moment)
