@@ -74,6 +74,7 @@ OBJECTS: dict[str, Callable[[Client, str], Any]] = {
     "Lock": lambda store, name: store.lock(name),
     "Mirror": lambda store, name: store.mirror(name).__enter__(),
     "Queue": lambda store, name: store.queue(name),
+    "Registration": lambda store, name: store.register(name, b"").__enter__(),
     "Txn": lambda store, name: store.txn().then(raftstate.Put(name, b"")),
     "Watch": watch,
     "Workflow": workflow,
@@ -84,6 +85,7 @@ OBJECTS_FOR_ONE_CALL: dict[str, Callable[[Client, str], Any]] = {
     "Job.failed_step": dead_job,
     "Lease.grant": lambda store, name: store.lease(60),
     "Lock.release": lambda store, name: store.lock(name).__enter__(),
+    "Lock.wait_lost": lambda store, name: store.lock(name).__enter__(),
 }
 NEVER_NEED_IT = {
     "Client.forget",  # without keys; see the test below
@@ -146,7 +148,8 @@ class Noticed(timedelta):
 
 def converts_timeout(store: Client, thing: Any, call: str, name: str) -> bool:
     """Make a call, and use its result so that it sends its requests."""
-    method, timeout = getattr(thing, call), Noticed(minutes=1)
+    runs_out = call in ("wait_changed", "wait_ended", "wait_lost")  # nothing happens meanwhile
+    method, timeout = getattr(thing, call), Noticed(seconds=0.1 if runs_out else 60)
     try:
         result = method(**arguments(store, call, method, name), timeout=timeout)
         if call in ("answer", "autosave", "campaign", "claim", "file", "lock"):

@@ -220,7 +220,8 @@ LONG = pytest.mark.slow, pytest.mark.processes
     ("shared_url", "seeds"),
     [
         ("embedded", range(1)),
-        pytest.param("embedded", range(1, 7), marks=pytest.mark.slow),
+        pytest.param("embedded", range(1, 4), marks=pytest.mark.slow),
+        pytest.param("embedded", range(4, 7), marks=pytest.mark.slow),
         pytest.param("three nodes", range(7, 10), marks=LONG),
         pytest.param("etcd", range(10, 13), marks=[*LONG, needs_etcd]),
         pytest.param("postgres", range(13, 14), marks=ON_POSTGRES),

@@ -166,7 +166,7 @@ def test_a_tiny_store_goes_through_all_parts(name: str) -> None:
     )
     assert (its["join_verified_values"], its["restore_verified_values"]) == (1_000, 1_000)
     loads = [load for load in tables.LOADS if its.get(f"{load}_lag_samples", 0) > 0]
-    assert loads == (["steady", "join"] if name == "etcd" else list(tables.LOADS))
+    assert loads == (["steady", "join", "replace"] if name == "etcd" else list(tables.LOADS))
     assert "| full scan, s | " in measurements(without_large() | {"large": figures})
 
 

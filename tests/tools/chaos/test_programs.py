@@ -157,7 +157,7 @@ def test_a_watch_that_misses_a_change_is_found(monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.mark.slow
 def test_a_bounded_read_that_is_older_than_its_bound_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def believe(self: Freshness, _staleness_ms_max: int, _deadline_ns: int) -> Confirmed:
+    async def believe(self: Freshness, *_limits: int) -> Confirmed:
         return Confirmed(self.clock.boot_ns(), self._wall_ahead_ns(), self.applied_index())
 
     monkeypatch.setattr(Freshness, "within", believe)
@@ -173,7 +173,7 @@ def test_a_read_that_understates_its_age_is_found(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.slow
 def test_a_scan_that_sees_later_writes_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     @contextmanager
-    def live(self: Any) -> Iterator[MemoryTables]:
+    def live(self: Any, _budget: object = None) -> Iterator[MemoryTables]:
         yield self.tables
 
     monkeypatch.setattr(SimState, "read", live)
@@ -233,9 +233,6 @@ def test_a_read_that_returns_a_value_deleted_by_its_client_is_found(monkeypatch:
 
 
 @pytest.mark.slow
-def test_a_bounded_read_that_is_confirmed_too_late_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def once(self: Freshness, _staleness_ms_max: int, deadline_ns: int) -> Confirmed:
-        return await self.confirm((deadline_ns - self.clock.boot_ns()) / 1e9)
-
-    monkeypatch.setattr(Freshness, "within", once)
-    assert " confirms a read with an age of " in found("delay", seeds=30)
+def test_a_bounded_read_with_too_old_a_confirmation_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Freshness, "_newest_within", lambda self, _bound: self.newest())
+    assert " confirms a read with an age of " in found("delay")
