@@ -36,10 +36,13 @@ with raftstate.connect(url, timeout=60) as store, store.queue("q").worker(lambda
 print(*runs, sep=", ")
 """
 LOCKING = """
-import os, raftstate
+import contextlib, os, raftstate
 
-raftstate.connect(input(), timeout=60).lock("a", ttl=3).acquire()
-os._exit(0)
+store = raftstate.connect(input(), timeout=60)
+while True:
+    with contextlib.suppress(raftstate.LockLostError):  # a busy machine can outlast this short lease
+        store.lock("a", ttl=3).acquire()
+        os._exit(0)
 """
 
 

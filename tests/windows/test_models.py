@@ -18,6 +18,8 @@ from tests.system.docs.test_programs import PROGRAMS, checked, needs_a_framework
 raftstate_url = testing.raftstate_url
 
 _LOCAL_URL = re.compile(r'"(embedded|sqlite):[^"]*"')
+_NOT_ON_THE_CLUSTER = "docs/models/", "docs/keys/revisions.md"
+"""All tests share the cluster, and these programs expect an empty store."""
 _PROGRAMS = [
     each
     for each in PROGRAMS
@@ -32,7 +34,7 @@ _PROGRAMS = [
         pytest.param(each, url, id=f"{each.id}-{url}")
         for each in _PROGRAMS
         for url in ("sqlite", "cluster")
-        if url == "sqlite" or not each.page.startswith("docs/models/")
+        if url == "sqlite" or not each.page.startswith(_NOT_ON_THE_CLUSTER)
     ],
     indirect=["url"],
 )
