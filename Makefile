@@ -93,7 +93,7 @@ all-gate: MARKS := gate and not slow and not postgres
 all-slow: MARKS := slow and not postgres
 all-postgres: MARKS := postgres
 
-test-all: $(VENV)/.all  ## Run every test except proofs and mutants (an hour), or PART="quick gate slow postgres keys integrations".
+test-all: $(VENV)/.all  ## Run every test except proofs and mutants (two hours or more), or PART="quick gate slow postgres keys integrations".
 	@$(MAKE) --no-print-directory --keep-going $(addprefix all-,$(PART))
 
 all-quick all-gate all-slow all-postgres: $(VENV)/.all
