@@ -342,6 +342,8 @@ class _Reads:
         self._cluster = node.cluster
         self._number = node.number
         self._context = context
+        self._sending = asyncio.Lock()
+        """gRPC fails an abort during a write, and the client can have the reply before that write ends."""
 
     async def read(self) -> bytes | None:
         raw = await self._context.read()
@@ -355,13 +357,15 @@ class _Reads:
                 continue
             status, error = self._cluster.read_faults.popleft()
             if error is None:
-                await self._context.abort(status, "refused on demand")
+                async with self._sending:
+                    await self._context.abort(status, "refused on demand")
             answer = kv_pb2.ReadAnswer(serial=read.serial, error=error)
             await self.write(kv_pb2.ReadReply(answers=[answer]))
         return kept.SerializeToString()
 
     async def write(self, message: Any) -> None:
-        await self._context.write(message)
+        async with self._sending:
+            await self._context.write(message)
 
 
 class _Pipeline(_Service, pipeline_pb2_grpc.PipelineServicer):
