@@ -99,7 +99,7 @@ async def _fire_until_next(store: Store) -> float:
             await fire_timeouts(store, None)
         except (PermissionDeniedError, ConfigError) as error:
             log.warning("this worker can't fire the timeout of an agent: %s", error)
-            return LOOK_S  # each look tries it again, so don't look at every other timeout
+            return LOOK_S  # each pass retries the refused timeout, so keep the passes apart
         first = await _first_ms(store, rows, now_ms + 1)
     return LOOK_S if first is None else (first - records.now_ms()) / 1_000
 
