@@ -61,6 +61,8 @@ backup:
   # More often than once an hour, so that a backup needs to copy only the changes.
   schedule: "*/30 * * * *"
   keep: 336  # at least a week
+  # Copy everything again once the last full copy is this old, such as 7d. Empty: only when that is needed.
+  fullEvery: ""
   # A backup that takes longer is ended, because no other begins while it runs.
   deadlineSeconds: 21600
   # A secret whose keys become environment variables: the bucket's credentials, and RAFTSTATE_TOKEN.

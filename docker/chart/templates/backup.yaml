@@ -30,6 +30,9 @@ spec:
                 - backup
                 - {{ $backup.to | default (printf "/backup/%s" (include "raftstate.name" .)) | quote }}
                 - --keep={{ int $backup.keep }}
+                {{- with $backup.fullEvery }}
+                - --full-every={{ . }}
+                {{- end }}
                 {{- if and $backup.to $backup.serviceAccount }}
                 - --machine-identity
                 {{- end }}

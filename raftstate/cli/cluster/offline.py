@@ -109,7 +109,8 @@ def recover(
 
     Args:
         accept_loss: Go ahead, after you have read what may be missing.
-        backup: Take damaged values from the newest backup there, if they have not changed since.
+        backup: Take damaged values from the newest backup there, if they have not changed since. For a
+            bucket, the environment must have credentials.
     """
     require_node_platform("`recover`", ON_ITS_MACHINE)
     from raftstate.admin.backup.catalog import Catalog

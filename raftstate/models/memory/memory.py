@@ -224,8 +224,9 @@ class AsyncMemory:
         merge=False`, or a second "Yes." merges with the first.
 
         `embed` gets up to 100 texts, each cut to 8,000 characters. If it fails for the query, this raises its
-        error. If it fails for stored texts, this logs a warning, and finds their memories by words.
-        Embeddings of another model with the same length go unnoticed, and rank badly.
+        error. If it fails for stored texts, this logs a warning, and finds their memories by words. So one
+        text that it refuses keeps the rest of its batch from getting embeddings: change or forget that
+        memory. Embeddings of another model with the same length go unnoticed, and rank badly.
 
         Args:
             query: a question, or some words. Its first 8,000 characters count.

@@ -49,6 +49,7 @@ def test_the_chart_passes_lint() -> None:
         ("replicas=5", "replicas"),
         ("settings.cluster__members=x", "the chart sets this itself"),
         ("backup.to=/backup", "backup.to"),  # it would be lost with the pod
+        ("backup.fullEvery=weekly", "backup.fullEvery"),  # each backup would fail
         ("ui.login=true", "give ui.httpsSecret"),
         ("tls.nodeSecret=own", "give both"),
         # Kubernetes would refuse these two only when half of the release is installed.
@@ -76,6 +77,13 @@ def test_a_parent_chart_may_switch_this_one_and_replace_its_security_settings() 
 def test_a_backup_that_hangs_does_not_hold_up_all_later_ones() -> None:
     spec = render("tls.enabled=false,backup.claim=backups")["CronJob", BACKUP]["spec"]
     assert spec["jobTemplate"]["spec"]["activeDeadlineSeconds"] == 6 * 3_600
+
+
+@pytest.mark.parametrize(("value", "flags"), [("", []), ("7d", ["--full-every=7d"])])
+def test_the_age_of_a_full_copy_can_be_limited(value: str, flags: list[str]) -> None:
+    job = render(f"tls.enabled=false,backup.claim=backups,backup.fullEvery={value}")["CronJob", BACKUP]
+    [container] = pod_of(job)["spec"]["containers"]
+    assert container["args"] == ["backup", "/backup/raftstate", "--keep=336", *flags]
 
 
 def test_a_large_number_in_a_file_of_values_keeps_its_digits(tmp_path: Path) -> None:
