@@ -196,7 +196,7 @@ class KvCalls(ValueCalls):
             ResourceExhaustedError: the delete covers more than 100,000 keys, or too many pairs for `prev_kv`;
                 nothing was deleted.
             FailedPreconditionError: the interval holds encryption keys, and the client has no `keys`; nothing
-                was deleted.
+                was deleted. An etcd doesn't check that, and deletes them.
             RaftstateError: otherwise as `put`. With `in_portions`, it is about the portion that failed, and
                 `detail["deleted"]` is the number of keys deleted before, if there are any.
         """
