@@ -131,13 +131,18 @@ async def test_a_cluster_of_one_is_used_only_after_the_other_addresses_had_time_
     for node in cluster.nodes:
         await node.stop()
     url = f"{cluster.nodes[0].address},{cluster.nodes[1].address},{other.url}"
+    reason = "the only node that answers, and may be a new cluster"
     with monkeypatch.context() as patient:
         patient.setattr(discovery, "CONFIRM_S", 1e9)
         async with raftstate.connect_async(url, timeout=0.3) as store:
-            with pytest.raises(NoLeaderError, match="the only node that answers, and may be a new cluster"):
-                await store.put("k", b"1")
-            with pytest.raises(NoLeaderError, match="the only node that answers, and may be a new cluster"):
-                await store.get("k", consistency="local")
+            for call in (lambda: store.put("k", b"1"), lambda: store.get("k", consistency="local")):
+                # A timeout in the middle of a round of questions doesn't name the reason.
+                for _ in range(10):
+                    with pytest.raises(NoLeaderError) as refused:
+                        await call()
+                    if reason in str(refused.value):
+                        break
+                assert reason in str(refused.value)
             assert untouched(other)
             await cluster.nodes[0].start()
             with pytest.raises(WrongClusterError):
