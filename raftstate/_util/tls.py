@@ -151,6 +151,8 @@ class Certificates:
         open_server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         _trust(mutual_server, ca, ca_file)
         mutual_server.verify_mode = ssl.CERT_REQUIRED
+        # Our clients resume no TLS session, and making its tickets takes longer than the handshake.
+        mutual_server.num_tickets = open_server.num_tickets = 0
         for context in (client, mutual_server, open_server):
             _load_certificate(context, certificate_file, key_file)
         own = _verify_own(certificate_file, key_file, ca, ca_file, is_node=self._is_node)

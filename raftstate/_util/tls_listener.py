@@ -24,8 +24,10 @@ log = get_logger("raftstate.tls_listener")
 HANDSHAKE_S = 5.0
 """The time limit from the connection to the end of the handshake."""
 _TLS_BEGINS = b"\x16"
-_ACCEPTED_MAX = 100
-"""Connections accepted in one turn of the loop."""
+_ACCEPTED_MAX = 16
+"""Connections accepted in one turn of the loop. A TLS handshake takes over a millisecond, and a crowd of new
+clients must not delay heartbeats and renewals.
+"""
 _READ_BYTES = 1 << 16
 _FULL_S = 0.2
 """How long to pause when there is no free file descriptor."""
@@ -53,12 +55,17 @@ class Security(NamedTuple):
 class Acceptor:
     """Accepts connections on listening sockets, and passes each on after its first byte has arrived.
 
-    `take`: called with the connection, which it then owns, and whether it is TLS.
+    `take`: called with the connection, which it then owns, and whether it is TLS. `has_room`: while it
+    returns False, new connections are closed at once.
     """
 
     def __init__(
-        self, sockets: Iterable[socket.socket], take: Callable[[socket.socket, bool], Awaitable[object]]
+        self,
+        sockets: Iterable[socket.socket],
+        take: Callable[[socket.socket, bool], Awaitable[object]],
+        has_room: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._has_room = has_room
         self.sockets = list(sockets)
         self._take = take
         self._loop = asyncio.get_running_loop()
@@ -67,6 +74,11 @@ class Acceptor:
         for listener in self.sockets:
             listener.setblocking(False)
             self._loop.add_reader(listener.fileno(), self._accept, listener)
+
+    @property
+    def pending(self) -> int:
+        """The number of connections that `take` is still busy with, or that have not sent anything yet."""
+        return len(self._handshakes)
 
     def stop_accepting(self) -> None:
         """Accept no more connections."""
@@ -100,6 +112,9 @@ class Acceptor:
                 self._loop.remove_reader(listener.fileno())
                 self._loop.call_later(_FULL_S, self._accept_again, listener)
                 return
+            if not self._has_room():
+                connection.close()
+                continue
             connection.setblocking(False)
             task = self._loop.create_task(self._hand_on(connection))
             self._handshakes.add(task)
@@ -144,30 +159,32 @@ def _resolve_once(future: asyncio.Future[None]) -> None:
 async def serve(
     factory: Callable[[], asyncio.BaseProtocol],
     sockets: list[socket.socket],
-    security: Security,
+    security: Security | None,
     *,
     refusal: bytes = b"",
+    has_room: Callable[[], bool] = lambda: True,
 ) -> Acceptor:
     """Serve a protocol on listening sockets.
 
     Args:
         factory: makes the protocol of each connection, as for `loop.create_server`.
         sockets: the listening sockets, which this then owns.
-        security: the requirements for connections.
+        security: the requirements for connections; None: they are plain.
         refusal: sent to a plain connection if only TLS is accepted.
+        has_room: see `Acceptor`.
     """
     loop = asyncio.get_running_loop()
 
     async def take(connection: socket.socket, is_tls: bool) -> None:
         try:
-            if is_tls:
+            if is_tls and security is not None:
                 await loop.connect_accepted_socket(
                     factory,
                     connection,
                     ssl=security.context,
                     ssl_handshake_timeout=HANDSHAKE_S,
                 )
-            elif security.takes_plain:
+            elif security is None or security.takes_plain:
                 await loop.connect_accepted_socket(factory, connection)
             else:
                 log.debug("plain connection refused")
@@ -180,7 +197,7 @@ async def serve(
             log.debug("connection refused", reason=str(error) or type(error).__name__)
             connection.close()
 
-    return Acceptor(sockets, take)
+    return Acceptor(sockets, take, has_room)
 
 
 async def bound(host: str, port: int) -> list[socket.socket]:

@@ -20,6 +20,7 @@ from pydantic_core import PydanticCustomError
 
 from raftstate._util.address import ADDRESS_FORM, NAME_FORM, NAME_PATTERN, is_loopback, split_address
 from raftstate.errors import ConfigError
+from raftstate.protocol.limits import CLIENT_MEMORY_BYTES_DEFAULT
 
 ENV_PREFIX = "RAFTSTATE_"
 METRICS_PORT_OFFSET = 200
@@ -266,6 +267,11 @@ class NodeSettings(_Section):
     """Maximum size of the stored rows in bytes, including history, sessions and leases. Above it, the leader
     refuses puts, transactions with puts, and new leases. None: state_map_bytes less a reserve of an eighth
     (at most 1 GiB). Replacing rows needs that reserve temporarily.
+    """
+    client_memory_bytes: int = Field(default=CLIENT_MEMORY_BYTES_DEFAULT, ge=128 << 20)
+    """The most memory that the streams of all clients may hold together, in bytes. It allows one stream for
+    each 32 KiB, and a client has up to three. If requests and unread answers exceed it, the node closes the
+    streams that hold most, and their clients try again.
     """
     log_margin_entries: int = Field(default=50_000, ge=1)
     """How many log entries before the last checkpoint are kept for followers that were away. A follower that

@@ -27,6 +27,7 @@ import errno
 import socket
 import struct
 from collections import deque
+from collections.abc import Callable
 from enum import IntEnum
 from typing import cast
 
@@ -37,6 +38,7 @@ from raftstate._util.inherited import leave_to_parent
 from raftstate._util.tls import name_of
 
 _HEAD = struct.Struct("!BI")
+HEAD_BYTES = _HEAD.size
 _TOKEN = struct.Struct("!Q")
 _TIMEOUT = struct.Struct("!d")
 HAND_OVER = "Folder/HandOver"
@@ -124,6 +126,8 @@ class Frames(asyncio.Protocol):
         self._reader: asyncio.Future[None] | None = None
         self._writable: asyncio.Future[None] | None = None
         self._too_long: FrameTooLongError | None = None
+        self.on_received: Callable[[int], None] | None = None
+        """Called with the size of the data that arrive."""
         self.closed = asyncio.get_running_loop().create_future()
         """Done when the connection has ended, whichever end closed it."""
 
@@ -145,6 +149,11 @@ class Frames(asyncio.Protocol):
     def certificate_name(self) -> str:
         """The common name in the other end's certificate; empty: it has shown none."""
         return name_of(None if self._transport is None else self._transport.get_extra_info("peercert"))
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The size of the data that have arrived, and that `receive` has not returned yet."""
+        return len(self._received) + self._waiting_bytes
 
     async def receive(self) -> Frame | None:
         """Return the next frame; None: the connection has ended. Raises `FrameTooLongError`."""
@@ -219,6 +228,8 @@ class Frames(asyncio.Protocol):
         """See `asyncio.Protocol`."""
         if self._is_ignored:
             return
+        if self.on_received is not None:
+            self.on_received(len(data))
         received = self._received
         received += data
         start, end = 0, len(received)

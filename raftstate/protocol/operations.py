@@ -352,9 +352,10 @@ class GrantLease(_Lease):
 
 @dataclass(frozen=True, slots=True)
 class RenewLease(_Lease):
-    """Restarts a lease's time to live."""
+    """Restarts a lease's time to live. `slack_s`: how late the client may notice a failover meanwhile."""
 
     id: int
+    slack_s: float = field(default=0.0, compare=False)
 
     def fill(self, command: pipeline_pb2.Command) -> None:
         """See `Operation.fill`."""

@@ -354,6 +354,9 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     "verifying" while the node works on a snapshot. The fields that end in `_done_bytes` and `_total_bytes`
     say how far these two are.
 
+    `clients`: about how many are connected. `clients_max`: how many the node's limit of open files allows.
+    `client_memory_used_bytes`: how much of the setting `client_memory_bytes` their streams hold.
+
     `restricted`: your user may not see the details, so most numbers are 0. `user` and `rights`: who you are
     to this node, and what you may do. Both are empty while the cluster is open.
     """
@@ -408,6 +411,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_total_bytes: int = 0
     scrub_age_ms: int = 0
     scrub_period_ms: int = 0
+    clients: int = 0
+    clients_max: int = 0
+    client_memory_used_bytes: int = 0
+    client_memory_bytes: int = 0
     restricted: bool = False
     user: str = ""
     rights: tuple[RightStatus, ...] = ()

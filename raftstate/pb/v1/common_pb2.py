@@ -14,25 +14,25 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19raftstate/v1/common.proto\x12\x0craftstate.v1\"\xb3\x01\n\x0eResponseHeader\x12\x12\n\ncluster_id\x18\x01 \x01(\x06\x12\x0f\n\x07node_id\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x15\n\rapplied_index\x18\x04 \x01(\x04\x12\x0c\n\x04term\x18\x05 \x01(\x04\x12\x1f\n\x12staleness_bound_us\x18\x06 \x01(\x04H\x00\x88\x01\x01\x12\r\n\x05\x62irth\x18\x07 \x01(\x06\x42\x15\n\x13_staleness_bound_us\"u\n\x08KeyValue\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x17\n\x0f\x63reate_revision\x18\x03 \x01(\x04\x12\x14\n\x0cmod_revision\x18\x04 \x01(\x04\x12\x0f\n\x07version\x18\x05 \x01(\x04\x12\r\n\x05lease\x18\x06 \x01(\x04\")\n\tSessionId\x12\r\n\x05index\x18\x01 \x01(\x04\x12\r\n\x05nonce\x18\x02 \x01(\x06\"\x81\x02\n\x05\x45rror\x12%\n\x04\x63ode\x18\x01 \x01(\x0e\x32\x17.raftstate.v1.ErrorCode\x12&\n\x07outcome\x18\x02 \x01(\x0e\x32\x15.raftstate.v1.Outcome\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\r\n\x05\x66ield\x18\x04 \x01(\t\x12\x0c\n\x04term\x18\x05 \x01(\x04\x12\x11\n\tleader_id\x18\x06 \x01(\x04\x12\x16\n\x0eleader_address\x18\x07 \x01(\t\x12\x18\n\x10leader_silent_ms\x18\x08 \x01(\x04\x12\x1a\n\x12\x63ompacted_revision\x18\t \x01(\x04\x12\x1a\n\x12least_staleness_ms\x18\n \x01(\x04*[\n\x0b\x43onsistency\x12\x1c\n\x18\x43ONSISTENCY_LINEARIZABLE\x10\x00\x12\x17\n\x13\x43ONSISTENCY_BOUNDED\x10\x01\x12\x15\n\x11\x43ONSISTENCY_LOCAL\x10\x02*P\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x17\n\x13OUTCOME_NOT_APPLIED\x10\x01\x12\x13\n\x0fOUTCOME_UNKNOWN\x10\x02*\xb8\x04\n\tErrorCode\x12\x1a\n\x16\x45RROR_CODE_UNSPECIFIED\x10\x00\x12\x16\n\x12\x45RROR_CODE_INVALID\x10\x01\x12!\n\x1d\x45RROR_CODE_RESOURCE_EXHAUSTED\x10\x02\x12\x1b\n\x17\x45RROR_CODE_OUT_OF_RANGE\x10\x03\x12\x17\n\x13\x45RROR_CODE_CONFLICT\x10\x04\x12\x18\n\x14\x45RROR_CODE_NO_LEADER\x10\x05\x12\x1e\n\x1a\x45RROR_CODE_UNKNOWN_OUTCOME\x10\x06\x12\x1e\n\x1a\x45RROR_CODE_SESSION_EXPIRED\x10\x07\x12\x14\n\x10\x45RROR_CODE_STALE\x10\x08\x12\x15\n\x11\x45RROR_CODE_WINDOW\x10\t\x12\x18\n\x14\x45RROR_CODE_CANCELLED\x10\n\x12\x1c\n\x18\x45RROR_CODE_WRONG_CLUSTER\x10\x0b\x12\x18\n\x14\x45RROR_CODE_DATA_LOSS\x10\x0c\x12\x1c\n\x18\x45RROR_CODE_UNIMPLEMENTED\x10\r\x12\"\n\x1e\x45RROR_CODE_FAILED_PRECONDITION\x10\x0e\x12\x1e\n\x1a\x45RROR_CODE_LEASE_NOT_FOUND\x10\x0f\x12\x1e\n\x1a\x45RROR_CODE_UNAUTHENTICATED\x10\x10\x12 \n\x1c\x45RROR_CODE_PERMISSION_DENIED\x10\x11\x12!\n\x1d\x45RROR_CODE_NEEDED_KEY_MISSING\x10\x12\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19raftstate/v1/common.proto\x12\x0craftstate.v1\"\xcd\x01\n\x0eResponseHeader\x12\x12\n\ncluster_id\x18\x01 \x01(\x06\x12\x0f\n\x07node_id\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x15\n\rapplied_index\x18\x04 \x01(\x04\x12\x0c\n\x04term\x18\x05 \x01(\x04\x12\x1f\n\x12staleness_bound_us\x18\x06 \x01(\x04H\x00\x88\x01\x01\x12\r\n\x05\x62irth\x18\x07 \x01(\x06\x12\x18\n\x10members_checksum\x18\x08 \x01(\x07\x42\x15\n\x13_staleness_bound_us\"u\n\x08KeyValue\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x17\n\x0f\x63reate_revision\x18\x03 \x01(\x04\x12\x14\n\x0cmod_revision\x18\x04 \x01(\x04\x12\x0f\n\x07version\x18\x05 \x01(\x04\x12\r\n\x05lease\x18\x06 \x01(\x04\")\n\tSessionId\x12\r\n\x05index\x18\x01 \x01(\x04\x12\r\n\x05nonce\x18\x02 \x01(\x06\"\x81\x02\n\x05\x45rror\x12%\n\x04\x63ode\x18\x01 \x01(\x0e\x32\x17.raftstate.v1.ErrorCode\x12&\n\x07outcome\x18\x02 \x01(\x0e\x32\x15.raftstate.v1.Outcome\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\r\n\x05\x66ield\x18\x04 \x01(\t\x12\x0c\n\x04term\x18\x05 \x01(\x04\x12\x11\n\tleader_id\x18\x06 \x01(\x04\x12\x16\n\x0eleader_address\x18\x07 \x01(\t\x12\x18\n\x10leader_silent_ms\x18\x08 \x01(\x04\x12\x1a\n\x12\x63ompacted_revision\x18\t \x01(\x04\x12\x1a\n\x12least_staleness_ms\x18\n \x01(\x04*[\n\x0b\x43onsistency\x12\x1c\n\x18\x43ONSISTENCY_LINEARIZABLE\x10\x00\x12\x17\n\x13\x43ONSISTENCY_BOUNDED\x10\x01\x12\x15\n\x11\x43ONSISTENCY_LOCAL\x10\x02*P\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x17\n\x13OUTCOME_NOT_APPLIED\x10\x01\x12\x13\n\x0fOUTCOME_UNKNOWN\x10\x02*\xb8\x04\n\tErrorCode\x12\x1a\n\x16\x45RROR_CODE_UNSPECIFIED\x10\x00\x12\x16\n\x12\x45RROR_CODE_INVALID\x10\x01\x12!\n\x1d\x45RROR_CODE_RESOURCE_EXHAUSTED\x10\x02\x12\x1b\n\x17\x45RROR_CODE_OUT_OF_RANGE\x10\x03\x12\x17\n\x13\x45RROR_CODE_CONFLICT\x10\x04\x12\x18\n\x14\x45RROR_CODE_NO_LEADER\x10\x05\x12\x1e\n\x1a\x45RROR_CODE_UNKNOWN_OUTCOME\x10\x06\x12\x1e\n\x1a\x45RROR_CODE_SESSION_EXPIRED\x10\x07\x12\x14\n\x10\x45RROR_CODE_STALE\x10\x08\x12\x15\n\x11\x45RROR_CODE_WINDOW\x10\t\x12\x18\n\x14\x45RROR_CODE_CANCELLED\x10\n\x12\x1c\n\x18\x45RROR_CODE_WRONG_CLUSTER\x10\x0b\x12\x18\n\x14\x45RROR_CODE_DATA_LOSS\x10\x0c\x12\x1c\n\x18\x45RROR_CODE_UNIMPLEMENTED\x10\r\x12\"\n\x1e\x45RROR_CODE_FAILED_PRECONDITION\x10\x0e\x12\x1e\n\x1a\x45RROR_CODE_LEASE_NOT_FOUND\x10\x0f\x12\x1e\n\x1a\x45RROR_CODE_UNAUTHENTICATED\x10\x10\x12 \n\x1c\x45RROR_CODE_PERMISSION_DENIED\x10\x11\x12!\n\x1d\x45RROR_CODE_NEEDED_KEY_MISSING\x10\x12\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftstate.v1.common_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CONSISTENCY']._serialized_start=647
-  _globals['_CONSISTENCY']._serialized_end=738
-  _globals['_OUTCOME']._serialized_start=740
-  _globals['_OUTCOME']._serialized_end=820
-  _globals['_ERRORCODE']._serialized_start=823
-  _globals['_ERRORCODE']._serialized_end=1391
+  _globals['_CONSISTENCY']._serialized_start=673
+  _globals['_CONSISTENCY']._serialized_end=764
+  _globals['_OUTCOME']._serialized_start=766
+  _globals['_OUTCOME']._serialized_end=846
+  _globals['_ERRORCODE']._serialized_start=849
+  _globals['_ERRORCODE']._serialized_end=1417
   _globals['_RESPONSEHEADER']._serialized_start=44
-  _globals['_RESPONSEHEADER']._serialized_end=223
-  _globals['_KEYVALUE']._serialized_start=225
-  _globals['_KEYVALUE']._serialized_end=342
-  _globals['_SESSIONID']._serialized_start=344
-  _globals['_SESSIONID']._serialized_end=385
-  _globals['_ERROR']._serialized_start=388
-  _globals['_ERROR']._serialized_end=645
+  _globals['_RESPONSEHEADER']._serialized_end=249
+  _globals['_KEYVALUE']._serialized_start=251
+  _globals['_KEYVALUE']._serialized_end=368
+  _globals['_SESSIONID']._serialized_start=370
+  _globals['_SESSIONID']._serialized_end=411
+  _globals['_ERROR']._serialized_start=414
+  _globals['_ERROR']._serialized_end=671
 # @@protoc_insertion_point(module_scope)

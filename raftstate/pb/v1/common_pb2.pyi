@@ -65,7 +65,7 @@ ERROR_CODE_PERMISSION_DENIED: ErrorCode
 ERROR_CODE_NEEDED_KEY_MISSING: ErrorCode
 
 class ResponseHeader(_message.Message):
-    __slots__ = ("cluster_id", "node_id", "revision", "applied_index", "term", "staleness_bound_us", "birth")
+    __slots__ = ("cluster_id", "node_id", "revision", "applied_index", "term", "staleness_bound_us", "birth", "members_checksum")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -73,6 +73,7 @@ class ResponseHeader(_message.Message):
     TERM_FIELD_NUMBER: _ClassVar[int]
     STALENESS_BOUND_US_FIELD_NUMBER: _ClassVar[int]
     BIRTH_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     cluster_id: int
     node_id: int
     revision: int
@@ -80,7 +81,8 @@ class ResponseHeader(_message.Message):
     term: int
     staleness_bound_us: int
     birth: int
-    def __init__(self, cluster_id: _Optional[int] = ..., node_id: _Optional[int] = ..., revision: _Optional[int] = ..., applied_index: _Optional[int] = ..., term: _Optional[int] = ..., staleness_bound_us: _Optional[int] = ..., birth: _Optional[int] = ...) -> None: ...
+    members_checksum: int
+    def __init__(self, cluster_id: _Optional[int] = ..., node_id: _Optional[int] = ..., revision: _Optional[int] = ..., applied_index: _Optional[int] = ..., term: _Optional[int] = ..., staleness_bound_us: _Optional[int] = ..., birth: _Optional[int] = ..., members_checksum: _Optional[int] = ...) -> None: ...
 
 class KeyValue(_message.Message):
     __slots__ = ("key", "value", "create_revision", "mod_revision", "version", "lease")

@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from raftstate.pb.v1 import common_pb2 as raftstate_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftstate/v1/watch.proto\x12\x0craftstate.v1\x1a\x19raftstate/v1/common.proto\"\xa4\x01\n\x0cWatchRequest\x12+\n\x06\x63reate\x18\x01 \x01(\x0b\x32\x19.raftstate.v1.WatchCreateH\x00\x12+\n\x06\x63\x61ncel\x18\x02 \x01(\x0b\x32\x19.raftstate.v1.WatchCancelH\x00\x12/\n\x08progress\x18\x03 \x01(\x0b\x32\x1b.raftstate.v1.WatchProgressH\x00\x42\t\n\x07request\"\xbc\x01\n\x0bWatchCreate\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x11\n\trange_end\x18\x03 \x01(\x0c\x12\x16\n\x0estart_revision\x18\x04 \x01(\x04\x12\x0f\n\x07prev_kv\x18\x05 \x01(\x08\x12\x17\n\x0fprogress_notify\x18\x06 \x01(\x08\x12\x0e\n\x06no_put\x18\x07 \x01(\x08\x12\x11\n\tno_delete\x18\x08 \x01(\x08\x12\x16\n\x0erequire_leader\x18\t \x01(\x08\"\x1f\n\x0bWatchCancel\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\"\x0f\n\rWatchProgress\"\xd6\x01\n\rWatchResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12+\n\x07\x63reated\x18\x02 \x03(\x0b\x32\x1a.raftstate.v1.WatchCreated\x12)\n\x06\x65vents\x18\x03 \x03(\x0b\x32\x19.raftstate.v1.WatchEvents\x12\x10\n\x08progress\x18\x04 \x03(\x04\x12-\n\x08\x63\x61nceled\x18\x05 \x03(\x0b\x32\x1b.raftstate.v1.WatchCanceled\"8\n\x0cWatchCreated\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\x16\n\x0estart_revision\x18\x02 \x01(\x04\"E\n\x0bWatchEvents\x12\x11\n\twatch_ids\x18\x01 \x03(\x04\x12#\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x13.raftstate.v1.Event\"\xb4\x01\n\x05\x45vent\x12&\n\x04kind\x18\x01 \x01(\x0e\x32\x18.raftstate.v1.Event.Kind\x12\"\n\x02kv\x18\x02 \x01(\x0b\x32\x16.raftstate.v1.KeyValue\x12,\n\x07prev_kv\x18\x03 \x01(\x0b\x32\x16.raftstate.v1.KeyValueH\x00\x88\x01\x01\"%\n\x04Kind\x12\x0c\n\x08KIND_PUT\x10\x00\x12\x0f\n\x0bKIND_DELETE\x10\x01\x42\n\n\x08_prev_kv\"p\n\rWatchCanceled\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\'\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x13.raftstate.v1.ErrorH\x00\x88\x01\x01\x12\x1a\n\x12\x63ompacted_revision\x18\x03 \x01(\x04\x42\x08\n\x06_error2M\n\x05Watch\x12\x44\n\x05Watch\x12\x1a.raftstate.v1.WatchRequest\x1a\x1b.raftstate.v1.WatchResponse(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftstate/v1/watch.proto\x12\x0craftstate.v1\x1a\x19raftstate/v1/common.proto\"\xa4\x01\n\x0cWatchRequest\x12+\n\x06\x63reate\x18\x01 \x01(\x0b\x32\x19.raftstate.v1.WatchCreateH\x00\x12+\n\x06\x63\x61ncel\x18\x02 \x01(\x0b\x32\x19.raftstate.v1.WatchCancelH\x00\x12/\n\x08progress\x18\x03 \x01(\x0b\x32\x1b.raftstate.v1.WatchProgressH\x00\x42\t\n\x07request\"\xbc\x01\n\x0bWatchCreate\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x11\n\trange_end\x18\x03 \x01(\x0c\x12\x16\n\x0estart_revision\x18\x04 \x01(\x04\x12\x0f\n\x07prev_kv\x18\x05 \x01(\x08\x12\x17\n\x0fprogress_notify\x18\x06 \x01(\x08\x12\x0e\n\x06no_put\x18\x07 \x01(\x08\x12\x11\n\tno_delete\x18\x08 \x01(\x08\x12\x16\n\x0erequire_leader\x18\t \x01(\x08\"\x1f\n\x0bWatchCancel\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\"\x1f\n\rWatchProgress\x12\x0e\n\x06repeat\x18\x01 \x01(\x08\"\x82\x02\n\rWatchResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12+\n\x07\x63reated\x18\x02 \x03(\x0b\x32\x1a.raftstate.v1.WatchCreated\x12)\n\x06\x65vents\x18\x03 \x03(\x0b\x32\x19.raftstate.v1.WatchEvents\x12\x10\n\x08progress\x18\x04 \x03(\x04\x12-\n\x08\x63\x61nceled\x18\x05 \x03(\x0b\x32\x1b.raftstate.v1.WatchCanceled\x12\x19\n\x0chears_leader\x18\x06 \x01(\x08H\x00\x88\x01\x01\x42\x0f\n\r_hears_leader\"8\n\x0cWatchCreated\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\x16\n\x0estart_revision\x18\x02 \x01(\x04\"E\n\x0bWatchEvents\x12\x11\n\twatch_ids\x18\x01 \x03(\x04\x12#\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x13.raftstate.v1.Event\"\xb4\x01\n\x05\x45vent\x12&\n\x04kind\x18\x01 \x01(\x0e\x32\x18.raftstate.v1.Event.Kind\x12\"\n\x02kv\x18\x02 \x01(\x0b\x32\x16.raftstate.v1.KeyValue\x12,\n\x07prev_kv\x18\x03 \x01(\x0b\x32\x16.raftstate.v1.KeyValueH\x00\x88\x01\x01\"%\n\x04Kind\x12\x0c\n\x08KIND_PUT\x10\x00\x12\x0f\n\x0bKIND_DELETE\x10\x01\x42\n\n\x08_prev_kv\"p\n\rWatchCanceled\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\'\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x13.raftstate.v1.ErrorH\x00\x88\x01\x01\x12\x1a\n\x12\x63ompacted_revision\x18\x03 \x01(\x04\x42\x08\n\x06_error2M\n\x05Watch\x12\x44\n\x05Watch\x12\x1a.raftstate.v1.WatchRequest\x1a\x1b.raftstate.v1.WatchResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -29,19 +29,19 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_WATCHCANCEL']._serialized_start=427
   _globals['_WATCHCANCEL']._serialized_end=458
   _globals['_WATCHPROGRESS']._serialized_start=460
-  _globals['_WATCHPROGRESS']._serialized_end=475
-  _globals['_WATCHRESPONSE']._serialized_start=478
-  _globals['_WATCHRESPONSE']._serialized_end=692
-  _globals['_WATCHCREATED']._serialized_start=694
-  _globals['_WATCHCREATED']._serialized_end=750
-  _globals['_WATCHEVENTS']._serialized_start=752
-  _globals['_WATCHEVENTS']._serialized_end=821
-  _globals['_EVENT']._serialized_start=824
-  _globals['_EVENT']._serialized_end=1004
-  _globals['_EVENT_KIND']._serialized_start=955
-  _globals['_EVENT_KIND']._serialized_end=992
-  _globals['_WATCHCANCELED']._serialized_start=1006
-  _globals['_WATCHCANCELED']._serialized_end=1118
-  _globals['_WATCH']._serialized_start=1120
-  _globals['_WATCH']._serialized_end=1197
+  _globals['_WATCHPROGRESS']._serialized_end=491
+  _globals['_WATCHRESPONSE']._serialized_start=494
+  _globals['_WATCHRESPONSE']._serialized_end=752
+  _globals['_WATCHCREATED']._serialized_start=754
+  _globals['_WATCHCREATED']._serialized_end=810
+  _globals['_WATCHEVENTS']._serialized_start=812
+  _globals['_WATCHEVENTS']._serialized_end=881
+  _globals['_EVENT']._serialized_start=884
+  _globals['_EVENT']._serialized_end=1064
+  _globals['_EVENT_KIND']._serialized_start=1015
+  _globals['_EVENT_KIND']._serialized_end=1052
+  _globals['_WATCHCANCELED']._serialized_start=1066
+  _globals['_WATCHCANCELED']._serialized_end=1178
+  _globals['_WATCH']._serialized_start=1180
+  _globals['_WATCH']._serialized_end=1257
 # @@protoc_insertion_point(module_scope)

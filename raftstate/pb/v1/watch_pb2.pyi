@@ -47,22 +47,26 @@ class WatchCancel(_message.Message):
     def __init__(self, watch_id: _Optional[int] = ...) -> None: ...
 
 class WatchProgress(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("repeat",)
+    REPEAT_FIELD_NUMBER: _ClassVar[int]
+    repeat: bool
+    def __init__(self, repeat: _Optional[bool] = ...) -> None: ...
 
 class WatchResponse(_message.Message):
-    __slots__ = ("header", "created", "events", "progress", "canceled")
+    __slots__ = ("header", "created", "events", "progress", "canceled", "hears_leader")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     CREATED_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     CANCELED_FIELD_NUMBER: _ClassVar[int]
+    HEARS_LEADER_FIELD_NUMBER: _ClassVar[int]
     header: _common_pb2.ResponseHeader
     created: _containers.RepeatedCompositeFieldContainer[WatchCreated]
     events: _containers.RepeatedCompositeFieldContainer[WatchEvents]
     progress: _containers.RepeatedScalarFieldContainer[int]
     canceled: _containers.RepeatedCompositeFieldContainer[WatchCanceled]
-    def __init__(self, header: _Optional[_Union[_common_pb2.ResponseHeader, _Mapping]] = ..., created: _Optional[_Iterable[_Union[WatchCreated, _Mapping]]] = ..., events: _Optional[_Iterable[_Union[WatchEvents, _Mapping]]] = ..., progress: _Optional[_Iterable[int]] = ..., canceled: _Optional[_Iterable[_Union[WatchCanceled, _Mapping]]] = ...) -> None: ...
+    hears_leader: bool
+    def __init__(self, header: _Optional[_Union[_common_pb2.ResponseHeader, _Mapping]] = ..., created: _Optional[_Iterable[_Union[WatchCreated, _Mapping]]] = ..., events: _Optional[_Iterable[_Union[WatchEvents, _Mapping]]] = ..., progress: _Optional[_Iterable[int]] = ..., canceled: _Optional[_Iterable[_Union[WatchCanceled, _Mapping]]] = ..., hears_leader: _Optional[bool] = ...) -> None: ...
 
 class WatchCreated(_message.Message):
     __slots__ = ("watch_id", "start_revision")

@@ -365,6 +365,7 @@ class Node(DriverPart):
         if self._rpc is not None:
             self.service.stream_port = await open_streams(self._rpc.streams, self._settings)
             self.service.stream_token = self._rpc.streams.token
+            self.service.client_figures = self._rpc.figures
             await self._rpc.start()
         if self._stores.directory.listener is not None:
             await self._folder_server.start(self._stores.directory.listener)
@@ -398,6 +399,7 @@ class Node(DriverPart):
             log_writer=self._log_writer,
             state=self._stores.state,
             meter=self._rpc.meter if self._rpc is not None else None,
+            gate=self._rpc.gate if self._rpc is not None else None,
             certificates=self._security.certificates,
         )
         try:

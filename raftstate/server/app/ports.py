@@ -44,6 +44,7 @@ def client_server(service: LocalService, settings: NodeSettings, security: Secur
         insecure=settings.insecure,
         security=security,
         secret=owner_token(settings.data_path),
+        memory_bytes=settings.client_memory_bytes,
     )
 
 

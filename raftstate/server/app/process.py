@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 
 from raftstate._util.address import is_loopback, split_address
 from raftstate._util.logs import get_logger
+from raftstate._util.open_files import raise_files_limit
 from raftstate._util.shortages import is_shortage
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import RaftstateError, StorageError
@@ -69,6 +70,7 @@ async def serve(settings: NodeSettings, *, ready: Callable[[], None] | None = No
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, end, number)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    raise_files_limit()
     settings = reachable(settings)
     with contextlib.closing(Restarts(settings)) as restarts:
         await _serve_with_restarts(settings, stop, restarts, ready)

@@ -19,6 +19,7 @@ from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.files.applier import StateApplier
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.peers.links import PeerLinks
+from raftstate.server.rpc.access import Gate
 from raftstate.server.rpc.meter import Meter
 from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.log.writer import LogWriter
@@ -31,7 +32,7 @@ Samples = Iterable[tuple[tuple[str, ...], Value]]
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """The parts of a node that metrics read. `meter` None: this node serves no gRPC."""
+    """The parts of a node that metrics read. `meter` and `gate` None: this node serves no gRPC."""
 
     name: str
     version: str
@@ -44,6 +45,7 @@ class Parts:
     log_writer: LogWriter
     state: StateStore
     meter: Meter | None
+    gate: Gate | None = None
     certificates: Sequence[Certificates] = ()
     """The certificates of the node's ports."""
     status: cluster_pb2.StatusResponse = field(default_factory=cluster_pb2.StatusResponse)

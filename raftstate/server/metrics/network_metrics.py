@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from raftstate.protocol.limits import FILES_FIELD, MEMORY_FIELD
 from raftstate.server.metrics.metric_types import Found, Metric, Parts, all_in, counter, gauge, histogram
 
 _CALL = ("grpc_type", "grpc_service", "grpc_method")
@@ -78,6 +79,38 @@ def raftstate_server_access_refused_total(p: Parts) -> Found:
     (permission_denied).
     """
     return [((reason,), count) for reason, count in (p.meter.refusals if p.meter is not None else {}).items()]
+
+
+@gauge()
+def raftstate_server_clients(p: Parts) -> Found:
+    """About how many clients are connected. Each connection to the gRPC port counts as one."""
+    return p.status.clients if p.gate is not None else None
+
+
+@gauge()
+def raftstate_server_clients_max(p: Parts) -> Found:
+    """How many clients the node's limit of open files allows."""
+    return p.status.clients_max if p.gate is not None else None
+
+
+@gauge()
+def raftstate_server_client_memory_used_bytes(p: Parts) -> Found:
+    """Memory that the streams of all clients hold."""
+    return p.status.client_memory_used_bytes if p.gate is not None else None
+
+
+@gauge()
+def raftstate_server_client_memory_max_bytes(p: Parts) -> Found:
+    """The setting client_memory_bytes."""
+    return p.status.client_memory_bytes if p.gate is not None else None
+
+
+@counter("limit")
+def raftstate_server_clients_refused_total(p: Parts) -> Found:
+    """Calls and streams that were refused or closed at a limit: open_files or client_memory_bytes."""
+    if p.gate is None:
+        return None
+    return [((FILES_FIELD,), p.gate.files.refused), ((MEMORY_FIELD,), p.gate.memory.refused)]
 
 
 @histogram(*_CALL)

@@ -8,6 +8,7 @@ may still be applied.
 from __future__ import annotations
 
 import asyncio
+import zlib
 from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import asynccontextmanager
 from dataclasses import KW_ONLY, dataclass
@@ -30,7 +31,7 @@ from raftstate.errors import (
 from raftstate.pb.v1 import cluster_pb2
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.tables import Table
-from raftstate.server.machine.types import Code, Item, ItemResult
+from raftstate.server.machine.types import Code, Item, ItemResult, Member
 from raftstate.server.machine.users import Users
 from raftstate.server.node.clock import resolver
 from raftstate.server.node.consensus.driver import Driver
@@ -115,6 +116,7 @@ class LocalService(DriverPart):
         """Spares the machine a second check of the batches that arrive here."""
         self.open_reads = 0
         """The number of open reads, each with a reader slot of the state."""
+        self._read_slots = asyncio.Semaphore(OPEN_READS_MAX)
         self._reads = Workers("raftstate-read")
         self._cold_reads = Workers("raftstate-cold-read", COLD_THREADS)
         self._budget = WaitBudget()
@@ -133,6 +135,10 @@ class LocalService(DriverPart):
         """host:port of this node's metrics, once they are served; empty: none."""
         self.stream_port = self.stream_token = 0
         """The port and the token for streams over plain TCP; 0: none."""
+        self.client_figures: Callable[[], cluster_pb2.StatusResponse] = cluster_pb2.StatusResponse
+        """Returns the fields of the status that the ports for clients know."""
+        self._members: tuple[Member, ...] = ()
+        self._members_checksum = 0
         self._handover = Handover(self.driver, self.name, self._error)
         self.driver.add(self)
         self.health_changed()  # the state may have been found wrong before
@@ -172,6 +178,15 @@ class LocalService(DriverPart):
         return 0 if birth is None else birth.number
 
     @property
+    def members_checksum(self) -> int:
+        """A checksum of the members' client addresses."""
+        members = self.driver.applied.members
+        if members != self._members:
+            addresses = ",".join(sorted(member.client_address for member in members))
+            self._members, self._members_checksum = members, zlib.crc32(addresses.encode())
+        return self._members_checksum
+
+    @property
     def machine_version(self) -> int:
         """The current version of the rules for commands."""
         return self.driver.applied.machine_version
@@ -201,6 +216,11 @@ class LocalService(DriverPart):
         """Whether clients should read here."""
         health = self.driver.health
         return health.may_read and not health.why_not_ready() and not self.driver.applied.is_blank
+
+    @property
+    def leader_id(self) -> int:
+        """The leader's id; 0: unknown."""
+        return self.driver.raw.raft.lead
 
     def leader(self) -> tuple[int, str]:
         """Return (id, client address) of the leader; (0, ""): unknown."""
@@ -312,14 +332,11 @@ class LocalService(DriverPart):
         self._require_may_read()
         self._require_state()
         confirmed = await self._wait_until_fresh(consistency, max_staleness_ms, timeout_s, min_applied_index)
-        if self.open_reads >= OPEN_READS_MAX:
-            raise ResourceExhaustedError(
-                f"{self.open_reads} reads are under way at this node, its limit; try again, or another node"
-            )
-        self._require_may_read()
-        needed = self.driver.applied_index if confirmed is not None else min_applied_index
+        await self._take_read_slot(timeout_s)
         self.open_reads += 1
         try:
+            self._require_may_read()
+            needed = self.driver.applied_index if confirmed is not None else min_applied_index
             with self.state.read(self._budget) as tables:
                 try:
                     reader = Reader(tables)
@@ -344,6 +361,20 @@ class LocalService(DriverPart):
                 )
         finally:
             self.open_reads -= 1
+            self._read_slots.release()
+
+    async def _take_read_slot(self, timeout_s: float) -> None:
+        """Wait for a reader slot, because one confirmation can release the reads of a thousand clients."""
+        if not self._read_slots.locked():
+            await self._read_slots.acquire()
+            return
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._read_slots.acquire()
+        except TimeoutError:
+            raise ResourceExhaustedError(
+                f"{self.open_reads} reads are under way at this node, its limit; try again, or another node"
+            ) from None
 
     def _bound_us(
         self, confirmed: Confirmed | None, consistency: ReadConsistency, max_staleness_ms: int
@@ -426,8 +457,7 @@ class LocalService(DriverPart):
     def watches(self) -> Watches:
         """Create the watches for a new stream.
 
-        Raises `ResourceExhaustedError` at the limit of streams, and `NoLeaderError` if this node is joining
-        and has no state yet.
+        Raises `NoLeaderError` if this node is joining and has no state yet.
         """
         self._require_state()
         return Watches(self.watch_hub)
@@ -477,6 +507,7 @@ class LocalService(DriverPart):
             heartbeat_ms=self.timing.heartbeat_ms,
         )
         status.MergeFrom(consensus_status(self.driver))
+        status.MergeFrom(self.client_figures())
         return status
 
     def defragment(self) -> int:

@@ -24,11 +24,15 @@ from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import NamedTuple
 
+from raftstate._util.open_files import files_limit
 from raftstate.errors import PermissionDeniedError, RaftstateError, UnauthenticatedError
 from raftstate.pb.v1 import pipeline_pb2
+from raftstate.protocol.limits import CLIENT_MEMORY_BYTES_DEFAULT
 from raftstate.server.machine.types import Code, Fault
 from raftstate.server.machine.users import OWNER, Need, Rights, Users
 from raftstate.server.node.local_service import LocalService
+from raftstate.server.rpc.client_files import ClientFiles
+from raftstate.server.rpc.client_memory import Account, ClientMemory
 from raftstate.server.rpc.required_rights import COMMANDS, METHODS
 
 RIGHTS_MS_MAX = 700
@@ -52,10 +56,13 @@ _NO_PROOF = Proof()
 
 class Caller:
     """The caller of a request or a stream. `gate` None: the program that the node runs in, which may do
-    everything.
+    everything. `memory`: the account of its stream.
     """
 
-    def __init__(self, gate: Gate | None = None, proof: Proof = _NO_PROOF) -> None:
+    def __init__(
+        self, gate: Gate | None = None, proof: Proof = _NO_PROOF, memory: Account | None = None
+    ) -> None:
+        self.memory = memory or Account()
         self._gate = gate
         self._proof = proof
         self._token_hash = hash_of(proof.token) if proof.token else b""
@@ -90,11 +97,14 @@ class Caller:
             return None
         return self.name, self._gate.service.users.mark_of(self.name)
 
-    async def rights(self, *, max_age_ms: int | None = RIGHTS_MS_MAX) -> Rights | None:
+    async def rights(
+        self, *, max_age_ms: int | None = RIGHTS_MS_MAX, confirm_s: float = CONFIRM_S
+    ) -> Rights | None:
         """Return the caller's rights; None: everything is allowed.
 
         Args:
             max_age_ms: how old this node's knowledge may be; None: any age.
+            confirm_s: how long to wait for the leader to confirm it.
 
         Raises:
             UnauthenticatedError: the cluster has users, and the caller is none of them.
@@ -109,7 +119,7 @@ class Caller:
         if gate.is_owner(self._token_hash):
             return service.users.rights_of(OWNER)
         if max_age_ms is not None:
-            await service.confirm_users(max_age_ms, timeout_s=CONFIRM_S)
+            await service.confirm_users(max_age_ms, timeout_s=confirm_s)
         user = gate.user_of(self._token_hash, self._proof)
         if user is None:
             await service.confirm_users(0, timeout_s=CONFIRM_S)
@@ -154,14 +164,14 @@ class Caller:
     @asynccontextmanager
     async def streaming(self) -> AsyncIterator[None]:
         """Serve a stream in this context. If the caller loses the right to it, the stream ends, and this
-        raises the reason.
+        raises the reason. Raises `ResourceExhaustedError` if the node has no memory for it.
         """
         if self._gate is None:
             yield
             return
         try:
             async with asyncio.timeout(None) as self._scope:
-                with self._gate.tracking(self):
+                with self._gate.memory.counting(self.memory, self.address), self._gate.tracking(self):
                     yield
         except TimeoutError:
             if self._end_error is None:
@@ -181,14 +191,24 @@ current_caller: ContextVar[Caller] = ContextVar("current_caller", default=_PROGR
 
 
 class Gate:
-    """Identifies a node's callers, and ends the streams of those who lose their rights.
+    """Identifies a node's callers, keeps their budgets, and ends the streams of those who lose their rights.
 
     Args:
         service: the node.
         secret: the node's owner's token; empty: there is none.
+        files: the clients' share of the open files.
+        memory_bytes: the memory for all streams.
     """
 
-    def __init__(self, service: LocalService, secret: str = "") -> None:
+    def __init__(
+        self,
+        service: LocalService,
+        secret: str = "",
+        files: ClientFiles | None = None,
+        memory_bytes: int = CLIENT_MEMORY_BYTES_DEFAULT,
+    ) -> None:
+        self.files = files or ClientFiles(files_limit())
+        self.memory = ClientMemory(memory_bytes)
         self.service = service
         self._secret_hash = hash_of(secret) if secret else b""
         self.refusals = {"unauthenticated": 0, "permission_denied": 0}

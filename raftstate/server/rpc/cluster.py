@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from raftstate.pb.v1 import cluster_pb2, common_pb2
 from raftstate.server.machine.types import Member
 from raftstate.server.node.local_service import LocalService
@@ -17,17 +19,23 @@ from raftstate.server.node.peers.messages import (
 from raftstate.server.node.service import member_message
 from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.conversion import present_header, write_header
+from raftstate.server.rpc.pace import Pace
 from raftstate.server.rpc.refusals import raise_if_fault
 
 _NEEDED_BY_CLIENTS = frozenset(
     {
         *("header", "name", "version", "role", "leader_id", "leader_silent_ms", "machine_version"),
         *("last_log_index", "compacted_revision", "members", "wall_clock_ms", "stream_port", "stream_token"),
-        "heartbeat_ms",
+        *("heartbeat_ms", "can_wait_for_leader"),
     }
 )
 _OPERATOR_FIELDS = sorted(set(cluster_pb2.StatusResponse.DESCRIPTOR.fields_by_name) - _NEEDED_BY_CLIENTS)
 """Status fields for operators only. They show how much other users store, and how well the nodes work."""
+
+LEADER_POLL_S = 0.01
+"""How often one task looks for a leader, while status calls wait for one."""
+HELD_A_TURN = 32
+"""A turn of the loop answers this many of those calls, so that a new leader's heartbeats get in between."""
 
 
 class ClusterHandlers:
@@ -35,12 +43,18 @@ class ClusterHandlers:
 
     def __init__(self, service: LocalService) -> None:
         self._service = service
+        self._election: asyncio.Task[None] | None = None
+        self._held = 0
+        self._pace = Pace(HELD_A_TURN)
 
     async def status(
-        self, _request: cluster_pb2.StatusRequest, _timeout_s: float
+        self, request: cluster_pb2.StatusRequest, timeout_s: float
     ) -> cluster_pb2.StatusResponse:
         """Return this node's status. This needs no leader."""
+        if request.wait_for_leader_ms and not self._service.leader_id:
+            await self._wait_for_leader(min(timeout_s, request.wait_for_leader_ms / 1_000))
         message = self._service.status()
+        message.can_wait_for_leader = True
         message.header.CopyFrom(present_header(self._service))
         rights = await current_caller.get().rights(max_age_ms=None)
         if rights is None:
@@ -56,6 +70,21 @@ class ClusterHandlers:
         for operation in sorted(rights.operations):
             message.rights.add(action=operation)
         return message
+
+    async def _wait_for_leader(self, timeout_s: float) -> None:
+        if self._election is None or self._election.done():
+            self._election = asyncio.create_task(self._until_elected(), name="raftstate-election")
+        self._held += 1
+        try:
+            await asyncio.wait([self._election], timeout=timeout_s)
+        finally:
+            self._held -= 1
+        await self._pace.spend(1)
+
+    async def _until_elected(self) -> None:
+        service = self._service
+        while self._held and service.is_serving and not service.leader_id:  # noqa: ASYNC110 - one for all calls
+            await asyncio.sleep(LEADER_POLL_S)
 
     async def transfer_leader(
         self, request: cluster_pb2.TransferLeaderRequest, timeout_s: float

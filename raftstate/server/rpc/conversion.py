@@ -51,6 +51,7 @@ def header(
         term=service.term,
         staleness_bound_us=staleness_bound_us,
         birth=service.birth,
+        members_checksum=service.members_checksum,
     )
 
 

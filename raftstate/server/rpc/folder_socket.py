@@ -14,6 +14,7 @@ from raftstate._util.inherited import leave_to_parent
 from raftstate.protocol.framing import HAND_OVER, Frames, Kind, timed_request
 from raftstate.protocol.limits import MESSAGE_BYTES_MAX
 from raftstate.server.rpc.access import Caller
+from raftstate.server.rpc.client_memory import Account
 from raftstate.server.rpc.meter import Meter
 from raftstate.server.rpc.methods import Method, UnaryMethod, call
 from raftstate.server.rpc.port.serving import kind_of
@@ -50,6 +51,6 @@ class FolderServer(FrameServer):
             await self._serve_stream(frames, method, Caller())
 
     async def _serve_call(self, frames: Frames, method: UnaryMethod) -> None:
-        stream = ServedStream(frames, self._meter)
+        stream = ServedStream(frames, self._meter, Account())
         timeout_s, request = timed_request(await stream.read())
         await stream.write(await call(method, request, timeout_s))

@@ -20,7 +20,6 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
-from raftstate.errors import ResourceExhaustedError
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.commands.checks import check_batch, parse_batch
 from raftstate.server.machine.types import Batch, BatchResult, Fault
@@ -35,10 +34,6 @@ from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.validation import check_cluster
 from raftstate.server.rpc.writing import Author, apply_as, author_of_call, refuse_too_new
 
-STREAMS_MAX = 1_024
-"""A process needs one stream, however many threads it has. The server's other calls are left for unary
-ones.
-"""
 IN_FLIGHT_BATCHES_MAX = 64
 IN_FLIGHT_BYTES_MAX = 64 << 20
 """Reading stops at either limit, but a single batch may exceed the size. The number allows eight times a
@@ -63,24 +58,10 @@ class PipelineHandlers:
     def __init__(self, service: LocalService, pace: Pace) -> None:
         self._service = service
         self._pace = pace
-        self._streams = 0
 
     async def write(self, stream: Stream) -> None:
-        """Serve one stream to its end.
-
-        Raises `ResourceExhaustedError` at the limit of streams, and `RefusedError` if a message is not a
-        batch.
-        """
-        if self._streams >= STREAMS_MAX:
-            raise ResourceExhaustedError(
-                f"this node serves {self._streams} pipeline streams, its limit; use one stream for more"
-                " writes, or another node"
-            )
-        self._streams += 1
-        try:
-            await _Pipeline(self._service, self._pace, stream).serve()
-        finally:
-            self._streams -= 1
+        """Serve one stream to its end. Raises `RefusedError` if a message is not a batch."""
+        await _Pipeline(self._service, self._pace, stream).serve()
 
 
 class _Window:
@@ -90,14 +71,17 @@ class _Window:
         self.batches = 0
         self._size_bytes = 0
         self._changed = asyncio.Event()
+        self._memory = current_caller.get().memory
 
-    def enter(self, size_bytes: int) -> None:
-        self.batches += 1
+    def enter(self, batches: int, size_bytes: int) -> None:
+        self.batches += batches
         self._size_bytes += size_bytes
+        self._memory.add(size_bytes)
 
     def leave(self, batches: int, size_bytes: int) -> None:
         self.batches -= batches
         self._size_bytes -= size_bytes
+        self._memory.add(-size_bytes)
         self._changed.set()
 
     async def wait_open(self) -> None:
@@ -152,7 +136,7 @@ class _Pipeline:
             batch = parse_batch(raw)
             if isinstance(batch, Fault):
                 return batch
-            self._window.enter(len(raw))
+            self._window.enter(1, len(raw))
             tasks.create_task(self._run(raw, batch))
 
     async def _run(self, raw: bytes, batch: pipeline_pb2.CommandBatch) -> None:
@@ -160,6 +144,9 @@ class _Pipeline:
         done = await self._answer(raw, batch)
         self._ready.append(done)
         if self._is_writing:
+            answers_bytes = sum([answer.ByteSize() for answer in done.answers])
+            done.size_bytes += answers_bytes
+            self._window.enter(0, answers_bytes)
             return
         self._is_writing = True
         if self._window.batches > 1:

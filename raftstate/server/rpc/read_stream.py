@@ -10,7 +10,7 @@ import asyncio
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
 
-from raftstate.errors import InvalidArgumentError, NoLeaderError, ResourceExhaustedError
+from raftstate.errors import InvalidArgumentError, NoLeaderError
 from raftstate.pb.v1 import kv_pb2
 from raftstate.protocol.limits import encode_key
 from raftstate.server.machine.commands.checks import has_unknown
@@ -28,8 +28,6 @@ from raftstate.server.rpc.required_rights import METHODS
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.validation import check_consistency, check_known, decode
 
-STREAMS_MAX = 1_024
-"""A client needs one stream, however many threads it has."""
 READS_MAX = 128
 """Reads in a batch."""
 BATCHES_MAX = 8
@@ -59,26 +57,13 @@ class ReadHandlers:
         self._service = service
         self._kv = kv
         self._pace = pace
-        self._streams = 0
 
     async def read(self, stream: Stream) -> None:
-        """Serve one stream to its end.
-
-        Raises `ResourceExhaustedError` at the limit of streams, and `InvalidArgumentError` if a message is
-        not a batch.
-        """
-        if self._streams >= STREAMS_MAX:
-            raise ResourceExhaustedError(
-                f"this node serves {self._streams} streams of reads, its limit; use one stream for more"
-                " reads, or another node"
-            )
-        self._streams += 1
+        """Serve one stream to its end. Raises `InvalidArgumentError` if a message is not a batch."""
         try:
             await self._serve(stream)
         except ExceptionGroup as group:
             raise _first_error(group) from None  # it has cancelled all others
-        finally:
-            self._streams -= 1
 
     async def _serve(self, stream: Stream) -> None:
         replies = _Replies(stream)
@@ -206,6 +191,7 @@ class _Replies:
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
         self._turn = asyncio.Lock()
+        self._memory = current_caller.get().memory
         self.ranges = asyncio.Semaphore(RANGES_MAX)
         """Held by each range until its answer is sent."""
 
@@ -218,7 +204,10 @@ class _Replies:
         deadline = loop.time() + timeout_s * TIMEOUT_FACTOR
 
         async def send(reply: kv_pb2.ReadReply) -> bool:
+            waiting_bytes = reply.ByteSize() if self._turn.locked() else 0
+            self._memory.add(waiting_bytes)
             async with self._turn:
+                self._memory.add(-waiting_bytes)  # from here on, the stream counts it
                 if loop.time() >= deadline:
                     return False
                 await self._stream.write(reply)

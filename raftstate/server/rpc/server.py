@@ -14,13 +14,17 @@ import grpc
 from grpc_health.v1 import health
 
 from raftstate._util.address import is_loopback, join_address
+from raftstate._util.open_files import files_limit
 from raftstate._util.port_check import listen_error, why_not
 from raftstate._util.tls import Loaded
 from raftstate._util.tls_listener import Acceptor, Security, relay
 from raftstate.errors import ConfigError, ListenError
+from raftstate.pb.v1 import cluster_pb2
+from raftstate.protocol.limits import CLIENT_MEMORY_BYTES_DEFAULT
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.raft.types import NONE
 from raftstate.server.rpc.access import Gate
+from raftstate.server.rpc.client_files import ClientFiles
 from raftstate.server.rpc.meter import Meter
 from raftstate.server.rpc.methods import PACKAGE, methods_of, service_names
 from raftstate.server.rpc.port.core import CoreServer
@@ -38,6 +42,8 @@ CLIENT_PING_INTERVAL_MS_MIN = 5_000
 """By default, gRPC ends the connection of a client that pings more often than every 5 minutes. This server
 itself pings more often.
 """
+RELAY_FILES = 3
+"""The files of a connection that is passed on to another port: see `_port_opener`."""
 
 LEADERLESS_S = 1.0
 """How long a node still reports that it is serving after it has lost its leader. Elections are faster, and
@@ -51,6 +57,8 @@ _OPTIONS = (
     ("grpc.max_send_message_length", -1),
     # Otherwise a second node on the same port would get half of the connections instead of an error.
     ("grpc.so_reuseport", 0),
+    # Nobody reads these statistics, and they make each connection slower to open.
+    ("grpc.enable_channelz", 0),
     # Beyond these, gRPC cancels calls at random before the node has seen them, also health checks.
     ("grpc.server.max_pending_requests", 2 * CALLS_MAX),
     ("grpc.server.max_pending_requests_hard_limit", 4 * CALLS_MAX),
@@ -73,6 +81,7 @@ class RpcServer:
         insecure: whether to allow listening beyond loopback without encryption and authentication.
         security: the port's security requirements; None: the port is plain.
         secret: the owner's token of this node, which allows everything; empty: there is none.
+        memory_bytes: the memory for the streams of all clients.
 
     Raises:
         ConfigError: the address is beyond loopback and `insecure` was not given.
@@ -88,10 +97,14 @@ class RpcServer:
         insecure: bool = False,
         security: Security | None = None,
         secret: str = "",
+        memory_bytes: int = CLIENT_MEMORY_BYTES_DEFAULT,
     ) -> None:
         if security is None or security.takes_plain:
             check_listen_host(host, insecure=insecure)
-        methods, gate = methods_of(service), Gate(service, secret)
+        is_relayed = security is not None and security.takes_plain
+        files = ClientFiles(files_limit(), RELAY_FILES if is_relayed else 1)
+        methods = methods_of(service)
+        self.gate = gate = Gate(service, secret, files, memory_bytes)
         self.meter = Meter(gate.refusals)
         """Counts the calls."""
         self.streams = StreamServer(methods, self.meter, gate, RECEIVE_BYTES_MAX, security)
@@ -100,11 +113,10 @@ class RpcServer:
         self._services = service_names(methods)
         self._public = PublicServices(self._services)
         self._handlers = Handlers(methods, self._public.handlers, self.meter, gate)
-        self._server = CoreServer(_OPTIONS, self._handlers.accept)
+        options = (*_OPTIONS, ("grpc.max_allowed_incoming_connections", files.connections_max))
+        self._server = CoreServer(options, self._handlers.accept)
         self._acceptors: list[Acceptor] = []
-        self.port = self._bind(
-            host, port, _port_opener(self._server, security, self._acceptors, gate.origins)
-        )
+        self.port = self._bind(host, port, _port_opener(self._server, security, self._acceptors, gate))
         """The port that it is bound to, even if 0 was requested."""
         self._stopping = False
         self._has_leader = False
@@ -136,6 +148,15 @@ class RpcServer:
         self._public.set_health(self._health_now())
         self._health_task = asyncio.create_task(self._follow_health())
         self._server.start()
+
+    def figures(self) -> cluster_pb2.StatusResponse:
+        """Return the fields of the node's status that are about its clients."""
+        return cluster_pb2.StatusResponse(
+            clients=self.gate.files.clients,
+            clients_max=self.gate.files.clients_max,
+            client_memory_used_bytes=self.gate.memory.used_bytes,
+            client_memory_bytes=self.gate.memory.limit_bytes,
+        )
 
     def health_changed(self) -> None:
         """Check the node's health again, because a leader was lost or found, or a problem began or ended."""
@@ -209,13 +230,13 @@ class RpcServer:
 
 
 def _port_opener(
-    server: CoreServer, security: Security | None, acceptors: list[Acceptor], origins: dict[str, str]
+    server: CoreServer, security: Security | None, acceptors: list[Acceptor], gate: Gate
 ) -> Callable[[str, int], int]:
     """Return a function that makes the server listen on an address and port, and returns the port.
 
     A gRPC port is either plain or TLS. If both kinds of connections are accepted, gRPC gets one port of each
     kind on loopback. An `Acceptor` on the public port passes each connection on to the right one; it is added
-    to `acceptors`. `origins`: see `tls_listener.relay`.
+    to `acceptors`.
     """
     if security is None:
         return lambda address, port: server.listen(join_address(address, port))
@@ -231,7 +252,9 @@ def _port_opener(
         listener = listen(address, port)
         acceptors.append(
             Acceptor(
-                [listener], lambda connection, is_tls: relay(connection, loopback_ports[is_tls], origins)
+                [listener],
+                lambda connection, is_tls: relay(connection, loopback_ports[is_tls], gate.origins),
+                lambda: sum(each.pending for each in acceptors) < gate.files.connections_max,
             )
         )
         bound: int = listener.getsockname()[1]

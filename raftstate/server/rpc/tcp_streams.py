@@ -17,8 +17,9 @@ from google.protobuf.message import Message
 
 from raftstate._util import tls_listener
 from raftstate._util.tls_listener import Acceptor, Security
-from raftstate.protocol.framing import Frames, FrameTooLongError, Kind, opened_by
+from raftstate.protocol.framing import HEAD_BYTES, Frames, FrameTooLongError, Kind, opened_by
 from raftstate.server.rpc.access import Caller, Gate, Proof
+from raftstate.server.rpc.client_memory import Account
 from raftstate.server.rpc.meter import Meter
 from raftstate.server.rpc.methods import Method, StreamMethod, serve
 from raftstate.server.rpc.port.serving import kind_of
@@ -28,8 +29,8 @@ OPEN_S = 5.0
 """Connections without a request are closed after this time."""
 CLOSE_S = 1.0
 """How long a client may take to close the connection after its stream has ended."""
-CONNECTIONS_MAX = 4_096
-"""The maximum number of connections from all clients. The services have lower limits of their own."""
+BACKLOG = 4_096
+"""Connections that may wait to be accepted. A further one waits a second for TCP to try again."""
 
 
 class FrameServer(ABC):
@@ -85,7 +86,9 @@ class FrameServer(ABC):
         """Serve a connection, which has named a method. Returning without an answer refuses it."""
 
     async def _serve_stream(self, frames: Frames, method: StreamMethod, caller: Caller) -> None:
-        await self._answer(frames, method, serve(method, ServedStream(frames, self._meter), caller))
+        await self._answer(
+            frames, method, serve(method, ServedStream(frames, self._meter, caller.memory), caller)
+        )
 
     async def _answer(self, frames: Frames, method: Method, serving: Awaitable[None]) -> None:
         frames.send(Kind.OPENED)
@@ -124,6 +127,7 @@ class StreamServer(FrameServer):
         """Identifies this run of the node, because another process may use its port later."""
         self._methods = methods
         self._gate = gate
+        gate.files.count_streams = self._count_connections
         self._security = security
 
     async def start(self, addresses: Iterable[str], port: int) -> int:
@@ -131,26 +135,33 @@ class StreamServer(FrameServer):
 
         Raises `OSError`, and then listens nowhere.
         """
-        loop = asyncio.get_running_loop()
         try:
             for address in addresses:
                 listener = listen(address, port)
                 port = listener.getsockname()[1]
-                if self._security is None:
-                    self._servers.append(await loop.create_server(self._connected, sock=listener))
-                else:
-                    server = await tls_listener.serve(self._connected, [listener], self._security)
-                    self._servers.append(server)
+                # uvloop's own server would accept only one connection in each turn of the loop.
+                self._servers.append(
+                    await tls_listener.serve(
+                        self._connected, [listener], self._security, has_room=self._has_room
+                    )
+                )
         except OSError:
             self._close()
             raise
         return port
 
+    def _has_room(self) -> bool:
+        return self._count_connections() < self._gate.files.streams_max
+
+    def _count_connections(self) -> int:
+        return len(self._serving) + sum(each.pending for each in self._servers if isinstance(each, Acceptor))
+
     async def _serve_opened(self, frames: Frames, token: int, name: str, user_token: str) -> None:
         method = self._methods.get(name)
         # After a refusal the client uses gRPC, which reports the problem.
-        if token == self.token and isinstance(method, StreamMethod) and len(self._serving) <= CONNECTIONS_MAX:
-            caller = Caller(self._gate, Proof(user_token, frames.certificate_name, frames.peer))
+        if token == self.token and isinstance(method, StreamMethod):
+            proof = Proof(user_token, frames.certificate_name, frames.peer)
+            caller = Caller(self._gate, proof, Account(frames.abort))
             await self._serve_stream(frames, method, caller)
 
 
@@ -158,7 +169,7 @@ def listen(address: str, port: int) -> socket.socket:
     """Return a listening socket. As with gRPC, :: includes all IPv4 addresses."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     is_dual = address == "::" and socket.has_dualstack_ipv6()
-    return socket.create_server((address, port), family=family, dualstack_ipv6=is_dual)
+    return socket.create_server((address, port), family=family, dualstack_ipv6=is_dual, backlog=BACKLOG)
 
 
 def _encode_refusal(refusal: Refusal) -> bytes:
@@ -169,17 +180,22 @@ def _encode_refusal(refusal: Refusal) -> bytes:
 class ServedStream:
     """Implements `stream.Stream`."""
 
-    def __init__(self, frames: Frames, meter: Meter) -> None:
+    def __init__(self, frames: Frames, meter: Meter, memory: Account) -> None:
         self._frames = frames
+        self._memory = memory
         self._meter = meter
 
     async def read(self) -> bytes:
         """See `Stream.read`."""
-        self._frames.admit()  # a handler runs only after its caller has shown a valid token
+        if self._frames.on_received is None:
+            self._memory.add(self._frames.buffered_bytes)
+            self._frames.on_received = self._memory.add
+            self._frames.admit()  # a handler runs only after its caller has shown a valid token
         frame = await self._frames.receive()
         if frame is None or frame.kind != Kind.MESSAGE:
             raise ConnectionResetError("the client has gone")
         self._meter.received_bytes += len(frame.body)
+        self._memory.add(-HEAD_BYTES - len(frame.body))
         return frame.body
 
     async def write(self, message: Message) -> None:
@@ -189,4 +205,6 @@ class ServedStream:
         body: bytes = message.SerializeToString()
         self._meter.sent_bytes += len(body)
         self._frames.send(Kind.MESSAGE, body)
+        self._memory.add(len(body))
         await self._frames.drain()
+        self._memory.add(-len(body))

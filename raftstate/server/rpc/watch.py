@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import closing
-from itertools import chain
+from itertools import chain, takewhile
 
 from raftstate.errors import ClosedError, InvalidArgumentError, NoLeaderError
 from raftstate.pb.v1 import watch_pb2
@@ -33,6 +33,10 @@ LEADER_SILENT_MS_MAX = 2_000
 """A node that has heard no leader for this long is cut off, as the Python client also decides from the node's
 status. These are five default election timeouts, so an ordinary election ends no watch.
 """
+HEARTBEAT_S = 2.0
+"""If a client has asked for heartbeats, its stream is silent for at most this long, and one `_SWEEP_S`."""
+_SWEEP_S = 0.125
+"""One timer sends the heartbeats of all streams, because waking the process for each would cost more."""
 
 
 class WatchHandlers:
@@ -40,21 +44,58 @@ class WatchHandlers:
 
     def __init__(self, service: LocalService) -> None:
         self._service = service
+        self._heartbeats = _Heartbeats()
 
     async def watch(self, stream: Stream) -> None:
         """Serve a stream until the client has finished and no watch is left.
 
-        Raises `ResourceExhaustedError` at the limit of streams, `InvalidArgumentError` if a request is
-        malformed, and `ClosedError` if the node stops.
+        Raises `InvalidArgumentError` if a request is malformed, and `ClosedError` if the node stops.
         """
         with closing(self._service.watches()) as watches:
-            await _WatchStream(self._service, watches, stream).serve()
+            try:
+                await _WatchStream(self._service, watches, stream, self._heartbeats).serve()
+            finally:
+                self._heartbeats.remove(watches)
+
+
+class _Heartbeats:
+    """Sends progress notes on silent streams, so that their clients need not ask whether the node lives."""
+
+    def __init__(self) -> None:
+        self._due_at: dict[Watches, float] = {}
+        """The earliest comes first."""
+        self._timer: asyncio.TimerHandle | None = None
+
+    def postpone(self, watches: Watches) -> None:
+        """Let a stream's next heartbeat be due in `HEARTBEAT_S`."""
+        loop = asyncio.get_running_loop()
+        self.remove(watches)
+        self._due_at[watches] = loop.time() + HEARTBEAT_S
+        if self._timer is None:
+            self._timer = loop.call_later(HEARTBEAT_S, self._send_due)
+
+    def remove(self, watches: Watches) -> None:
+        self._due_at.pop(watches, None)
+
+    def _send_due(self) -> None:
+        loop = asyncio.get_running_loop()
+        now, self._timer = loop.time(), None
+        for watches in list(takewhile(lambda each: self._due_at[each] <= now, self._due_at)):
+            self.remove(watches)
+            watches.request_progress()
+        if self._due_at:
+            wait_s = next(iter(self._due_at.values())) - now
+            self._timer = loop.call_later(max(wait_s, _SWEEP_S), self._send_due)
 
 
 class _WatchStream:
     """One stream: a reader and a writer."""
 
-    def __init__(self, service: LocalService, watches: Watches, stream: Stream) -> None:
+    def __init__(
+        self, service: LocalService, watches: Watches, stream: Stream, heartbeats: _Heartbeats
+    ) -> None:
+        self._heartbeats = heartbeats
+        self._wants_heartbeats = False
         self._service = service
         self._watches = watches
         self._stream = stream
@@ -98,6 +139,7 @@ class _WatchStream:
             if kind == "cancel":
                 self._watches.cancel(request.cancel.watch_id)
             elif kind == "progress":
+                self._wants_heartbeats |= request.progress.repeat
                 self._watches.request_progress()
             else:
                 raise InvalidArgumentError(
@@ -174,7 +216,8 @@ class _WatchStream:
         raises `NoLeaderError`: the client then creates all of them again, and only the forbidden ones are
         refused.
         """
-        rights = await self._caller.rights()
+        # If an election or a slow leader ended the streams, all their clients would connect again.
+        rights = await self._caller.rights(confirm_s=LEADER_SILENT_MS_MAX / 1_000)
         if rights is self._rights or rights is None:
             return
         self._rights = rights
@@ -183,5 +226,10 @@ class _WatchStream:
             raise NoLeaderError(f"rights have changed: {fault.message}")
 
     async def _write(self, message: watch_pb2.WatchResponse) -> None:
+        service = self._service
+        silent_ms_max = LEADER_SILENT_MS_MAX * service.timing.stretch
+        message.hears_leader = service.leader_id != 0 and service.leader_silent_ms <= silent_ms_max
+        if self._wants_heartbeats:
+            self._heartbeats.postpone(self._watches)
         async with self._writing:
             await self._stream.write(message)

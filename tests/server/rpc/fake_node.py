@@ -110,7 +110,7 @@ class FakeNode:
         while self.behind and not max_age_ms:
             await self.write(self.behind.pop(0), commands=1, timeout_s=timeout_s)
 
-    batch_operations = 0
+    batch_operations = members_checksum = 0
 
     async def write(
         self, item: Item, *, commands: int, timeout_s: float, client: object = None, txn_operations: int = 0

@@ -52,7 +52,7 @@ class WatchHub:
         on_thread: runs jobs that read old changes.
         confirm: waits until the state here includes every write acknowledged before the call. Its argument is
             the timeout in seconds. Raises a `RaftstateError` if that fails.
-        limits: how many watches and streams there may be, and how much they may hold.
+        limits: how many watches there may be, and how much they may hold.
         on_damage: called with the error, on a later turn of the loop, when a change turns out to be damaged.
         on_first: called when a watch is created and there is no other.
     """
@@ -249,18 +249,12 @@ class WatchHub:
     def open(self, stream: Stream) -> None:
         """Add a new stream.
 
-        Raises `ResourceExhaustedError` at the limit of streams, and `ClosedError` if the node is stopping or
-        its state can't be trusted.
+        Raises `ClosedError` if the node is stopping or its state can't be trusted.
         """
         if self._closed:
             raise ClosedError("this node is stopping")
         if self._withheld is not None:
             raise ClosedError(self._withheld.message)
-        if len(self._streams) >= self.limits.streams:
-            raise ResourceExhaustedError(
-                f"{len(self._streams)} streams of watches are open at this node, its limit; put more watches "
-                "into one stream, or use another node"
-            )
         self._streams[stream] = None
 
     def end(self, stream: Stream, why_given_up: str = "") -> None:

@@ -10,7 +10,7 @@ for all streams, but fully towards the limit of each stream.
 When events are handed out, the stream gets its own copy of them, which lives until it is written. The copy
 goes on counting towards the stream's limit. It counts towards the limit for all streams only if it is large.
 If small copies counted, too, clients that read nothing could keep events from all others. Each stream has
-only one copy at a time, so the small ones can't take much.
+only one copy at a time, and the node's budget for all streams counts it (`rpc.client_memory`).
 """
 
 from __future__ import annotations
@@ -30,17 +30,14 @@ _ON_THREAD = SliceLimits(changes=1_000, size_bytes=1 << 20, matches=4_096)
 class WatchLimits:
     """Limits for the watches of a node. Each limit in bytes lets a single larger item pass if it is alone."""
 
-    watches: int = 10_000
-    """Watches at this node."""
-    streams: int = 1_024
-    """Streams at this node."""
+    watches: int = 100_000
+    """Watches at this node: ten for each of 10,000 programs, if all are at one node."""
     stream_bytes: int = 2 << 20
     """Events that one stream may hold. So this also limits the events in one `WatchNews`."""
     total_bytes: int = 64 << 20
     """Events that all streams together may hold."""
     small_bytes: int = 64 << 10
-    """News up to this size are small: they never wait for memory. If all streams have small news to write,
-    these take 64 MiB."""
+    """News up to this size are small: they never wait for memory."""
     large_bytes: int = 32 << 20
     """Larger news, of all streams together, that are handed out and not written yet."""
     turn_bytes: int = 1 << 20

@@ -19,6 +19,7 @@ from raftstate.errors import InvalidArgumentError, RaftstateError, ResourceExhau
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
 from raftstate.server.rpc import methods
 from raftstate.server.rpc.access import Caller, Gate, Proof
+from raftstate.server.rpc.client_memory import Account
 from raftstate.server.rpc.meter import CallKind, Meter
 from raftstate.server.rpc.methods import PACKAGE, Method, StreamMethod, UnaryMethod
 from raftstate.server.rpc.pace import Pace
@@ -50,6 +51,8 @@ URGENT_PATHS = (
     f"/{PACKAGE}.Session/Register",
 )
 """Calls with these path prefixes don't wait behind the others of their connection."""
+OPERATORS_PATHS = ("/grpc.health.v1.Health/", f"/{PACKAGE}.Cluster/")
+"""These are answered even if the node has no room for another client."""
 
 Handler = Callable[[Call], Coroutine[None, None, None]]
 """Serves a call, and finishes it."""
@@ -91,6 +94,10 @@ class Handlers:
         if call.path not in self._handlers:
             call.finish(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
             return
+        files = self._gate.files
+        if not files.admits(call.peer) and not call.path.startswith(OPERATORS_PATHS):
+            self._refuse_unread(call, refusal_of_error(files.refuse(), write=True))
+            return
         call.on_closed = partial(self._closed, call)
         self._turns.add(call, is_urgent=call.path.startswith(URGENT_PATHS))
 
@@ -127,7 +134,9 @@ class Handlers:
         return RefusedError(refusal_of_error(error, write=True))
 
     def _refuse_overload(self, call: Call, reason: str) -> None:
-        refusal = self._overload(reason).refusal
+        self._refuse_unread(call, self._overload(reason).refusal)
+
+    def _refuse_unread(self, call: Call, refusal: Refusal) -> None:
         if call.path in self._kinds:
             self._meter.count_refused(self._kinds[call.path], refusal.status)
         _refuse(call, refusal)
@@ -135,7 +144,8 @@ class Handlers:
     def _caller_of(self, call: Call) -> Caller:
         """Return the caller, as identified by the call's metadata and the certificate of its connection."""
         address = self._gate.origins.get(call.peer, call.peer)
-        return Caller(self._gate, Proof(token_in(call.metadata), call.certificate_name(), address))
+        proof = Proof(token_in(call.metadata), call.certificate_name(), address)
+        return Caller(self._gate, proof, Account(call.cancel))
 
     async def _answer(self, method: UnaryMethod, kind: CallKind, call: Call) -> None:
         with self._meter.counting(kind):
@@ -169,7 +179,7 @@ class Handlers:
         with self._meter.counting(kind):
             caller = self._caller_of(call)
             await call.send_headers()  # some clients wait for them before they send
-            await methods.serve(method, _CallStream(call, self._meter), caller)
+            await methods.serve(method, _CallStream(call, self._meter, caller.memory), caller)
         call.finish()
 
 
@@ -205,8 +215,9 @@ def token_in(metadata: Metadata) -> str:
 class _CallStream:
     """A gRPC call as a `Stream`."""
 
-    def __init__(self, call: Call, meter: Meter) -> None:
+    def __init__(self, call: Call, meter: Meter, memory: Account) -> None:
         self._call = call
+        self._memory = memory
         self._meter = meter
 
     async def read(self) -> bytes | None:
@@ -217,7 +228,9 @@ class _CallStream:
     async def write(self, message: Message) -> None:
         raw: bytes = message.SerializeToString()
         self._meter.sent_bytes += len(raw)
+        self._memory.add(len(raw))
         await self._call.write(raw)
+        self._memory.add(-len(raw))
 
 
 def _refuse(call: Call, refusal: Refusal) -> None:

@@ -17,12 +17,13 @@ from raftstate.server.rpc.port.core import Call
 STARTS_A_TURN = 64
 """This many calls take 10 to 20 ms of the event loop."""
 CALLS_MAX = 8_192
-"""The most open calls; a stream counts as one. This limits their memory. It is far more than the loop can
-answer before clients time out.
+"""The most open calls, besides the first `FEW_CALLS_MAX` of each connection. This limits their memory. It is
+far more than the loop can answer before clients time out.
 """
 FEW_CALLS_MAX = 8
+"""Each connection may have this many calls in any case, so that a fleet can keep its streams open."""
 RESERVE_CALLS = 1_024
-"""Room beyond `CALLS_MAX` for urgent calls, and for connections with at most `FEW_CALLS_MAX` calls."""
+"""Room beyond `CALLS_MAX` for urgent calls."""
 ADMIT_WAIT_FRACTION = 0.5
 """A call is refused at once if earlier ones have waited for more than this fraction of its time."""
 START_WAIT_FRACTION = 0.75
@@ -46,7 +47,8 @@ class Turns:
         self._connections: dict[str, _Connection] = {}
         self._in_line: deque[_Connection] = deque()
         """The connections that have waiting calls."""
-        self._open_calls = 0
+        self._counted_calls = 0
+        """The open calls that count towards `CALLS_MAX`."""
         self._started = 0
         """Calls started in this turn of the loop."""
 
@@ -56,9 +58,9 @@ class Turns:
         if connection is None:
             connection = self._connections[call.peer] = _Connection()
         connection.open_calls += 1
-        self._open_calls += 1
-        has_reserve = is_urgent or connection.open_calls <= FEW_CALLS_MAX
-        if self._open_calls > CALLS_MAX + (RESERVE_CALLS if has_reserve else 0):
+        is_counted = connection.open_calls > FEW_CALLS_MAX
+        self._counted_calls += is_counted
+        if is_counted and self._counted_calls > CALLS_MAX + (RESERVE_CALLS if is_urgent else 0):
             self._refuse(call, f"this node has {CALLS_MAX} open calls, its limit")
         elif self._started < STARTS_A_TURN and not self._in_line:
             self._begin(call)
@@ -71,8 +73,8 @@ class Turns:
 
     def remove(self, call: Call) -> None:
         """Take note that a call is closed."""
-        self._open_calls -= 1
         connection = self._connections[call.peer]
+        self._counted_calls -= connection.open_calls > FEW_CALLS_MAX
         connection.open_calls -= 1
         if not connection.open_calls:
             del self._connections[call.peer]
