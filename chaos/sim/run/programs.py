@@ -22,7 +22,7 @@ from chaos.sim.run.slots import DEADLINE_S
 from chaos.sim.run.wire import SimWire
 from raftstate.client import AsyncClient, Put, where
 from raftstate.client.batching import pipeline
-from raftstate.client.connection import leader
+from raftstate.client.connection import backoff, leader
 from raftstate.errors import IndefiniteError, InvariantError, OutOfRangeError, RaftstateError
 from raftstate.protocol import clocks
 from raftstate.protocol.requests import MAX_LAG_MS_OMITTED
@@ -98,6 +98,7 @@ class LibraryClient:
         with (
             mock.patch.object(refusals, "_refuse_unexpected", unforeseen),
             mock.patch.object(leader, "random", drawn),
+            mock.patch.object(backoff, "random", drawn),
             mock.patch.object(pipeline, "secrets", mock.Mock(randbits=drawn.getrandbits)),
             mock.patch.object(clocks, "time", mock.Mock(clock_gettime=lambda _: self._sim.now_ns / 1e9)),
         ):

@@ -424,6 +424,16 @@ class Ledger:
         self._to_resend.extend(unanswered)
         self.batches_in_flight = self._bytes_in_flight = 0
 
+    def stream_refused(self, error: common_pb2.Error) -> None:
+        """End the writes on a stream that a node has refused unread. Those with a lost copy stay, because
+        only the session knows their outcome.
+        """
+        for write in self._unfinished():
+            if not write.lost:
+                write.fail(as_error(error))
+                self.give_up(write)
+        self.queue = deque(write for write in self.queue if not write.future.done())
+
     def session_lost(self, reason: RaftstateError) -> None:
         """Prepare for a new session, with nothing in flight. Writes that may have run under the old one must
         not run again.

@@ -1,6 +1,5 @@
 """Sends writes. It keeps a stream to the leader, sends batches on it, and recovers when either is lost.
 
-
 One task (`_run`) finds the leader, opens a session and a stream, and starts over when the stream is finished.
 On a stream, a sender takes batches from the ledger, and a receiver passes it the answers. The stream ends
 when
@@ -8,7 +7,8 @@ when
 - it breaks;
 - its node refuses writes because there is no leader, or the term changes. Then nothing more is sent, and the
   batches in flight are answered first;
-- answers stop while another node leads;
+- answers stop, and another node is better (`connection.silence`);
+- it runs over gRPC, and the node's faster port has turned out to work;
 - there has been nothing to write for some seconds.
 
 The ledger decides which writes may be resent, and what their callers are told.
@@ -22,34 +22,38 @@ from collections.abc import Iterable
 from typing import Any
 
 from raftstate.client.batching.ledger import BATCHES_EAGER, LESS_AT_ONCE, LINGER_S, Advice, Ledger, Write
+from raftstate.client.connection.backoff import backoff_s, jitter
 from raftstate.client.connection.engine import engine_of
-from raftstate.client.connection.errors import RpcFailure, as_error, error_of_ended, is_retryable
-from raftstate.client.connection.leader import LATE_S, LeaderTracker, backoff_s
+from raftstate.client.connection.errors import (
+    RpcFailure,
+    as_error,
+    error_of_ended,
+    is_over_limit,
+    is_retryable,
+)
+from raftstate.client.connection.leader import LATE_S, LeaderTracker
 from raftstate.client.connection.methods import CLOSE, REGISTER, WRITE
+from raftstate.client.connection.silence import wait_until_lost
+from raftstate.client.connection.status_calls import mark_error_seen
+from raftstate.client.connection.tcp_streams import should_reopen
 from raftstate.client.connection.transport import Stream, Transport
 from raftstate.errors import ClosedError, DeadlineError, RaftstateError, SessionExpiredError
 from raftstate.pb.v1 import common_pb2, pipeline_pb2, session_pb2
-from raftstate.protocol.operations import Operation
+from raftstate.protocol.operations import Operation, RenewLease
+from raftstate.protocol.waiting import wait_for_event
 
 STALL_S = 0.25
 """If a stream has open writes and no answer for this long, check its node. This is less than an election
-takes, so writes only wait for the new leader, not for this client to notice the change.
+takes, so writes only wait for the new leader, not for this client to notice the change. The time is longer
+after slow answers, and if only renewals wait.
 """
-RECHECK_S = 0.1
-"""How soon to check again while no node claims to lead, because an election may end at any moment."""
-STALL_FACTOR_MAX = 4.0
-"""A node that claims to lead but doesn't answer is busy. Its time doubles at each check, up to this multiple
-of `STALL_S`. Otherwise hundreds of clients that keep asking all nodes would distract it.
-"""
-STALL_FACTOR_DECAY = 0.9
-"""The factor for reducing that time whenever answers are in time."""
 IDLE_S = 5.0
 """A stream is closed after this long without writes. While it is open, gRPC sends keepalive pings, and
 servers with gRPC's default limits disconnect clients that send nothing else.
 """
-BUSY_S = 3.0
-"""While the other nodes still hear the leader, the stream's node gets this long to answer a probe.
-It may be busy, and resending its writes elsewhere would give it even more work.
+RENEWING_IDLE_S = 120.0
+"""The same for a cluster's stream that has carried a renewal. The next one will come, and a new connection
+costs a node far more than an idle one.
 """
 CROWDED_S = 1.0
 """How long to wait before resending a copy that a node had no room for, because large ones fill the
@@ -89,10 +93,19 @@ class Pipeline:
         self._draining = False
         self._term = 0
         """The term in which the stream's node was last known to lead or to forward writes."""
-        self._stall_factor = 1.0
-        """How long the stream's node may give no answer, as a multiple of `STALL_S`."""
-        self._probe: asyncio.Task[bool] | None = None
-        """Asks the node of a stalled stream whether it can still handle writes."""
+        self._is_waiting = False
+        """Whether the stream's node owes an answer. That stays so if the callers give up."""
+        self._silent_since = 0.0
+        """The time of the last answer, or of the first batch after all were answered."""
+        self._slack_s = 0.0
+        """The least `RenewLease.slack_s` of the open writes; 0: some are no renewals."""
+        self._keep_open_until = 0.0
+        self._changed = asyncio.Event()
+        """Wakes the task that supervises the stream. Most batches don't need to."""
+        self._is_idle = False
+        """Whether that task has no timer for a stall, so that the next batch must wake it."""
+        self._check: asyncio.Task[None] | None = None
+        """Checks the node of a stalled stream."""
         self._late_leader: str | None = None
         """A node that has not finished its writes in time, until the next search has ended."""
         self._task: asyncio.Task[None] | None = None
@@ -123,6 +136,8 @@ class Pipeline:
         loop = self._loop
         deadline = loop.time() + timeout_s
         write = Write(loop.create_future(), operation, deadline, timeout_s, extends=extends)
+        if first or self._slack_s:
+            self._note_slack(operation)
         if first:
             self._ledger.add_first(write)
         else:
@@ -134,6 +149,16 @@ class Pipeline:
             self._task = asyncio.create_task(self._run(), name="raftstate-pipeline")
             self._task.add_done_callback(self._on_task_end)
         return write
+
+    def _note_slack(self, operation: Operation[Any]) -> None:
+        slack_s = operation.slack_s if isinstance(operation, RenewLease) and self._tracker.is_cluster else 0.0
+        if slack_s:
+            self._keep_open_until = self._loop.time() + RENEWING_IDLE_S
+        if slack_s < self._slack_s:
+            self._slack_s = slack_s
+            self._changed.set()
+        elif not self._ledger.batches_in_flight and not self._ledger.has_work:
+            self._slack_s = slack_s
 
     def give_up(self, write: Write) -> None:
         """Forget a write, because its caller no longer waits."""
@@ -177,6 +202,9 @@ class Pipeline:
                 self._ledger.end_all(error)
             attempt = 0 if self._ledger.answers != answers else attempt + 1
             await asyncio.sleep(backoff_s(attempt))
+            if attempt and self._slack_s:
+                self._changed.clear()
+                await wait_for_event(self._changed, jitter(self._slack_s / 2))
 
     def _on_task_end(self, task: asyncio.Task[None]) -> None:
         """Report the end of the task at once, so that callers need not wait for their deadlines."""
@@ -197,6 +225,7 @@ class Pipeline:
             self._session = await self._register(address)
         self._draining = False
         self._term = self._tracker.term
+        answers = self._ledger.answers
         stream = self._transport.stream(address, WRITE)
         tasks = (
             asyncio.create_task(self._send(stream, self._session)),
@@ -204,10 +233,12 @@ class Pipeline:
         )
         try:
             await self._until_done(tasks, address)
+            if self._ledger.answers == answers:
+                await self._pass_on_refusal(*tasks)
         finally:
             for task in tasks:
                 task.cancel()
-            self._cancel_probe()
+            self._cancel_check()
             stream.cancel()
             self._ledger.stream_broken()
             if self._ledger.has_work:
@@ -219,66 +250,52 @@ class Pipeline:
         """Wait until a task of the stream ends, the stream is idle, or it is stalled while another node
         leads.
         """
-        ledger, loop = self._ledger, self._loop
-        busy_at = loop.time()
-        self._stall_factor, pause_s = 1.0, STALL_S
-        while True:
-            answers = ledger.answers
-            done, _ = await asyncio.wait(tasks, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
-            if done:
-                return
-            is_stalled = ledger.batches_in_flight and ledger.answers == answers
-            recheck_s = await self._check_stalled_node(address) if is_stalled and not self._draining else None
-            if is_stalled and ledger.answers == answers:  # and no answer came during the check
-                if recheck_s is None:
-                    self._tracker.note_failure(address, f"gave no answer for {pause_s:g} s")
+        ledger, loop, changed = self._ledger, self._loop, self._changed
+        for task in tasks:
+            task.add_done_callback(lambda _: changed.set())
+        self._is_waiting, self._silent_since = False, loop.time()
+        while not any(task.done() for task in tasks):
+            changed.clear()
+            self._is_idle = not ledger.batches_in_flight
+            if self._is_idle:
+                self._cancel_check()
+                keep_until = 0.0 if self._is_waiting else self._keep_open_until
+                left_s = max(self._silent_since + IDLE_S, keep_until) - loop.time()
+                if self._draining or (left_s <= 0 and not ledger.has_work):
+                    self._draining = True  # it is finished, which is no reason to look for another leader
                     return
-                pause_s = recheck_s
             else:
-                self._cancel_probe()
-                self._stall_factor = max(1.0, self._stall_factor * STALL_FACTOR_DECAY)
-                pause_s = STALL_S * self._stall_factor
-            if ledger.batches_in_flight or ledger.has_work or ledger.answers != answers:
-                busy_at = loop.time()
-            elif loop.time() - busy_at >= IDLE_S:
-                self._draining = True  # it is finished, which is no reason to look for another leader
-                return
+                silent_s = loop.time() - self._silent_since
+                left_s = max(self._tracker.latency.extend(STALL_S), self._slack_s) - silent_s
+                if left_s <= 0 and self._is_lost(address):
+                    self._tracker.note_failure(address, f"gave no answer for {silent_s:.2f} s")
+                    return
+            await wait_for_event(changed, left_s + _TIMER_STEP_S if left_s > 0 else STALL_S)
 
-    async def _check_stalled_node(self, address: str) -> float | None:
-        """If a node gives no answers, look for a better one. Return the seconds until the next check; None:
-        there is a better one.
-        """
-        tracker = self._tracker
-        found = await tracker.locate()
-        if found == address:
-            self._term = tracker.term
-            return self._extend_stall_time()
-        if found is None:
-            return min(RECHECK_S, STALL_S)
-        if tracker.term != self._term:
-            return None
-        # Without a new term, there is no other leader, and the other nodes only offer to forward. So this
-        # node gets time to report that it leads or forwards, too. Nobody waits for that answer, because
-        # another leader may be elected meanwhile.
-        tracker.leader = address
-        if self._probe is None:
-            self._probe = asyncio.create_task(tracker.still_serves(address, BUSY_S))
-        if not self._probe.done():
-            return min(RECHECK_S, STALL_S)
-        still_serves = self._probe.result()
-        self._probe = None
-        return self._extend_stall_time() if still_serves else None
+    def _is_lost(self, address: str) -> bool:
+        """Return whether to leave the node of a stalled stream. Begin to check it, if that is not known."""
+        if self._draining:
+            return True
+        if self._check is None:
+            self._check = asyncio.create_task(wait_until_lost(self._tracker, address, self._term))
+            self._check.add_done_callback(lambda _: self._changed.set())
+            self._check.add_done_callback(mark_error_seen)
+        if self._check.done():
+            self._check.result()
+        return self._check.done()
 
-    def _extend_stall_time(self) -> float:
-        """Return how long a busy leader may take from now on."""
-        self._stall_factor = min(STALL_FACTOR_MAX, 2 * self._stall_factor)
-        return STALL_S * self._stall_factor
+    def _cancel_check(self) -> None:
+        if self._check is not None:
+            self._check.cancel()
+            self._check = None
 
-    def _cancel_probe(self) -> None:
-        """Cancel the running probe, because its answer could be mistaken for a later one's."""
-        if self._probe is not None:
-            self._probe.cancel()
-            self._probe = None
+    async def _pass_on_refusal(self, sending: asyncio.Task[None], receiving: asyncio.Task[None]) -> None:
+        """If a node had no room for a new stream, fail its writes. The node has read none of them."""
+        if sending.done():  # only the receiver learns why the stream has ended
+            await asyncio.wait([receiving], timeout=STALL_S)
+        failure = receiving.exception() if receiving.done() and not receiving.cancelled() else None
+        if isinstance(failure, RpcFailure) and failure.error is not None and is_over_limit(failure.error):
+            self._ledger.stream_refused(failure.error)
 
     def _end_of_stream(self, outcomes: Iterable[BaseException | None], address: str) -> None:
         """React to the end of a stream's tasks: raise final errors, and forget a node that is gone."""
@@ -298,6 +315,10 @@ class Pipeline:
                 work.clear()
                 await work.wait()
             else:
+                if not self._is_waiting:
+                    self._is_waiting, self._silent_since = True, loop.time()
+                if self._is_idle:
+                    self._changed.set()
                 if ledger.batches_in_flight >= BATCHES_EAGER and ledger.is_light:
                     loop.call_later(LINGER_S + _TIMER_STEP_S, work.set)
                 await stream.write(batch.message)
@@ -309,9 +330,15 @@ class Pipeline:
             if reply is None:
                 return
             tracker.observe(address, reply.header)
-            if tracker.leader != address:
+            if tracker.leader != address or should_reopen(stream):
                 self._draining = True
-            advice = ledger.accept(reply, self._loop.time())
+            self._term = reply.header.term
+            now = self._loop.time()
+            advice = ledger.accept(reply, now)
+            if self._is_waiting and advice is None:
+                tracker.latency.note(self._silent_since, now)
+            self._is_waiting, self._silent_since = ledger.batches_in_flight > 0, now
+            self._cancel_check()
             self._is_catching_up = False
             if advice is not None:
                 self._apply_advice(advice, address)
@@ -348,7 +375,7 @@ class Pipeline:
         request = session_pb2.RegisterRequest(nonce=secrets.randbits(64), cluster_id=self._tracker.cluster_id)
         seen_index = self._tracker.applied_index
         leader, began = (address, self._tracker.term), self._loop.time()
-        timeout_s = self._register_s.pop(leader, REGISTER_S)
+        timeout_s = self._register_s.pop(leader, REGISTER_S) + self._tracker.latency.extend(0)
         try:
             reply = await self._transport.unary(address, REGISTER, request, timeout_s)
         except RpcFailure as failure:
@@ -359,6 +386,7 @@ class Pipeline:
             if error is None or is_retryable(error) or error.code == common_pb2.ERROR_CODE_WRONG_CLUSTER:
                 raise
             raise as_error(error) from failure
+        self._tracker.latency.note(began, self._loop.time())
         # Batches need no such check, because a node that has started over does not know their session.
         self._tracker.observe(address, reply.header, seen_index=seen_index)
         self._ledger.session_lost(SessionExpiredError("its session has ended"))

@@ -11,8 +11,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Protocol, TypeVar
 
+from raftstate.client.connection.backoff import backoff_s
 from raftstate.client.connection.errors import RpcFailure, StatusCode, is_retryable
-from raftstate.client.connection.leader import LATE_S, LeaderTracker, backoff_s
+from raftstate.client.connection.leader import LATE_S, LeaderTracker
 from raftstate.client.connection.transport import Method, Transport
 from raftstate.errors import DeadlineError, NoLeaderError
 from raftstate.pb.v1 import common_pb2
@@ -158,7 +159,7 @@ class Reads:
         # Requests without this field, such as the list of members, are always linearizable.
         consistency = getattr(request, "consistency", common_pb2.CONSISTENCY_LINEARIZABLE)
         linearizable = consistency == common_pb2.CONSISTENCY_LINEARIZABLE
-        silent_s = max(_SILENT_S_MIN, timeout_s / _SILENT_PARTS)
+        silent_s = tracker.latency.extend(max(_SILENT_S_MIN, timeout_s / _SILENT_PARTS))
         attempt = 0
         previous: RpcFailure | None = None
         ruled_out: set[str] = set()

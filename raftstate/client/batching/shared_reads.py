@@ -15,6 +15,7 @@ import msgspec
 
 from raftstate.client.connection.errors import RpcFailure, StatusCode
 from raftstate.client.connection.methods import GET, RANGE, READ
+from raftstate.client.connection.tcp_streams import should_reopen
 from raftstate.client.connection.transport import Method, Request, Response, Stream, Transport
 from raftstate.pb.v1 import common_pb2, kv_pb2
 
@@ -229,7 +230,7 @@ class _NodeReads:
             while serial != self._serial or self._sent or self._waiting:
                 serial = self._serial
                 done, _ = await asyncio.wait(tasks, timeout=IDLE_S, return_when=asyncio.FIRST_COMPLETED)
-                if done:
+                if done or (should_reopen(stream) and not self._sent and not self._waiting):
                     break
             self._unregister()  # without an await before it: new reads need a stream that is not about to end
         finally:

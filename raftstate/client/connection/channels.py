@@ -20,7 +20,7 @@ from raftstate.client.connection.transport import Metadata, Method, Request, Res
 from raftstate.client.runtime import fork
 from raftstate.errors import ClosedError
 from raftstate.protocol.clocks import system_time_s
-from raftstate.protocol.limits import MESSAGE_BYTES_MAX
+from raftstate.protocol.limits import FILES_FIELD, MESSAGE_BYTES_MAX
 
 KEEPALIVE_INTERVAL_MS = 10_000
 """A connection with open calls is checked after this much silence. After a cut, TCP alone would wait about as
@@ -30,6 +30,8 @@ KEEPALIVE_TIMEOUT_MS = 5_000
 """How long the answer to the check may take. On Linux, sent data must also be acknowledged within this
 time.
 """
+TLS_CHECK_S = 2.0
+"""The pause after a check of TLS has found no fault. Each check costs the node a handshake."""
 
 _OPTIONS = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
@@ -38,7 +40,8 @@ _OPTIONS = (
     # has been back for long.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),
-    ("grpc.min_reconnect_backoff_ms", 1_000),
+    # Despite its name, this is the time for a handshake. Starting one anew would give a busy node more work.
+    ("grpc.min_reconnect_backoff_ms", 3_000),
     # A node's name may get a new address. By default, gRPC looks it up only every 30 s.
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
     ("grpc.keepalive_time_ms", KEEPALIVE_INTERVAL_MS),
@@ -49,6 +52,8 @@ _OPTIONS = (
     ("grpc.enable_http_proxy", 0),
     # Clients don't share channels, so closing one does not affect another.
     ("grpc.use_local_subchannel_pool", 1),
+    # Nobody reads these statistics, and they make each connection slower to open.
+    ("grpc.enable_channelz", 0),
 )
 
 _CANCELLED = "the node cancelled the call"
@@ -80,6 +85,7 @@ class Channels:
         self._outdated: list[_Channel] = []
         """Channels with older certificates, kept until their calls have ended."""
         self._closed = False
+        self._no_tls_fault_until: dict[str, float] = {}
         self._names = Names(self._close_moved)
         self._closing: set[asyncio.Task[None]] = set()
         self.on_move: Callable[[str], None] = lambda address: None
@@ -107,10 +113,13 @@ class Channels:
 
     def _close_moved(self, address: str) -> None:
         if not self._closed and address in self._channels:
-            closing = asyncio.create_task(self._channels.pop(address).close())
-            self._closing.add(closing)
-            closing.add_done_callback(self._closing.discard)
+            self._close_soon(address)
             self.on_move(address)
+
+    def _close_soon(self, address: str) -> None:
+        closing = asyncio.create_task(self._channels.pop(address).close())
+        self._closing.add(closing)
+        closing.add_done_callback(self._closing.discard)
 
     async def unary(
         self,
@@ -129,12 +138,24 @@ class Channels:
                 channel = self._channel(address)
                 return await channel.unary(method, request, timeout_s, self._metadata(address, method))
             except RpcFailure as failure:
+                is_full = failure.error is not None and failure.error.field == FILES_FIELD
+                if is_full and not self._closed and address in self._channels:
+                    self._close_soon(address)  # the node needs the file to tell the next client
                 is_tls = failure.error is None and may_be_tls(
                     failure, speaks_tls=self._certificates is not None
                 )
-                if is_tls and (fault := await fault_at(address, self._certificates)):
+                if is_tls and (fault := await self._tls_fault(address)):
                     raise TlsFailure(address, failure.status, fault, None) from failure
                 raise
+
+    async def _tls_fault(self, address: str) -> str:
+        loop = asyncio.get_running_loop()
+        if loop.time() < self._no_tls_fault_until.get(address, 0.0):
+            return ""
+        fault = await fault_at(address, self._certificates)
+        if not fault:
+            self._no_tls_fault_until[address] = loop.time() + TLS_CHECK_S
+        return fault
 
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
         """See `transport.Transport.stream`."""

@@ -19,8 +19,9 @@ from itertools import count
 from typing import Any, Literal, NamedTuple
 
 from raftstate._util.logs import hiding_logger
+from raftstate.client.connection.backoff import backoff_s
 from raftstate.client.connection.errors import RpcFailure, is_retryable
-from raftstate.client.connection.leader import LeaderTracker, backoff_s
+from raftstate.client.connection.leader import LeaderTracker
 from raftstate.client.connection.methods import STATUS
 from raftstate.client.connection.transport import Transport
 from raftstate.client.txn import TxnCommand

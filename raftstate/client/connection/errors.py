@@ -31,6 +31,7 @@ from raftstate.errors import (
     WrongClusterError,
 )
 from raftstate.pb.v1 import common_pb2
+from raftstate.protocol.limits import FILES_FIELD, MEMORY_FIELD
 
 TRAILER = "raftstate-error-bin"
 
@@ -165,6 +166,12 @@ def is_crowded_out(error: common_pb2.Error) -> bool:
     without a term.
     """
     return error.code == common_pb2.ERROR_CODE_RESOURCE_EXHAUSTED and error.term > 0
+
+
+def is_over_limit(error: common_pb2.Error) -> bool:
+    """Whether a node has refused a call unread, because it has no files or memory for more clients."""
+    is_exhausted = error.code == common_pb2.ERROR_CODE_RESOURCE_EXHAUSTED
+    return is_exhausted and error.field in (FILES_FIELD, MEMORY_FIELD)
 
 
 def detail_of(error: common_pb2.Error) -> dict[str, object]:

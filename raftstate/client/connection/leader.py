@@ -6,7 +6,7 @@ other nodes hear a leader that can't be reached from here, one of them will do, 
 writes. A tracker belongs to one event loop.
 
 Nodes come and go, and one day all nodes named by the user may be gone. So the tracker learns the members'
-addresses from every status, and asks for one now and then while the client is in use. The user's own
+addresses from every status, and asks for one when a reply shows that they have changed. The user's own
 addresses stay in any case: the nodes may not know these names. A learned address may be unreachable from
 here, so it is only used if everything else is silent, or after it has answered.
 
@@ -25,35 +25,34 @@ import random
 from collections.abc import Callable, Iterable
 
 from raftstate._util.logs import get_logger
+from raftstate.client.connection.backoff import Latency, backoff_s
 from raftstate.client.connection.discovery import MOMENT_S, Discovery
-from raftstate.client.connection.engine import POSTGRES, SQLITE, engine_of
+from raftstate.client.connection.engine import CLUSTER, POSTGRES, SQLITE, engine_of
 from raftstate.client.connection.errors import RpcFailure, StatusCode, TlsFailure
 from raftstate.client.connection.methods import STATUS
+from raftstate.client.connection.status_calls import (
+    ANSWER_S_MAX,
+    Status,
+    StatusCalls,
+    describe_role,
+    hears_leader,
+    leader_address,
+    mark_error_seen,
+)
 from raftstate.client.connection.transport import Transport
 from raftstate.client.connection.url import URL_DEFAULT
 from raftstate.errors import ConfigError, NoLeaderError, RaftstateError, WrongClusterError
 from raftstate.pb.v1 import cluster_pb2, common_pb2
 
 _ASK_S_MIN = 0.5
-_ASK_S_MAX = 4.0
-"""The maximum time for a node's status. It starts shorter and doubles while no node answers, because a
-distant cluster is not a dead one.
+"""How long a search waits for a node's status. The time doubles while no node answers, because a distant
+cluster is not a dead one.
 """
-
-_SILENT_MS_MAX = 200
-"""If a follower has not heard from the leader for over two heartbeats, it is no use for forwarding."""
 
 _LOST_DATA = "leads, but lacks what this client has seen: it was started without its disk, as a new cluster"
 
 REFRESH_S = 10.0
-"""How old the member list may get while replies arrive. That is one small request per interval, and replacing
-all nodes of a cluster takes longer.
-"""
-
-BACKOFF_S_MIN = 0.01
-"""Less than a heartbeat, because most refusals are over as soon as the nodes know the next leader."""
-BACKOFF_S_MAX = 0.2
-"""Half of the shortest election timeout: a new leader is found soon, without flooding the nodes before."""
+"""How old the member list may get while replies arrive. Replacing all nodes of a cluster takes longer."""
 
 LATE_S = 0.1
 """If a timer is this late, the event loop was blocked, for example because it has begun tens of thousands of
@@ -61,14 +60,6 @@ calls. It could neither send nor receive, so it gets some time to catch up befor
 """
 
 log = get_logger("raftstate.client")
-
-
-def backoff_s(attempt: int) -> float:
-    """Return the wait after an attempt, in seconds. It doubles from 10 to 200 ms, and half of it is
-    random.
-    """
-    full: float = min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2 ** min(attempt, 10))
-    return full * (0.5 + random.random() / 2)
 
 
 class LeaderTracker:
@@ -92,8 +83,11 @@ class LeaderTracker:
         self._learned: tuple[str, ...] = ()
         """The members' addresses besides the user's."""
         self._learned_index = 0
+        self._members_checksum = 0
         self._reached: set[str] = set()
         """Learned addresses that have answered."""
+        self._node_ids: dict[str, int] = {}
+        """The node that last answered at each address. The nodes may not know the user's names for them."""
         self._refresh_due = 0.0
         self._refresh: asyncio.Task[None] | None = None
         self.cluster_id = cluster_id
@@ -111,6 +105,9 @@ class LeaderTracker:
         self._last_outcome: dict[str, str] = {}
         self._round: asyncio.Task[str | None] | None = None
         self._ask_s = _ASK_S_MIN
+        self.latency = Latency()
+        self.is_cluster = engine_of(endpoints) is CLUSTER
+        self._calls = StatusCalls(self._ask_for_role, self.latency, keeps_open=self.is_cluster)
         self.advice = ""
         """The advice of the last status request, if it failed. Timeout errors include it."""
 
@@ -169,7 +166,7 @@ class LeaderTracker:
             self.applied_index = header.applied_index
             if self._is_discovered and not self.birth:  # a node that has begun anew is behind
                 self.birth = header.birth
-        self._refresh_soon()
+        self._refresh_soon(header)
         if header.term > self.term:
             log.debug("new term", term=header.term, told_by=address)
             self.term = header.term
@@ -210,7 +207,7 @@ class LeaderTracker:
             return
         addresses = dict.fromkeys(member.client_address for member in members if member.client_address)
         if addresses:
-            self._learned_index = header.applied_index
+            self._learned_index, self._members_checksum = header.applied_index, header.members_checksum
             self._learned = tuple(address for address in addresses if address not in self._user_addresses)
             self._reached.intersection_update(self._learned)
 
@@ -278,16 +275,20 @@ class LeaderTracker:
                 raise self.no_leader(timeout_s, "nothing was sent")
         return address
 
-    async def ask(self, address: str, timeout_s: float) -> cluster_pb2.StatusResponse:
+    async def ask(
+        self, address: str, timeout_s: float, wait_for_leader_ms: int = 0
+    ) -> cluster_pb2.StatusResponse:
         """Return the status of one node. Raises `RpcFailure`, also if the node belongs to another cluster, or
         leads without having everything that this client was told before. A real leader has all of that,
         unless it has lost its disk and started over.
         """
         seen_index = self.applied_index if self._checks_index else 0
+        request = cluster_pb2.StatusRequest(wait_for_leader_ms=wait_for_leader_ms)
         try:
-            reply = await self._transport.unary(address, STATUS, cluster_pb2.StatusRequest(), timeout_s)
+            reply = await self._transport.unary(address, STATUS, request, timeout_s)
         except RpcFailure as failure:
             self.advice = failure.advice
+            self._node_ids.pop(address, None)
             self._foreign.pop(address, None)
             self._untrusted.pop(address, None)
             if isinstance(failure, TlsFailure):
@@ -306,6 +307,16 @@ class LeaderTracker:
             self._learn(address, reply)
         return reply
 
+    async def is_heard_by_another(self, leader: str, term: int) -> bool:
+        """Ask one other node. Return whether it hears this leader, and the term is still this one."""
+        others = [address for address in self.endpoints if address != leader and address in self._node_ids]
+        if not self.is_cluster or not others or term != self.term:
+            return False
+        reply = await self._try_status(random.choice(others))
+        if reply is None or not reply.header.term == self.term == term:
+            return False
+        return hears_leader(reply) and reply.leader_id == self._node_ids.get(leader)
+
     async def still_serves(self, address: str, timeout_s: float) -> bool:
         """Return whether a node that accepted writes reports within this time that it leads or hears a
         leader.
@@ -314,7 +325,7 @@ class LeaderTracker:
             reply = await self.ask(address, timeout_s)
         except RpcFailure:
             return False
-        is_led = reply.role == cluster_pb2.ROLE_LEADER or _hears_leader(reply)
+        is_led = reply.role == cluster_pb2.ROLE_LEADER or hears_leader(reply)
         if not is_led or reply.header.term < self.term:
             return False
         self.leader = address
@@ -358,38 +369,43 @@ class LeaderTracker:
             await asyncio.wait([self._refresh])
         if self._round is not None:
             await asyncio.wait([self._round])
+        await self._calls.close()
 
-    def _refresh_soon(self) -> None:
-        """Ask a node for the members, if that was not done for a while."""
+    def _refresh_soon(self, header: common_pb2.ResponseHeader) -> None:
+        """Ask a node for the members, if they may have changed, and that was not done for a while."""
         loop = asyncio.get_running_loop()
         if loop.time() < self._refresh_due:
             return
         first = self._refresh_due == 0
         self._refresh_due = loop.time() + REFRESH_S
-        if not first and self._refresh is None:
+        is_unchanged = 0 < header.members_checksum == self._members_checksum
+        if not first and not is_unchanged and self._refresh is None:
             self._refresh = loop.create_task(self._ask_for_members(), name="raftstate-members")
             self._refresh.add_done_callback(self._refreshed)
 
     async def _ask_for_members(self) -> None:
         with contextlib.suppress(RpcFailure, RaftstateError):  # the next real request will report the problem
-            await self.ask(self.leader or self._home, _ASK_S_MAX)
+            await self.ask(self.leader or self._home, ANSWER_S_MAX)
 
     def _refreshed(self, task: asyncio.Task[None]) -> None:
         self._refresh = None
 
-    async def _discover(self) -> None:
-        """Find out which cluster this is, if that is already possible. Raises `WrongClusterError`."""
+    async def _discover(self) -> dict[str, Status]:
+        """Find out which cluster this is, if that is already possible. Return the nodes' answers.
+
+        Raises `WrongClusterError`.
+        """
         replies, is_trusted = await self._discovery.ask(self._try_status)
         if not replies:
             self.raise_refusal()
             self.raise_for(self._user_addresses)
         if not is_trusted:
-            self._ask_s = min(_ASK_S_MAX, self._ask_s * 2)
+            self._ask_s = min(ANSWER_S_MAX, self._ask_s * 2)
             for address in replies:
                 self.note_failure(
                     address, "is the only node that answers, and may be a new cluster: waiting for the others"
                 )
-            return
+            return replies
         self._is_discovered = True
         log.debug("cluster found", nodes=",".join(replies))
         newest_first = sorted(replies.items(), key=lambda each: -each[1].header.applied_index)
@@ -401,17 +417,23 @@ class LeaderTracker:
         for address, reply in replies.items():
             if reply.role == cluster_pb2.ROLE_LEADER and reply.header.term >= self.term:
                 self.leader = address
+        return replies
 
     async def _ask_all(self) -> str | None:
         """Run one round: ask every endpoint, and the leader that they name, until one confirms that it leads,
         all have answered, or most know no leader.
         """
+        replies = {}
         if not self._is_discovered:
-            await self._discover()
+            replies = await self._discover()
             if self.leader or not self._is_discovered:
                 return self.leader
+
+        async def status_of(address: str) -> Status | None:
+            return replies.get(address) or await self._try_status(address)
+
         asked = set(self.all_addresses)
-        pending = {asyncio.create_task(self._try_status(address)): address for address in sorted(asked)}
+        pending = {asyncio.create_task(status_of(address)): address for address in sorted(asked)}
         followers: list[tuple[int, str]] = []
         voters: set[int] = set()
         leaderless: set[int] = set()  # of the voters, because learners elect nobody
@@ -426,7 +448,7 @@ class LeaderTracker:
                 )
                 if not done:
                     break
-                for task in done:
+                for task in [each for each in pending if each in done]:
                     address = pending.pop(task)
                     reply = task.result()
                     if reply is None:
@@ -435,8 +457,8 @@ class LeaderTracker:
                     if reply.role == cluster_pb2.ROLE_LEADER and reply.header.term >= self.term:
                         self.leader = address
                         return address
-                    leader = _leader_address(reply)
-                    if _hears_leader(reply):
+                    leader = leader_address(reply)
+                    if hears_leader(reply):
                         followers.append((reply.header.term, address))
                     else:
                         voters = {member.id for member in reply.members if not member.learner}
@@ -448,7 +470,7 @@ class LeaderTracker:
         finally:
             for task in pending:
                 task.cancel()
-            self._ask_s = _ASK_S_MIN if answered else min(_ASK_S_MAX, self._ask_s * 2)
+            self._ask_s = _ASK_S_MIN if answered else min(ANSWER_S_MAX, self._ask_s * 2)
         if not answered:
             self.raise_refusal()
             self.raise_for(self._user_addresses)
@@ -456,37 +478,28 @@ class LeaderTracker:
         self.leader = forwarders[0] if forwarders else None
         return self.leader
 
-    async def _try_status(self, address: str) -> cluster_pb2.StatusResponse | None:
-        try:
-            reply = await self.ask(address, self._ask_s)
-        except RpcFailure:
-            return None
-        if reply.role == cluster_pb2.ROLE_LEADER:
-            role = "leads"
-        elif reply.leader_id:
-            role = f"follows {_leader_address(reply) or 'a leader without address'}"
-        else:
-            role = "knows no leader"
-        outcome = f"{role}, term {reply.header.term}"
-        if reply.header.term < self.term:
-            outcome += (
-                f"; this client has seen term {self.term}, so the node was cut off, or started without"
-                " its disk. If it lost its disk, connect again"
-            )
-        self._last_outcome[address] = outcome
+    async def _try_status(self, address: str) -> Status | None:
+        return await self._calls.status(address, self._ask_s)
+
+    async def _ask_for_role(self, address: str, timeout_s: float, wait_for_leader_ms: int) -> Status:
+        reply = await self.ask(address, timeout_s, wait_for_leader_ms)
+        self._last_outcome[address] = describe_role(reply, self.term)
+        # The search may have ended without this answer, and settled for a node that forwards.
+        is_leader = reply.role == cluster_pb2.ROLE_LEADER and reply.header.term >= self.term
+        if is_leader and self._is_discovered and self._node_ids.get(self.leader or "") != reply.leader_id:
+            self.leader = address
         return reply
 
     def _round_done(self, task: asyncio.Task[str | None]) -> None:
         if self._round is task:
             self._round = None
-        if not task.cancelled():
-            # Mark the error as seen, because every caller may have been cancelled meanwhile.
-            task.exception()
+        mark_error_seen(task)
 
     def _learn(self, address: str, reply: cluster_pb2.StatusResponse) -> None:
         """Learn from a node's status. Raises `RpcFailure` like `observe`."""
         self.observe(address, reply.header)
         self._reached.add(address)
+        self._node_ids[address] = reply.header.node_id
         if self._home in self._foreign:
             self._home = address
         self.learn_members(reply.members, reply.header)
@@ -497,17 +510,3 @@ def other_cluster_text(cluster_id: int, own_id: int) -> str:
     if cluster_id == own_id:
         return "belongs to another cluster with the same id: it has lost its data and begun anew"
     return f"belongs to cluster {cluster_id:016x}, not to {own_id:016x}"
-
-
-def _hears_leader(reply: cluster_pb2.StatusResponse) -> bool:
-    """Return whether a node can forward writes to the leader."""
-    silent_ms_max = max(_SILENT_MS_MAX, 2.5 * reply.heartbeat_ms)
-    return bool(_leader_address(reply)) and reply.leader_silent_ms <= silent_ms_max
-
-
-def _leader_address(reply: cluster_pb2.StatusResponse) -> str:
-    """Return the client address of the leader that a node names, or an empty string."""
-    for member in reply.members:
-        if member.id == reply.leader_id:
-            return str(member.client_address)
-    return ""

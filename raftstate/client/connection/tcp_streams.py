@@ -2,7 +2,8 @@
 
 `TcpStreams` wraps another transport. A node's status contains the port for these streams. If the port can't
 be reached (because of a firewall, a proxy, or a container with only one mapped port), a stream uses gRPC
-instead. Later streams use gRPC, too, until a test in the background finds the port open.
+instead. Later streams use gRPC, too, until a test in the background finds the port open. Then the streams
+that still use gRPC are replaced (`should_reopen`).
 """
 
 from __future__ import annotations
@@ -10,23 +11,33 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import weakref
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Generic, NamedTuple
 
 from raftstate._util.address import split_address
 from raftstate._util.tls import Certificates
+from raftstate.client.connection.backoff import Latency, jitter
 from raftstate.client.connection.errors import RpcFailure, StatusCode
 from raftstate.client.connection.methods import STATUS
+from raftstate.client.connection.status_calls import ANSWER_S_MAX
 from raftstate.client.connection.token import NO_TOKEN, Token
 from raftstate.client.connection.transport import LazyStream, Method, Request, Response, Stream, Transport
+from raftstate.errors import RaftstateError
 from raftstate.pb.v1 import cluster_pb2, common_pb2
 from raftstate.protocol.framing import Frame, Frames, FrameTooLongError, Kind, opening
 from raftstate.protocol.limits import MESSAGE_BYTES_MAX
 
 OPEN_S = 0.5
-"""How long opening a stream may take before gRPC is used. Even a distant node needs less."""
+"""How long opening a stream may take before gRPC is used. Even a distant node needs less. A node gets longer
+if its answers over gRPC were slow, too.
+"""
+BUSY_OPEN_S = 2.5
+"""The same once a port has worked. Then a silent one is more likely busy than behind a firewall, and gRPC
+would give the node even more work.
+"""
 AVOID_S = 60.0
-"""How long an unreachable port is left alone before the next attempt."""
+"""How long an unreachable port is left alone before the next attempt, at most."""
 
 _STATUS_OF_NUMBER = {status.value: status for status in StatusCode}
 
@@ -50,10 +61,13 @@ class TcpStreams:
         self._transport = transport
         self._certificates = certificates
         self._token = token
-        self._ports: dict[str, _StreamPort] = {}
+        self._ports: dict[str, _StreamPort | None] = {}
+        """The port of each node that has given its status; None: it has none for this client."""
         self._avoided: dict[_StreamPort, float] = {}
         """Ports that could not be opened, and when to try them again."""
         self._retrying: set[asyncio.Task[None]] = set()
+        self._latency = Latency()
+        self._has_opened = False
         self.is_firewalled = False
         """Whether the last attempt got no response at all. Then other ports may be behind the same
         firewall.
@@ -70,30 +84,42 @@ class TcpStreams:
         silent_s: float | None = None,
     ) -> Response:
         """See `transport.Transport.unary`."""
+        loop = asyncio.get_running_loop()
+        asked_at = loop.time()
         response = await self._transport.unary(address, method, request, timeout_s, silent_s)
-        if method.name == STATUS.name and isinstance(response, cluster_pb2.StatusResponse):
+        if isinstance(request, cluster_pb2.StatusRequest) and isinstance(
+            response, cluster_pb2.StatusResponse
+        ):
             self._learn(address, response)
+            if not request.wait_for_leader_ms:
+                self._latency.note(asked_at, loop.time())
         return response
 
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
         """See `transport.Transport.stream`."""
+        return _NodeStream(
+            partial(self._open, address, method), partial(self._usable_port, address, method.name)
+        )
+
+    def _usable_port(self, address: str, method: str) -> _StreamPort | None:
+        """Return a node's port, unless it is avoided. Then test it again, if that is due."""
         port = self._ports.get(address)
-        if port is not None and port not in self._avoided and not self.is_firewalled:
-            return LazyStream(partial(self._open, port, address, method))
+        if port is None or (port not in self._avoided and not self.is_firewalled):
+            return port
         loop = asyncio.get_running_loop()
-        if port is not None and self._avoided.get(port, 0.0) <= loop.time():
+        if self._avoided.get(port, 0.0) <= loop.time():
             self.avoid(port)
-            retrying = loop.create_task(self._retry(port, address, method.name), name="raftstate-port-retry")
+            retrying = loop.create_task(self._retry(port, address, method), name="raftstate-port-retry")
             self._retrying.add(retrying)
             retrying.add_done_callback(self._retrying.discard)
-        return self._transport.stream(address, method)
+        return None
 
     async def _retry(self, port: _StreamPort, address: str, method: str) -> None:
         """Try a port again in the background. A firewall may not respond at all, and writes must not wait for
         that.
         """
-        with contextlib.suppress(TimeoutError):
-            frames = await self.connect(address, port, method)
+        with contextlib.suppress(TimeoutError, RpcFailure, RaftstateError):  # the next real call reports it
+            frames = await self._connect_to_current(address, port, method)
             self.is_firewalled = False
             if frames is not None:
                 frames.abort()
@@ -117,7 +143,7 @@ class TcpStreams:
         if status.stream_port and is_direct:
             self._ports[address] = _StreamPort(status.stream_port, status.stream_token)
         else:
-            self._ports.pop(address, None)
+            self._ports[address] = None
 
     async def connect(self, address: str, port: _StreamPort, method: str) -> Frames | None:
         """Open a stream for a method at a node; None: the port can't be used from here, or no longer.
@@ -127,8 +153,8 @@ class TcpStreams:
         context = None if self._certificates is None else self._certificates.now().client
         request = opening(port.token, method, self._token.read())
         try:
-            async with asyncio.timeout(OPEN_S):
-                return await open_stream(
+            async with asyncio.timeout(BUSY_OPEN_S if self._has_opened else self._latency.extend(OPEN_S)):
+                frames = await open_stream(
                     request, host=split_address(address)[0], port=port.number, ssl=context
                 )
         except TimeoutError:  # before `OSError`, whose subclass it is
@@ -139,12 +165,14 @@ class TcpStreams:
             # asyncio looks up names in a thread pool, and Python closes those after the main thread's last
             # line.
             return None
+        self._has_opened |= frames is not None
+        return frames
 
     def avoid(self, port: _StreamPort) -> None:
         """Record that a port could not be opened."""
         known = self._ports.values()
         self._avoided = {each: until for each, until in self._avoided.items() if each in known}
-        self._avoided[port] = asyncio.get_running_loop().time() + AVOID_S
+        self._avoided[port] = asyncio.get_running_loop().time() + jitter(AVOID_S)
 
     def disconnect(self, address: str) -> None:
         """Break the streams to a node whose name has moved. Its old place may have looked like a firewall."""
@@ -153,19 +181,54 @@ class TcpStreams:
             if node_address == address:
                 frames.abort()
 
-    async def _open(
-        self, port: _StreamPort, address: str, method: Method[Request, Response]
-    ) -> Stream[Request, Response]:
-        frames = None
-        try:
-            frames = await self.connect(address, port, method.name)
-        except TimeoutError:
-            self.is_firewalled = True
-        if frames is None:
-            self.avoid(port)
-            return self._transport.stream(address, method)
-        self._connections[frames] = address
-        return FramedStream(frames, address, method)
+    async def _open(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
+        if address not in self._ports:
+            await self._ask_for_port(address)
+        port = self._usable_port(address, method.name)
+        if port is not None:
+            frames = None
+            try:
+                frames = await self._connect_to_current(address, port, method.name)
+            except TimeoutError:
+                self.is_firewalled = True
+            if frames is not None:
+                self._connections[frames] = address
+                return FramedStream(frames, address, method)
+            self.avoid(self._ports.get(address) or port)
+        return self._transport.stream(address, method)
+
+    async def _connect_to_current(self, address: str, port: _StreamPort, method: str) -> Frames | None:
+        """Do the same as `connect`, also if the node has restarted. Raises `RpcFailure` if it is down."""
+        frames = await self.connect(address, port, method)
+        if frames is not None:
+            return frames
+        current = await self._ask_for_port(address)
+        return None if current is None or current == port else await self.connect(address, current, method)
+
+    async def _ask_for_port(self, address: str) -> _StreamPort | None:
+        await self.unary(address, STATUS, cluster_pb2.StatusRequest(), ANSWER_S_MAX)
+        return self._ports.get(address)
+
+
+class _NodeStream(LazyStream[Request, Response]):
+    """A stream over plain TCP or over gRPC. `usable_port`: returns the port that a new stream would try."""
+
+    def __init__(
+        self,
+        open: Callable[[], Awaitable[Stream[Request, Response]]],
+        usable_port: Callable[[], _StreamPort | None],
+    ) -> None:
+        super().__init__(open)
+        self._usable_port = usable_port
+
+    def has_faster_port(self) -> bool:
+        uses_grpc = self._stream is not None and not isinstance(self._stream, FramedStream)
+        return uses_grpc and self._usable_port() is not None
+
+
+def should_reopen(stream: Stream[Any, Any]) -> bool:
+    """Return whether a stream uses gRPC, although a new one could use plain TCP."""
+    return isinstance(stream, _NodeStream) and stream.has_faster_port()
 
 
 async def open_stream(request: bytes, **where: Any) -> Frames | None:

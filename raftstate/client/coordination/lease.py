@@ -21,7 +21,7 @@ from typing import Self
 import raftstate
 from raftstate._util.logs import get_logger
 from raftstate._util.sync_wrapper import SyncWrapper, acquire_or_undo, blocking, direct, repr_of_async
-from raftstate.client.connection.leader import backoff_s
+from raftstate.client.connection.backoff import backoff_s
 from raftstate.client.connection.methods import TIME_TO_LIVE
 from raftstate.errors import (
     ClosedError,
@@ -43,6 +43,11 @@ from raftstate.protocol.waiting import wait_for_event
 
 _RENEWALS = 3
 """A lease is renewed this often within its time to live. That leaves time for retries."""
+
+_SLACK_PART, _SLACK_S_MAX = 0.15, 1.5
+"""A renewal in the background is in no hurry. It waits for this part of its time before the client suspects
+the node, because a check costs the cluster several times as much as a renewal.
+"""
 
 _DRIFT = 0.001
 """How much slower this machine's clock may run than the cluster's, as a fraction: twice the rate at which
@@ -205,11 +210,14 @@ class AsyncLease:
             LeaseNotFoundError: the lease has ended.
             RaftstateError: otherwise as `AsyncClient.put`.
         """
+        await self._renew(timeout, 0.0)
+
+    async def _renew(self, timeout: Timeout, slack_s: float) -> None:
         if self._end_reason:
             raise self._error()
         sent_s = self._now_s()
         try:
-            renewed = await self._client._execute(RenewLease(self.id), timeout, first=True)
+            renewed = await self._client._execute(RenewLease(self.id, slack_s), timeout, first=True)
         except LeaseNotFoundError as error:
             self._note_not_found(error)
             raise
@@ -401,8 +409,9 @@ class AsyncLease:
 
     async def _try_renew(self, timeout_s: float) -> RaftstateError | None:
         """Renew the lease. Return the error if that failed and the lease may still exist."""
+        slack_s = min(_SLACK_S_MAX, _SLACK_PART * min(timeout_s, self.ttl_s or 0.0))
         try:
-            await self.renew(timeout=timeout_s)
+            await self._renew(timeout_s, slack_s)
         except LeaseNotFoundError:
             return None
         except ClosedError as error:

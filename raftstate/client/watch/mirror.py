@@ -23,7 +23,7 @@ from typing import Self
 import raftstate
 from raftstate._util.logs import get_logger
 from raftstate._util.sync_wrapper import AsyncClosing, UntilClosed, blocking, direct, repr_of_async
-from raftstate.client.connection.leader import backoff_s
+from raftstate.client.connection.backoff import backoff_s
 from raftstate.client.scan import Pages
 from raftstate.client.watch.inbox import WatchEvent
 from raftstate.client.watch.pairs import MirrorSnapshot, Pairs, Values

@@ -5,6 +5,9 @@ the client leaves its node, every watch is created again on the next node, from 
 (`inbox`). Each creation has its own id, so late events for an earlier creation are not mistaken for
 current ones.
 
+A node sends heartbeats on a quiet stream, and each message says whether the node hears a leader. So the
+client asks a healthy node nothing. Older nodes and other engines are asked for their status instead.
+
 The client leaves a node in three cases:
 
 - it has been quiet, and does not answer a status request;
@@ -25,6 +28,7 @@ import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable
 
+from raftstate.client.connection.backoff import SLOW_S_MAX, backoff_s, jitter
 from raftstate.client.connection.errors import (
     RpcFailure,
     StatusCode,
@@ -33,8 +37,9 @@ from raftstate.client.connection.errors import (
     error_of_ended,
     is_retryable,
 )
-from raftstate.client.connection.leader import LeaderTracker, backoff_s
+from raftstate.client.connection.leader import LeaderTracker
 from raftstate.client.connection.methods import WATCH
+from raftstate.client.connection.tcp_streams import should_reopen
 from raftstate.client.connection.transport import Stream, Transport
 from raftstate.client.watch.inbox import Inbox, decode
 from raftstate.errors import (
@@ -45,11 +50,12 @@ from raftstate.errors import (
     RaftstateError,
 )
 from raftstate.pb.v1 import cluster_pb2, common_pb2, watch_pb2
+from raftstate.protocol.waiting import wait_for_event
 
 FIRST_S = 1.0
 """If a node is silent on a new stream for this long, it is asked whether it is alive."""
 QUIET_S = 3.0
-"""The same after this long without events for any watch."""
+"""The same after this long without an event or a heartbeat."""
 ASK_S = 2.0
 """A live node answers within this time."""
 LEADERLESS_CHECKS_MAX = 2
@@ -58,6 +64,9 @@ over.
 """
 SILENT_S = 15.0
 """Three times a node's interval between progress notifications (5 s)."""
+
+OUTAGE_PART = 0.25
+"""While no node serves the watches, the pause between two streams grows to this part of the outage."""
 
 REQUESTS_MAX = 100
 """The maximum number of waiting requests, besides two for each watch. Beyond that, a new stream is
@@ -90,6 +99,7 @@ class Watcher:
         """The watches by the id of their creation on the current stream."""
         self._to_send: deque[watch_pb2.WatchRequest] = deque()
         self._work = asyncio.Event()
+        self._added = asyncio.Event()
         self._last_id = 0
         self._streaming = False
         self._serving: str | None = None
@@ -98,7 +108,10 @@ class Watcher:
         self._heard_at = 0.0
         self._stream_closed_at = -STREAM_ENDS_S
         """When a stream that may have had watches was last closed."""
-        self._events = 0
+        self._healthy_at = 0.0
+        """When the node last sent an event, or said that it hears a leader."""
+        self._hears_leader: bool | None = None
+        """What the stream's last message said; None: this node doesn't say."""
         self._task: asyncio.Task[None] | None = None
         self._closed = False
 
@@ -109,6 +122,7 @@ class Watcher:
         if self._closed:
             raise ClosedError("the client is closed; connect again")
         self._inboxes[inbox] = None
+        self._added.set()
         if self._streaming:
             self._create(inbox)
         if self._task is None:
@@ -187,13 +201,20 @@ class Watcher:
     # ---- from stream to stream
 
     async def _run(self) -> None:
-        attempt = 0
+        attempt, served_at = 0, self._loop.time()
         while self._inboxes:
             self._serving = None
             await self._watch_on_one_stream()
-            attempt = 0 if self._serving is not None else attempt + 1
+            attempt += 1
+            if self._serving is not None:
+                attempt, served_at = 0, self._loop.time()
             self._serving = None
             await asyncio.sleep(backoff_s(attempt))
+            # The caller of a new watch has a timeout, so it ends the longer pause.
+            if attempt and self._tracker.is_cluster and all(inbox.created for inbox in self._inboxes):
+                outage_s = self._loop.time() - served_at
+                self._added.clear()
+                await wait_for_event(self._added, jitter(min(SLOW_S_MAX, OUTAGE_PART * outage_s)))
         # Do this here, not when the task is done, so that an `add` in between starts a new task.
         self._task = None
 
@@ -251,7 +272,7 @@ class Watcher:
         Raises `RpcFailure`, `ClosedError`, `FailedPreconditionError`.
         """
         stream = self._transport.stream(address, WATCH)
-        self._streaming = True
+        self._streaming, self._hears_leader = True, None
         self._heard_at = self._loop.time()
         # New watches come last, because they need a leader, and the node may wait for one.
         for inbox in sorted(self._inboxes, key=lambda inbox: not inbox.revision):
@@ -285,25 +306,24 @@ class Watcher:
 
     async def _monitor_node(self, address: str) -> None:
         """Return when the client should leave the node. Raises `RpcFailure` if it does not answer."""
-        leaderless_checks = 0
+        loop, leaderless_checks = self._loop, 0
+        checked_at, wait_s = loop.time(), self._tracker.latency.extend(FIRST_S)
+        has_heartbeats = False
         while True:
-            events = self._events
-            await asyncio.sleep(QUIET_S if self._serving else FIRST_S)
-            if self._events != events:
-                leaderless_checks = 0
+            await asyncio.sleep(checked_at + wait_s - loop.time())
+            wait_s = QUIET_S if self._serving else self._tracker.latency.extend(FIRST_S)
+            if self._hears_leader is not None and not has_heartbeats:
+                has_heartbeats = True
+                self._enqueue(watch_pb2.WatchRequest(progress=watch_pb2.WatchProgress(repeat=True)))
+            if self._healthy_at > checked_at:
+                checked_at, leaderless_checks = self._healthy_at, 0
                 continue
-            # Do this even if all watches are parked. Otherwise gRPC's keepalive pings would be the only
-            # traffic, and servers with gRPC's default limits disconnect clients that send nothing else.
-            try:
-                status = await self._tracker.ask(address, ASK_S)
-            except RpcFailure:
-                if self._events != events:
-                    continue  # busy sending them
-                raise
+            is_leaderless = await self._is_leaderless(address, checked_at)
+            checked_at = loop.time()
             if not self._live:
-                self._heard_at, leaderless_checks = self._loop.time(), 0
+                self._heard_at, leaderless_checks = checked_at, 0
                 continue
-            leaderless_checks = leaderless_checks + 1 if _hears_no_leader(status) else 0
+            leaderless_checks = leaderless_checks + 1 if is_leaderless else 0
             if leaderless_checks and len(self._tracker.endpoints) == 1:
                 self._tracker.ask_other_members()  # so that there is a node to move to
             if leaderless_checks >= LEADERLESS_CHECKS_MAX and len(self._tracker.endpoints) > 1:
@@ -312,6 +332,19 @@ class Watcher:
             if self._loop.time() - self._heard_at > SILENT_S:
                 self._note_failure(address, f"said nothing for {SILENT_S:g} s")
                 return
+
+    async def _is_leaderless(self, address: str, since: float) -> bool:
+        """Return whether a node hears no leader. Ask it, unless its stream has told that since this time."""
+        if self._hears_leader is False and self._heard_at > since:
+            return True
+        # Ask even if all watches are parked. Otherwise gRPC's keepalive pings would be the only traffic, and
+        # servers with gRPC's default limits disconnect clients that send nothing else.
+        try:
+            return _hears_no_leader(await self._tracker.ask(address, ASK_S))
+        except RpcFailure:
+            if self._healthy_at > since:
+                return False  # it was busy sending
+            raise
 
     # ---- one stream
 
@@ -337,12 +370,14 @@ class Watcher:
         self._work.set()
 
     async def _send(self, stream: _WatchStream) -> None:
-        """Send requests. Return when a new stream is cheaper than the waiting ones. Raises `RpcFailure`."""
+        """Send requests. Return when a new stream is cheaper than this one. Raises `RpcFailure`."""
         while True:
             while self._to_send:
                 if len(self._to_send) > REQUESTS_MAX + 2 * len(self._live):
                     return
                 await stream.write(self._to_send.popleft())
+            if should_reopen(stream):
+                return
             self._work.clear()
             await self._work.wait()
 
@@ -351,6 +386,12 @@ class Watcher:
             self._tracker.observe(address, response.header)
             self._serving = address
             self._heard_at = self._loop.time()
+            if response.hears_leader:
+                self._hears_leader, self._healthy_at = True, self._heard_at
+            elif response.HasField("hears_leader"):
+                self._hears_leader = False
+            if should_reopen(stream):
+                self._work.set()
             for created in response.created:
                 inbox = self._live.get(created.watch_id)
                 if inbox is not None:
@@ -374,7 +415,7 @@ class Watcher:
             if start:
                 await asyncio.sleep(0)
             batch = decode(group.events[start : start + DECODE_EVENTS])
-            self._events += len(batch.events)
+            self._healthy_at = self._loop.time()
             for watch_id in group.watch_ids:
                 inbox = live.get(watch_id)
                 if inbox is None:

@@ -1,0 +1,123 @@
+"""Makes the status calls with which a client looks for a leader, and reads their answers.
+
+A client has at most one such call open at each node. If a node is slow, the client stops waiting, but the
+call stays open, and the next search joins it. So a slow node gets fewer calls, and its late answer counts.
+
+A node that knows no leader holds the next call until it knows one. So an election costs a node two calls for
+each client, however often the clients look.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from raftstate.client.connection.backoff import Latency
+from raftstate.client.connection.discovery import MOMENT_S
+from raftstate.client.connection.errors import RpcFailure
+from raftstate.pb.v1 import cluster_pb2
+
+ANSWER_S_MAX = 4.0
+"""How long a call stays open."""
+HOLD_MS = 3_000
+"""How long a node may hold a call, besides that."""
+
+_SILENT_MS_MAX = 200
+"""If a follower has not heard from the leader for over two heartbeats, it is no use for forwarding."""
+
+Status = cluster_pb2.StatusResponse
+Ask = Callable[[str, float, int], Awaitable[Status]]
+"""Takes an address, a timeout in seconds and `StatusRequest.wait_for_leader_ms`. Raises `RpcFailure`."""
+
+
+class StatusCalls:
+    """The open calls of one client.
+
+    Args:
+        ask: makes one call.
+        latency: learns how long the calls take.
+        keeps_open: whether calls outlast their callers. Other engines than a cluster need the timeout of a
+            call to notice a dead connection.
+    """
+
+    def __init__(self, ask: Ask, latency: Latency, *, keeps_open: bool) -> None:
+        self._ask = ask
+        self._latency = latency
+        self._keeps_open = keeps_open
+        self._open: dict[str, asyncio.Task[Status | None]] = {}
+        self._leaderless: dict[str, Status] = {}
+        """The last answers of the nodes that will hold a call."""
+
+    async def status(self, address: str, wait_s: float) -> Status | None:
+        """Return a node's status; None: it has given none within this time."""
+        if not self._keeps_open:
+            return await self._call(address, wait_s)
+        call = self._open.get(address)
+        if call is None or call.done():
+            call = asyncio.create_task(self._call(address, ANSWER_S_MAX), name="raftstate-status")
+            call.add_done_callback(mark_error_seen)
+            self._open[address] = call
+        # While a node holds the call, its last answer is still true.
+        last = self._leaderless.get(address)
+        await asyncio.wait([call], timeout=wait_s if last is None else MOMENT_S)
+        if last is None and not call.done():  # other nodes may have shown meanwhile that all are slow
+            await asyncio.wait([call], timeout=self._latency.extend(wait_s) - wait_s)
+        return call.result() if call.done() and not call.cancelled() else last
+
+    async def close(self) -> None:
+        """End the open calls."""
+        calls = [call for call in self._open.values() if call.cancel()]
+        if calls:
+            await asyncio.wait(calls)
+
+    async def _call(self, address: str, timeout_s: float) -> Status | None:
+        loop = asyncio.get_running_loop()
+        asked_at, hold_ms = loop.time(), HOLD_MS if address in self._leaderless else 0
+        try:
+            reply = await self._ask(address, timeout_s + hold_ms / 1_000, hold_ms)
+        except RpcFailure:
+            return None
+        finally:
+            self._leaderless.pop(address, None)
+        if self._keeps_open and not hold_ms:
+            self._latency.note(asked_at, loop.time())
+        if self._keeps_open and reply.can_wait_for_leader and not reply.leader_id:
+            self._leaderless[address] = reply
+        return reply
+
+
+def mark_error_seen(task: asyncio.Task[object]) -> None:
+    """Keep asyncio from logging the error of a shared task, because all its callers may have left."""
+    if not task.cancelled():
+        task.exception()
+
+
+def hears_leader(reply: Status) -> bool:
+    """Return whether a node can forward writes to the leader."""
+    silent_ms_max = max(_SILENT_MS_MAX, 2.5 * reply.heartbeat_ms)
+    return bool(leader_address(reply)) and reply.leader_silent_ms <= silent_ms_max
+
+
+def leader_address(reply: Status) -> str:
+    """Return the client address of the leader that a node names, or an empty string."""
+    for member in reply.members:
+        if member.id == reply.leader_id:
+            return str(member.client_address)
+    return ""
+
+
+def describe_role(reply: Status, seen_term: int) -> str:
+    """Describe a node for error messages. `seen_term`: the highest term that the client has seen."""
+    if reply.role == cluster_pb2.ROLE_LEADER:
+        role = "leads"
+    elif reply.leader_id:
+        role = f"follows {leader_address(reply) or 'a leader without address'}"
+    else:
+        role = "knows no leader"
+    text = f"{role}, term {reply.header.term}"
+    if reply.header.term < seen_term:
+        text += (
+            f"; this client has seen term {seen_term}, so the node was cut off, or started without"
+            " its disk. If it lost its disk, connect again"
+        )
+    return text
