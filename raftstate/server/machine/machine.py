@@ -23,7 +23,7 @@ from raftstate.server.machine.commands.items import Items
 from raftstate.server.machine.compaction import Sweeper
 from raftstate.server.machine.digest import BUCKETS, SumChanges, next_digest
 from raftstate.server.machine.keyspace import Keyspace
-from raftstate.server.machine.leases import Leases
+from raftstate.server.machine.leases import Lease, Leases
 from raftstate.server.machine.rows.hot_rows import (
     META_KEY,
     SUMS_KEY,
@@ -229,6 +229,12 @@ class Machine(Items):
         may propose to end them. Only one thread may call this; another may apply meanwhile.
         """
         return self._leases.due(clock_ms)
+
+    def lease(self, id: int) -> Lease | None:
+        """Return a lease, which the caller must not change; None: there is none. While another thread
+        applies, it may show changes that are not committed.
+        """
+        return self._leases.get(id)
 
     def lease_key_count(self, id: int) -> int:
         """Return how many keys are attached to a lease; 0 if it does not exist."""

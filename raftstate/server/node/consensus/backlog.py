@@ -17,8 +17,6 @@ from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
 from itertools import count
 
-from raftstate.server.machine.commands.checks import parse_batch
-from raftstate.server.machine.types import Batch, Fault, Item, plain
 from raftstate.server.node.consensus.request import Request
 
 HELD_BYTES_MAX = 64 << 20
@@ -34,21 +32,6 @@ OVERDUE_NS = 100_000_000
 """The oldest request goes first if it has waited this long. Only one does in this time, so that small writes
 still pass a long queue.
 """
-RENEWALS_BYTES_MAX = 16 << 10
-"""Larger batches are not searched for renewals of leases. Some hundreds of renewals fit."""
-URGENT = "urgent"
-"""Used instead of a client's identity for requests that go ahead of all others."""
-
-
-def only_renews(item: Item) -> bool:
-    """Return whether an item does nothing but renew leases."""
-    inner = plain(item)
-    if not isinstance(inner, Batch) or len(inner.raw) > RENEWALS_BYTES_MAX:
-        return False
-    batch = parse_batch(inner.raw)
-    if isinstance(batch, Fault) or not batch.commands:
-        return False
-    return all(command.HasField("lease_renew") for command in batch.commands)
 
 
 @dataclass(slots=True)
@@ -81,10 +64,10 @@ class Backlog:
 
     def append(self, request: Request) -> None:
         """Put a request behind the others of its client."""
-        queue = self._queues.get(request.client)
+        queue = self._queues.get(request.queue)
         if queue is None:
-            queue = self._queues[request.client] = _Queue(self._tag)
-        if request.client is URGENT:
+            queue = self._queues[request.queue] = _Queue(self._tag)
+        if request.only_renews:
             queue.last_tag = 0
         else:
             queue.last_tag += request.work
@@ -119,12 +102,12 @@ class Backlog:
         """Remove the request whose turn is next, and return it."""
         tag, _, request = heapq.heappop(self._by_tag)
         self._tag = max(self._tag, tag)
-        queue = self._queues[request.client]
+        queue = self._queues[request.queue]
         queue.requests.popleft()
         queue.size_bytes -= request.size_bytes
         self.size_bytes -= request.size_bytes
         if not queue.requests:
-            del self._queues[request.client]
+            del self._queues[request.queue]
         return request
 
     def drop_closed(self) -> None:

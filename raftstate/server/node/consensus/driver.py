@@ -246,7 +246,8 @@ class Driver:
         request = self.requests.submit(
             item, commands, timeout_ns, reply, client, txn_operations=txn_operations
         )
-        self.schedule_turn()
+        if self.requests.needs_flush:
+            self.schedule_turn()
         return request
 
     def read(self, timeout_ns: int, done: ReadDone) -> None:
@@ -378,7 +379,7 @@ class Driver:
         if self.running:
             self.requests.expire()
             self.reads.expire(self.applied_index)
-            if self.requests.held or self.reads.needs_round:
+            if self.requests.needs_flush or self.reads.needs_round:
                 self.schedule_turn()
             self._schedule_deadline_check()
 
@@ -408,7 +409,7 @@ class Driver:
     @property
     def has_work(self) -> bool:
         """Whether a turn would do anything."""
-        return bool(self.requests.held) or self.reads.needs_round or self.raw.has_ready()
+        return self.requests.needs_flush or self.reads.needs_round or self.raw.has_ready()
 
     def schedule_turn(self) -> None:
         """Take a turn soon, but not at once, so that requests that arrive together share an entry."""
@@ -431,7 +432,7 @@ class Driver:
     def _take_turn(self) -> None:
         raw = self.raw
         self._note_leader()  # first, because a new leader must set its lease clock before it stamps entries
-        if self.requests.held:
+        if self.requests.needs_flush:
             self.guard(self.requests.flush)
         if self.reads.needs_round:
             self.guard(self.reads.flush)

@@ -12,6 +12,8 @@ from raftstate.server.raft.types import NONE
 
 COMMAND_BYTES = 8 << 10
 """A command takes about as much time as this many bytes of a large value."""
+RENEWALS = "renewals"
+"""The queue that all clients' renewals of leases share in the backlog."""
 
 
 @dataclass(slots=True, eq=False)
@@ -55,6 +57,13 @@ class Request:
     """The number of compares and operations in its transactions."""
     work_ahead: int = 0
     """The work that was under way when its turn came."""
+    only_renews: bool = False
+    """Whether it does nothing but renew leases. It then goes ahead of all others."""
+
+    @property
+    def queue(self) -> Hashable:
+        """Identifies its queue in the backlog."""
+        return RENEWALS if self.only_renews else self.client
 
     @property
     def work(self) -> int:

@@ -7,7 +7,8 @@
                         │                                  └─ the link is lost, or deadline ───> unknown
                         └─ too little time left, or no leader for too long ────────────────────> refused
 
-    * if not too much is on its way (`admission`); otherwise the request waits for its turn (`backlog`)
+    * if not too much is on its way (`admission`); otherwise the request waits for its turn (`backlog`).
+      Renewals of leases may also wait for each other (`renewals`)
 
 A request leaves `held` once. No node proposes or forwards it a second time, because only the client knows
 whether it may be executed twice. If a request was proposed or forwarded, but not answered in time, its
@@ -25,11 +26,12 @@ import msgspec
 
 from raftstate._util.logs import get_logger
 from raftstate.errors import InvariantError
-from raftstate.server.machine.limits import BATCH_BYTES_MAX, BATCH_COMMANDS_MAX
-from raftstate.server.machine.types import Code, EntryResult, Envelope, Fault, Item, Register, plain
+from raftstate.server.machine.types import Code, EntryResult, Envelope, Fault, Item
 from raftstate.server.node.consensus.admission import Admission
-from raftstate.server.node.consensus.backlog import URGENT, Backlog, only_renews
-from raftstate.server.node.consensus.request import Request, Tally, size_of
+from raftstate.server.node.consensus.backlog import Backlog
+from raftstate.server.node.consensus.entries import fill_entries, last_stamp
+from raftstate.server.node.consensus.renewals import Gathering, renewed_leases
+from raftstate.server.node.consensus.request import RENEWALS, Request, Tally, size_of
 from raftstate.server.node.consensus.write_gate import Gate
 from raftstate.server.node.peers.frames import FrameError
 from raftstate.server.node.peers.messages import (
@@ -44,7 +46,7 @@ from raftstate.server.node.peers.messages import (
 )
 from raftstate.server.raft.errors import Damaged, ProposalDropped
 from raftstate.server.raft.roles import Role
-from raftstate.server.raft.types import NONE, Entry, EntryType
+from raftstate.server.raft.types import NONE
 
 if TYPE_CHECKING:
     from raftstate.server.node.consensus.driver import Driver
@@ -84,15 +86,6 @@ applied them by then.
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class _Stamp(msgspec.Struct, array_like=True):
-    """The first field of an envelope. The decoder ignores the rest."""
-
-    lease_clock_ms: int
-
-
-_stamp_decoder = msgspec.msgpack.Decoder(_Stamp)
-
-
 class Requests:
     """All requests at one node."""
 
@@ -106,6 +99,7 @@ class Requests:
         """Decides which writes are proposed here when disk space is low."""
         self.held = Backlog()
         """Requests that wait for a leader or for their turn."""
+        self._gathering = Gathering(driver)
         self.proposed_commands_max = PROPOSED_COMMANDS_MAX
         self.admission = Admission(driver.world.clock, lambda: len(driver.applied.members) > 1, driver.turn)
         self.batch_operations = 0
@@ -130,6 +124,11 @@ class Requests:
     def wait_for_apply(self) -> bool:
         """Whether requests that were proposed here wait for their entries to be applied."""
         return bool(self._proposed)
+
+    @property
+    def needs_flush(self) -> bool:
+        """Whether requests are held that should go as soon as they can."""
+        return bool(self.held) and not self._gathering.is_waiting
 
     @property
     def has_deadlines(self) -> bool:
@@ -157,12 +156,12 @@ class Requests:
             reply(refused(Code.NO_LEADER, self._driver.health.why_not_write()))
             return None
         size, now_ns = size_of(item), self._now_ns()
-        if only_renews(item):
-            client = URGENT
+        leases = renewed_leases(item)
+        queue = RENEWALS if leases else client
         if self.held:
-            overload = self.held.why_full(client, size)
+            overload = self.held.why_full(queue, size)
             if not overload and self._waits_for_turns():
-                overload = self.held.why_too_late(client, timeout_ns, now_ns)
+                overload = self.held.why_too_late(queue, timeout_ns, now_ns)
             if overload:
                 self.tally.refused += not forwarded
                 reply(refused(Code.RESOURCE_EXHAUSTED, overload))
@@ -181,8 +180,13 @@ class Requests:
             arrived_ns=now_ns,
             client=client,
             txn_operations=txn_operations,
+            only_renews=bool(leases),
         )
-        self.admission.note_client(client, now_ns)
+        self.admission.note_client(queue, now_ns)
+        if leases and self._may_propose():
+            self._gathering.add(request, leases, is_first=not self.held)
+        else:
+            self._gathering.end()
         self.held.append(request)
         heapq.heappush(self._deadlines, (request.hold_until_ns, next(self._sequence), request))
         return request
@@ -225,9 +229,7 @@ class Requests:
         )
 
     def flush(self) -> None:
-        """Propose or forward the held requests, if there is a leader."""
-        if not self.held:
-            return
+        """Propose or forward the held requests, if there is a leader. Call it if `needs_flush`."""
         raft = self._raw.raft
         if raft.state is Role.LEADER:
             if self._may_propose():
@@ -243,6 +245,7 @@ class Requests:
 
     def before_handover(self) -> None:
         """Propose more than usual if forwarded requests wait, because they can't be forwarded again.
+        Gathered renewals go now, too.
 
         Followers don't wait long for a replaced leader. So the rest is refused, rather than left unknown.
         """
@@ -250,7 +253,8 @@ class Requests:
         def ends_in_time(work: int, ahead: int, _now_ns: int) -> bool:
             return self.admission.apply_ns(ahead + work) <= REPLACED_NS_MAX / 3
 
-        if self._may_propose() and any(request.forwarded for request in self.held):
+        self._gathering.end()
+        if self._may_propose() and any(request.forwarded or request.only_renews for request in self.held):
             self._propose(self._take_due(self._raw.raft.uncommitted_bytes, self._in_log(), ends_in_time))
 
     def _not_leading(self) -> Rejected:
@@ -288,7 +292,7 @@ class Requests:
         commands_max = self.proposed_commands_max if admit else self.proposed_commands_max // 2
         commands = sum([each.commands for each in sent])
         # Admission can't hold renewals back. If they counted, a steady flow of them would shut out the rest.
-        work = sum([each.work for each in sent if each.client is not URGENT])
+        work = sum([each.work for each in sent if not each.only_renews])
         taken: list[Request] = []
         now_ns = self._now_ns()
         self.held.promote_overdue(now_ns)
@@ -299,14 +303,14 @@ class Requests:
             has_many_bytes = size_bytes > max(bytes_max - request.size_bytes, bytes_max * TRICKLE_FRACTION)
             has_many_commands = commands and commands + request.commands > commands_max
             # Renewals may exceed the limits, but only twofold, so that reads don't fall behind.
-            may_exceed = request.client is URGENT and commands < 2 * self.proposed_commands_max
+            may_exceed = request.only_renews and commands < 2 * self.proposed_commands_max
             if (has_many_bytes or has_many_commands) and not may_exceed:
                 break
             if admit and not may_exceed and not admit(request.work, work, now_ns):
                 break
             taken.append(self.held.pop())
             request.work_ahead = work
-            work += 0 if request.client is URGENT else request.work
+            work += 0 if request.only_renews else request.work
             commands += request.commands
             size_bytes += request.size_bytes
         return taken
@@ -408,6 +412,7 @@ class Requests:
     def _measure(self, results: Sequence[EntryResult]) -> None:
         """Learn from the times that these entries took."""
         now_ns, applying, work = self._now_ns(), self._driver.world.applier.apply_time, 0
+        renewals = 0
         for entry in results:
             term, requests = self._proposed.get(entry.index, (0, ()))
             if term == entry.term and requests:
@@ -415,7 +420,10 @@ class Requests:
                 self.tally.commit_seconds.observe_ns(self._took_ns)
                 self.admission.note_commit(self._took_ns - applying.took_ns, requests[0].work_ahead, now_ns)
                 work += sum([request.work for request in requests])
-        self.admission.note_apply(applying, work, now_ns)
+                renewals += sum([request.work for request in requests if request.only_renews])
+        # A fleet's renewals are each a batch of their own, so they would overstate the cost of an operation.
+        if 2 * renewals < work:
+            self.admission.note_apply(applying, work, now_ns)
         self.batch_operations = self.admission.batch_operations
 
     def replied(self, sender: int, reply: ForwardReply) -> None:
@@ -453,6 +461,7 @@ class Requests:
         connections are still open.
         """
         self._took_ns = 0
+        self._gathering.end()
         soon_ns = self._now_ns() + int(REPLACED_NS_MAX * self._driver.timing.stretch)
         for request in self._forwarded.values():
             if request.sent_to != leader and request.deadline_ns > soon_ns:
@@ -521,6 +530,7 @@ class Requests:
 
     def stop(self, reason: str) -> None:
         """Answer all requests, because this node is stopping."""
+        self._gathering.end()
         for request in self.held:
             request.answer(refused(Code.NO_LEADER, reason))
         for _, requests in self._proposed.values():
@@ -535,41 +545,3 @@ class Requests:
         self._proposed.clear()
         self._forwarded.clear()
         self._deadlines.clear()
-
-
-def fill_entries(requests: Sequence[Request]) -> list[list[Request]]:
-    """Group requests into entries, in order: at most 1 MiB and 512 commands each, unless one request alone is
-    more.
-
-    A registration is the last item of its entry. The entry's index becomes the session's id, so an entry can
-    have only one registration.
-    """
-    groups: list[list[Request]] = []
-    group: list[Request] = []
-    size = commands = 0
-    for request in requests:
-        if group and (
-            size + request.size_bytes > BATCH_BYTES_MAX or commands + request.commands > BATCH_COMMANDS_MAX
-        ):
-            groups.append(group)
-            group, size, commands = [], 0, 0
-        group.append(request)
-        size += request.size_bytes
-        commands += request.commands
-        if request.item is not None and isinstance(plain(request.item), Register):
-            groups.append(group)
-            group, size, commands = [], 0, 0
-    if group:
-        groups.append(group)
-    return groups
-
-
-def last_stamp(entries: Sequence[Entry]) -> int | None:
-    """Return the last lease clock stamp (ms) in some entries; None: they have none."""
-    for entry in reversed(entries):
-        if entry.type is EntryType.NORMAL and entry.data:
-            try:
-                return _stamp_decoder.decode(entry.data).lease_clock_ms
-            except (msgspec.DecodeError, UnicodeDecodeError):
-                continue  # the machine skips such data, too
-    return None

@@ -18,9 +18,9 @@ def puts(count):
     return batch
 
 
-def renewal():
+def renewal(lease=7):
     batch = pipeline_pb2.CommandBatch()
-    batch.commands.add(serial=1).lease_renew.id = 7
+    batch.commands.add(serial=1).lease_renew.id = lease
     return batch
 
 

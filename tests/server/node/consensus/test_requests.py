@@ -10,11 +10,11 @@ from chaos.sim.world.cluster import SimCluster, was_applied
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.types import Batch, Code, Register
+from raftstate.server.node.consensus.entries import fill_entries
 from raftstate.server.node.consensus.request import Request
 from raftstate.server.node.consensus.requests import (
     PROPOSED_BYTES_MAX,
     PROPOSED_COMMANDS_MAX,
-    fill_entries,
 )
 from raftstate.server.node.environment import Timing
 from raftstate.server.node.peers.messages import Executed, ForwardReply, Outcome, Rejected

@@ -1,0 +1,131 @@
+"""Gathers many clients' renewals of leases at the leader, so that they share a log entry and its syncs.
+
+The leader gathers only while that pays. It begins when two clients' renewals overlap, and stops when a
+renewal has waited alone, or none has come for a while. So renewals that come one after another don't wait.
+Even in a fleet, a renewal goes at once if its lease has no time to spare, or if its client seems to renew in
+a loop. Any write that goes at once takes the gathered renewals along.
+
+Gathered renewals stay in the backlog, so no expiry overtakes them (`upkeep`).
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Hashable, Sequence
+from typing import TYPE_CHECKING
+
+from raftstate.server.machine.commands.checks import parse_batch
+from raftstate.server.machine.types import Batch, Fault, Item, plain
+from raftstate.server.node.consensus.admission import PAUSE_NS_MIN
+from raftstate.server.node.consensus.request import Request
+from raftstate.server.node.environment import Timer
+
+if TYPE_CHECKING:
+    from raftstate.server.node.consensus.driver import Driver
+
+RENEWALS_BYTES_MAX = 16 << 10
+"""Larger batches are not searched for renewals of leases. Some hundreds of renewals fit."""
+GATHER_NS_MAX = 100_000_000
+"""The longest wait of a renewal."""
+GATHER_FRACTION = 0.1
+"""A renewal waits for at most this fraction of its timeout, of the time since its lease's last renewal, and
+of the time until half of the TTL has passed. That is never more than a fortieth of the TTL.
+"""
+GATHERED_MAX = 128
+"""This many renewals go at once. More would save little, and would delay the next write."""
+
+
+def renewed_leases(item: Item) -> list[int]:
+    """Return the ids of the leases that an item renews; empty: it does something else, too."""
+    inner = plain(item)
+    if not isinstance(inner, Batch) or len(inner.raw) > RENEWALS_BYTES_MAX:
+        return []
+    batch = parse_batch(inner.raw)
+    if isinstance(batch, Fault):
+        return []
+    ids = []
+    for command in batch.commands:
+        if not command.HasField("lease_renew"):
+            return []
+        ids.append(command.lease_renew.id)
+    return ids
+
+
+class Gathering:
+    """Decides whether the renewals in a leader's backlog wait for more."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._clock = driver.world.clock
+        self._timer: Timer | None = None
+        self._until_ns = self._renewals = 0
+        self._clients: set[Hashable] = set()
+        """The clients whose renewals have arrived since the last `end`."""
+        self._released_ns: OrderedDict[Hashable, int] = OrderedDict()
+        """When each client's last renewal stopped waiting, oldest first, for `GATHER_NS_MAX`."""
+        self._previous: Request | None = None
+        self._pays = False
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the backlog has only renewals, and they wait for more."""
+        return self._timer is not None
+
+    def add(self, request: Request, leases: Sequence[int], *, is_first: bool) -> None:
+        """Note a request that renews these leases. `is_first`: nothing else is in the backlog."""
+        previous, self._previous = self._previous, request
+        if previous is not None and previous.is_open and previous.client != request.client:
+            self._pays = True
+        elif previous is None or request.arrived_ns - previous.arrived_ns > 2 * GATHER_NS_MAX:
+            self._pays = False
+        self._forget_clients(request.arrived_ns - GATHER_NS_MAX)
+        self._clients.add(request.client)
+        self._renewals += len(leases)
+        may_wait = self._pays and (is_first or self.is_waiting) and self._renewals < GATHERED_MAX
+        wait_ns = self._wait_ns_max(request, leases) if may_wait else 0
+        if wait_ns < PAUSE_NS_MIN:
+            self.end()
+        elif not self.is_waiting or request.arrived_ns + wait_ns < self._until_ns:
+            self._cancel_timer()
+            self._until_ns = request.arrived_ns + wait_ns
+            self._timer = self._clock.call_later(wait_ns / 1e9, self._time_is_up)
+
+    def end(self) -> None:
+        """Let the gathered renewals go in the driver's next turn."""
+        if not self._clients:
+            return
+        self._cancel_timer()
+        now_ns, released_ns = self._clock.monotonic_ns(), self._released_ns
+        for client in self._clients:
+            released_ns.pop(client, None)
+            released_ns[client] = now_ns
+        self._clients.clear()
+        self._renewals = 0
+
+    def _wait_ns_max(self, request: Request, leases: Sequence[int]) -> int:
+        # A client may renew many leases, each after the answer for the last. Its waits would add up.
+        if request.client in self._released_ns:
+            return 0
+        clock_ms = self._driver.lease_clock_ms()
+        spare_ms = (request.deadline_ns - request.arrived_ns) // 1_000_000
+        for id in leases:
+            lease = self._driver.machine.lease(id)
+            if lease is None:
+                return 0
+            age_ms = clock_ms - lease.renewed_ms
+            spare_ms = min(spare_ms, age_ms, lease.ttl_ms // 2 - age_ms)
+        return min(GATHER_NS_MAX, int(spare_ms * 1_000_000 * GATHER_FRACTION))
+
+    def _forget_clients(self, before_ns: int) -> None:
+        while self._released_ns and next(iter(self._released_ns.values())) < before_ns:
+            self._released_ns.popitem(last=False)
+
+    def _time_is_up(self) -> None:
+        self._pays = len(self._clients) > 1
+        self.end()
+        self._driver.turn()
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None

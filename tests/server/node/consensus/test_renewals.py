@@ -1,0 +1,125 @@
+"""Many clients' renewals share log entries, and nobody else waits for that. All times here are simulated."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.sim.world.clock import MS
+from chaos.sim.world.cluster import SimCluster
+from raftstate.server.node.consensus.renewals import GATHERED_MAX
+from tests.server.node.consensus.test_backlog import puts, renewal, submit
+from tests.server.node.consensus.test_upkeep import done, granted, has_lease
+
+AT_ONCE_MS = 12
+"""A write that is not held takes less."""
+
+
+class Fleet:
+    """A cluster with 200 leases, of whose TTL a third has passed."""
+
+    def __init__(self, ttl_ms=10_000):
+        self.cluster = SimCluster(3, 19)
+        self.leader = self.cluster.elect()
+        self.follower = self.cluster.nodes[self.leader.id % 3 + 1]
+        done(self.cluster, self.cluster.grant(self.leader.id, range(1, 201), ttl_ms))
+        self.cluster.run_for(ttl_ms / 3_000)
+
+    def renew(self, lease, client=None, node=None, timeout_s=5.0):
+        return submit(node or self.leader, client or lease, renewal(lease), timeout_s)
+
+    def gather(self, node=None):
+        """Let two renewals overlap, and return the outcomes of a third, which waits."""
+        for outcomes in [self.renew(198), self.renew(199)]:
+            done(self.cluster, outcomes)
+        waiting = self.renew(200, node=node)
+        self.cluster.run_for(0.003)
+        assert len(self.leader.driver.requests.held) == 1
+        return waiting
+
+    def took_ms(self, outcomes):
+        began_ns = self.cluster.time.now_ns
+        done(self.cluster, outcomes)
+        return (self.cluster.time.now_ns - began_ns) / MS
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_renewals_of_many_clients_share_entries(role):
+    fleet, renewals = Fleet(), []
+    cost_ns = fleet.leader.driver.requests.admission.apply_ns(1)
+    for lease in range(1, 201):
+        renewals.append(fleet.renew(lease, node=getattr(fleet, role)))
+        fleet.cluster.run_for(0.002)
+    for outcomes in renewals:
+        done(fleet.cluster, outcomes)
+    assert len({outcome.index for (outcome,) in renewals}) <= 7
+    assert fleet.leader.driver.requests.admission.apply_ns(1) == cost_ns
+
+
+@pytest.mark.parametrize("client", ["the same", None])
+def test_renewals_that_come_one_after_another_do_not_wait(client):
+    fleet = Fleet()
+    assert max(fleet.took_ms(fleet.renew(lease, client)) for lease in range(1, 20)) < AT_ONCE_MS
+
+
+@pytest.mark.parametrize("same", ["client", "lease"])
+def test_a_loop_beside_a_fleet_waits_only_once(same):
+    fleet, took_ms = Fleet(), []
+    fleet.gather()
+    for turn in range(1, 10):
+        fleet.renew(100 + turn)
+        took_ms.append(fleet.took_ms(fleet.renew(turn, "loop") if same == "client" else fleet.renew(1, turn)))
+    assert took_ms[0] > AT_ONCE_MS > max(took_ms[1:])
+
+
+def test_gathering_stops_when_a_renewal_has_waited_alone():
+    fleet = Fleet()
+    assert fleet.took_ms(fleet.gather()) > AT_ONCE_MS > fleet.took_ms(fleet.renew(1))
+
+
+def test_gathering_stops_when_the_fleet_is_gone():
+    fleet = Fleet()
+    fleet.gather()
+    fleet.renew(1)
+    fleet.cluster.run_for(0.3)
+    assert fleet.took_ms(fleet.renew(2)) < AT_ONCE_MS
+
+
+@pytest.mark.parametrize(
+    ("ttl_ms", "timeout_s", "wait_ms"), [(20_000, 5, 100), (3_000, 5, 50), (1_000, 5, 16), (20_000, 0.3, 30)]
+)
+def test_a_renewal_waits_for_a_small_share_of_its_ttl_and_timeout(ttl_ms, timeout_s, wait_ms):
+    fleet = Fleet(ttl_ms)
+    fleet.gather()
+    assert fleet.took_ms(fleet.renew(1, timeout_s=timeout_s)) == pytest.approx(wait_ms, abs=AT_ONCE_MS)
+
+
+@pytest.mark.parametrize("event", ["put", "late renewal", "unknown lease", "full entry", "handover"])
+def test_gathered_renewals_go_at_once_with(event):
+    fleet = Fleet()
+    granted(fleet.cluster, fleet.leader.id, 1_000, [777])
+    fleet.cluster.run_for(0.6)
+    waiting = fleet.gather(fleet.follower)
+    {
+        "put": lambda: submit(fleet.leader, "other", puts(1)),
+        "late renewal": lambda: fleet.renew(777),
+        "unknown lease": lambda: fleet.renew(888),
+        "full entry": lambda: [fleet.renew(lease) for lease in range(1, GATHERED_MAX)],
+        "handover": lambda: fleet.leader.driver.transfer_leader(fleet.follower.id),
+    }[event]()
+    assert fleet.took_ms(waiting) < AT_ONCE_MS
+
+
+def test_a_stop_refuses_gathered_renewals_at_once():
+    fleet = Fleet()
+    waiting = fleet.gather()
+    fleet.leader.driver.stop()
+    assert [outcome.applied_never for outcome in waiting] == [True]
+
+
+def test_no_lease_expires_while_its_renewal_is_held():
+    fleet = Fleet(3_000)
+    fleet.gather()
+    fleet.leader.driver.requests._gathering._timer.cancel()  # as if it were very late
+    fleet.cluster.run_for(2.5)
+    assert len(fleet.leader.driver.requests.held) == 1
+    assert has_lease(fleet.leader, 200)
