@@ -128,7 +128,7 @@ chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, and slow 
 
 .PHONY: replays
 replays: $(VENV)/.all  ## Judge the ledgers of jobs under each edit and fault. Replay 3,000 random concurrent jobs on SQLite, and 200 each on three nodes and PostgreSQL (20 minutes).
-	@$(PY) -m tests.system.ledger --processes 2 --against 434de23a
+	@$(PY) -m tests.system.ledger --processes 2 --against 23b75639
 	@$(PY) -m tests.system.replays --programs 3000 --store sqlite
 	@$(PY) -m tests.system.replays --programs 200 --store cluster --first-seed 3000
 	@$(PY) -m tests.system.replays --programs 200 --store postgres --first-seed 3200

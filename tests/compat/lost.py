@@ -30,11 +30,16 @@ def lost(before: Any, now: Any, path: str = "") -> Iterator[str]:
             else:
                 yield from lost(value, now[name], inner)
     elif isinstance(before, list) and isinstance(now, list):
-        yield from (f"{path}: {item} is gone" for item in before if item not in now)
+        yield from (f"{path}: {item} is gone" for item in before if not _has(now, item))
     elif _is_signature(before) and _is_signature(now):
         yield from (f"{path}: {what}" for what in _lost_calls(before, now))
     elif before != now:
         yield f"{path}: was {before!r}, is {now!r}"
+
+
+def _has(items: list[Any], item: Any) -> bool:
+    """Return whether a list has an item, or an overload that allows all its calls."""
+    return item in items or (_is_signature(item) and any(not any(lost(item, each)) for each in items))
 
 
 def _is_signature(value: Any) -> bool:

@@ -20,8 +20,8 @@ It writes these files into that folder:
     values.json        a pickle of each kind of value that programs get from a store or give to it
 
 `with_keys` makes the files that have wrapped keys, `with_models` those with data of every model,
-`with_waits` those with plain jobs that wait, `with_typed` those with typed jobs, and `with_lasting` those
-with labels, rounds and chats.
+`with_waits` those with plain jobs that wait, `with_typed` those with typed jobs, `with_lasting` those
+with labels, rounds and chats, and `with_cancels` those with held and cancelled jobs.
 
 This also needs an etcd on PATH. Archives that exist already are kept, and only the JSON files are written
 again. The cluster has fixed ports, so its settings can stay unchanged. These ports are outside the ranges for

@@ -93,6 +93,7 @@ def everything() -> dict[str, Any]:
         "python": python_names(),
         "modules": modules(),
         "classes": classes(),
+        "constructors": constructors(),
         "loggers": loggers(),
         "ui": ui(),
         "mcp": mcp_tools(),
@@ -173,6 +174,17 @@ def public_classes() -> dict[str, type]:
 def classes() -> dict[str, str]:
     """Return for each public class the module and the name by which pickles find it."""
     return {name: f"{kind.__module__}:{kind.__qualname__}" for name, kind in public_classes().items()}
+
+
+def constructors() -> dict[str, list[str]]:
+    """Return the constructors that `python_names` leaves out. Programs get these objects from methods, but a
+    subclass or a test may call them. Each has a list of its overloads."""
+    kinds = {name: thing for name, thing in _named().items() if inspect.isclass(thing)}
+    return {
+        name: [_signature(form) for form in typing.get_overloads(kind.__init__) or [kind.__init__]]
+        for name, kind in kinds.items()
+        if inspect.isfunction(kind.__init__) and "()" not in _class(kind)
+    }
 
 
 def loggers() -> list[str]:
@@ -312,7 +324,7 @@ def _described(thing: Any) -> Any:
 
 def _class(kind: type) -> dict[str, Any]:
     """Return the members of a class. Only values, exceptions and `MADE_BY_PROGRAMS` have their constructor
-    listed, because programs get all other objects from methods."""
+    listed; `constructors` has the others."""
     ours = [base for base in kind.__mro__ if base.__module__.startswith("raftstate")]
     found: dict[str, Any] = {}
     if issubclass(kind, BaseException):

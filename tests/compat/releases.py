@@ -8,11 +8,13 @@ from typing import Any
 import pytest
 
 FOLDER = Path(__file__).parent
-OLDEST, NEWEST = "591387e", "434de23a"
+OLDEST, NEWEST = "591387e", "23b75639"
 UNTYPED = "ef8d5cf5"
 """The last release that knows no typed jobs."""
 UNORDERED = "99c2b6cc"
 """The last release whose jobs don't store the order of their outcomes."""
+UNHELD = "434de23a"
+"""The last release that knows neither held jobs nor `cancel_scope`."""
 
 
 def with_file(name: str) -> list[Path]:

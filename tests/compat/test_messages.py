@@ -1,4 +1,4 @@
-"""Senders and workers of the newest release and of this code, in any mix, on the same parked jobs."""
+"""Senders and workers of a release and of this code, in any mix, on the same parked jobs."""
 
 import asyncio
 import subprocess
@@ -9,16 +9,17 @@ import raftstate
 from chaos.live.released import released_command
 from raftstate.errors import FailedPreconditionError
 from tests.compat import messages
-from tests.compat.releases import NEWEST
+from tests.compat.releases import NEWEST, UNHELD
 from tests.compat.with_models import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory):
+@pytest.fixture(scope="module", params=[UNHELD, NEWEST])
+def released(tmp_path_factory, request):
+    commit = request.param
     try:
-        env, path, python, *_ = released_command(tmp_path_factory.mktemp("released") / NEWEST, NEWEST)
+        env, path, python, *_ = released_command(tmp_path_factory.mktemp("released") / commit, commit)
     except FailedPreconditionError as error:
         pytest.skip(error.message)  # a copy without the git history
     return [env, f"{path}:{ROOT}", python, "-P", "-c", "from tests.compat import messages; messages.main()"]

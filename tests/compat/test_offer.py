@@ -9,8 +9,10 @@ from typing import Any
 
 import pytest
 
+import raftstate
 from raftstate.config.sources import load_settings
 from raftstate.config.tomlfile import dump_toml
+from raftstate.pb.v1.kv_pb2 import RangeRequest
 from raftstate.protocol import backup_note
 from tests.compat import offer
 from tests.compat.lost import check_kept, lost
@@ -19,6 +21,7 @@ from tests.compat.releases import with_file
 RELEASES = with_file("offer.json")
 NOW = {
     "python": offer.python_names,
+    "constructors": offer.constructors,
     "modules": offer.modules,
     "loggers": offer.loggers,
     "ui": offer.ui,
@@ -122,6 +125,8 @@ def test_every_earlier_setting_works_in_the_file_and_in_the_environment(
         ("(*names)", "(names)", ["f: the new argument names is required", "f: *names is gone"]),
         ("async ()", "()", ["f: was async (), is ()"]),
         (["a", "b"], ["b", "c"], ["f: a is gone"]),
+        (["(a, c)"], ["(a, b, c)"], ["f: (a, c) is gone"]),
+        (["(a, c)"], ["(a, b, c)", "(a, c, d=1)"], []),
         ({"a": 1}, {"b": 1}, ["f: a: is gone"]),
         ({"a": 1}, {"a": 2, "b": 1}, ["f: a: was 1, is 2"]),
         ({"required": ["a"]}, {"required": ["b"]}, ["f: b is required now"]),
@@ -129,6 +134,22 @@ def test_every_earlier_setting_works_in_the_file_and_in_the_environment(
 )
 def test_the_message_names_what_is_missing(before: Any, now: Any, told: list[str]) -> None:
     assert list(lost({"f": before}, {"f": now})) == told
+
+
+async def test_a_scan_takes_the_arguments_of_each_release(tmp_path: Path) -> None:
+    async with raftstate.connect_async(f"sqlite:///{tmp_path}/state.db") as store:
+        for key in "ab":
+            await store.put(key, b"")
+        for arguments, named in (
+            ([30], {}),
+            ([], {"timeout": 30}),
+            (["session", 30], {}),
+            ([], {"consistency": "session", "timeout": 30}),
+        ):
+            scan = raftstate.AsyncScan(
+                store, RangeRequest(key=b"a", range_end=b"c", limit=1), *arguments, **named
+            )
+            assert ([pair.key async for pair in scan], scan._timeout) == ([b"a", b"b"], 30)
 
 
 def test_the_notes_of_backups_keep_their_keys() -> None:

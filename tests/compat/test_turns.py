@@ -24,7 +24,7 @@ from raftstate.models.queue.run import journal
 from raftstate.models.queue.run.journal.pacer import Pacer
 from raftstate.models.queue.stored.wait_keys import StepRow, below
 from tests.compat import turns
-from tests.compat.releases import NEWEST, UNORDERED, UNTYPED
+from tests.compat.releases import NEWEST, UNHELD, UNORDERED, UNTYPED
 from tests.compat.with_models import ROOT
 from tests.support.commands import Run
 
@@ -33,6 +33,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
 KINDS = {
     UNTYPED: ("plain",),
     UNORDERED: ("plain", "typed", "strict"),
+    UNHELD: ("plain", "scoped", "typed", "strict"),
     NEWEST: ("plain", "scoped", "typed", "strict"),
 }
 ORDERED = "gathers", "two_errors", "dies_in_gather"
@@ -109,7 +110,7 @@ def releases(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Rel
                 env, path, python, *_ = released_command(folder / name, name)
             except FailedPreconditionError as error:
                 pytest.skip(error.message)  # a copy without the git history
-            if name != NEWEST:  # their exports import PyStemmer, which may be missing. Jobs don't use it
+            if name in (UNTYPED, UNORDERED):  # their exports import PyStemmer, which jobs don't need
                 (folder / name / "Stemmer.py").write_text("class Stemmer: ...\n")
             command = [env, f"{path}:{ROOT}", python, "-P"]
             program = [*command, "-c", "from tests.compat import turns; turns.main()"]
@@ -232,8 +233,8 @@ def table(release: str, releases: dict[str, Release], tmp_path: Path) -> Iterato
 
 
 each_release = pytest.mark.parametrize("release", KINDS)
-typed = pytest.mark.parametrize("release", [UNORDERED, NEWEST])
-newest = pytest.mark.parametrize("release", [NEWEST])
+typed = pytest.mark.parametrize("release", [UNORDERED, UNHELD, NEWEST])
+ordered = pytest.mark.parametrize("release", [UNHELD, NEWEST])
 
 
 @each_release
@@ -250,7 +251,7 @@ def test_jobs_repeat_no_step_while_workers_take_turns(release: str, table: Table
         for label in ORDERED:
             orders = table.orders_seen(queue, label)
             # Older releases record no order. This code then chooses one, and keeps it.
-            allowed = [{"ba"}] if "-n" in queue or release == NEWEST else [{"ab"}, {"ba"}]
+            allowed = [{"ba"}] if "-n" in queue or release in (UNHELD, NEWEST) else [{"ab"}, {"ba"}]
             assert orders in allowed, (queue, label)
 
 
@@ -278,7 +279,7 @@ def test_the_release_reads_and_continues_a_job_whose_code_has_changed(release: s
         if release == UNTYPED:
             assert note == ["step", "", "failed"]  # it shows each kind that it doesn't know as unreadable
         else:
-            assert note == ["changed" if release == NEWEST else "message", "pause", "done"]
+            assert note == ["message" if release == UNORDERED else "changed", "pause", "done"]
             assert seen["changed"]["plan"] == [["ship"], ["pause", "charge", "charged"], []]
     table.play(3, 4)
     table.check(changed=("pause",))
@@ -355,7 +356,7 @@ def test_the_release_leaves_a_held_job_alone_until_it_is_answered(release: str, 
     table.check()
 
 
-@newest
+@ordered
 def test_a_child_keeps_its_keys_in_a_retry_and_gets_new_ones_when_it_is_dropped(table: Table) -> None:
     for schedule in ("nr", "rn", "nN", "nR"):
         table.add("typed", schedule, ["child_dies", "child_dropped"])

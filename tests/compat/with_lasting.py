@@ -17,28 +17,30 @@ from __future__ import annotations
 import sys
 import tempfile
 from pathlib import Path
+from types import ModuleType
 
 import raftstate
 from tests.compat import lasting, offer, with_typed, with_waits
 from tests.support.postgres_server import PostgresServer
 
 
-def main() -> None:
-    """Run as the module's docstring describes."""
-    archive, found = Path(sys.argv[1]).absolute() / "lasting.tar.xz", {}
+def record(module: ModuleType, target: Path) -> None:
+    """Write the archive and the JSON file of a module that has `main`, `Programs` and `read`."""
+    stem = module.__name__.rpartition(".")[2]
+    archive, found = target.absolute() / f"{stem}.tar.xz", {}
     with PostgresServer() as server, tempfile.TemporaryDirectory() as name:
         scratch = Path(name)
         if not archive.exists():
-            with_typed.make(scratch / "lasting", server, scratch / "copy")
-            with_waits.pack(scratch / "lasting", archive.parent)
+            with_typed.make(scratch / stem, server, scratch / "copy")
+            with_waits.pack(scratch / stem, archive.parent)
         for place in with_typed.FORMS:
             with (
                 with_typed.opened(archive, place, scratch / place, server) as (url, effects),
                 raftstate.connect(url, timeout=60) as store,
             ):
-                found[place] = lasting.read(store, lasting.Programs(effects))
-    archive.with_name("lasting.json").write_text(offer.as_text(found) + "\n")
+                found[place] = module.read(store, module.Programs(effects))
+    archive.with_name(f"{stem}.json").write_text(offer.as_text(found) + "\n")
 
 
 if __name__ == "__main__":
-    main()
+    record(lasting, Path(sys.argv[1]))
